@@ -138,6 +138,15 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
             "adopt": ListedCommand("edges.adopt"),
         },
     ),
+    "outbox": ListedGroup(
+        "List, export, retry and drop the writes that an edge has queued.",
+        {
+            "list": ListedCommand("outbox.list_writes", only_reads=True),
+            "export": ListedCommand("outbox.export", only_reads=True),
+            "retry": ListedCommand("outbox.retry"),
+            "drop": ListedCommand("outbox.drop"),
+        },
+    ),
     "join-token": ListedGroup(
         "Let new machines join the cluster.",
         {

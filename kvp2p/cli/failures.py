@@ -48,6 +48,7 @@ _ADVICE: Final = {
     ),
     "namespace_not_held": "`kvp2p namespace list` shows the namespaces of this edge.",
     "member_required": "Nothing was changed. Name a member with --url or KVP2P_URL.",
+    "edge_required": "Name an edge with --url or KVP2P_URL.",
     "precondition_failed": "Nothing was written. Read the key again before you retry.",
     "outcome_unknown": "Wait 10 s, and check with `kvp2p get --linearizable` before you retry.",
 }
@@ -59,6 +60,7 @@ _NOT_FOUND_CODES: Final = frozenset(
         "account_not_found",
         "member_not_found",
         "site_not_found",
+        "write_not_found",
     }
 )
 

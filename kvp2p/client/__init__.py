@@ -32,6 +32,7 @@ from kvp2p.client.errors import (
     RequestFailed,
     Unavailable,
 )
+from kvp2p.client.outbox_documents import OutboxPage, OutboxSummary, Queued, QueuedWrite
 from kvp2p.client.steps import FileChanged
 from kvp2p.core.errors import (
     ConfigError,
@@ -62,9 +63,13 @@ __all__ = [
     "MissingNode",
     "Namespace",
     "NotArrived",
+    "OutboxPage",
+    "OutboxSummary",
     "OutcomeUnknown",
     "PageAt",
     "PastVersion",
+    "Queued",
+    "QueuedWrite",
     "RequestError",
     "RequestFailed",
     "StoreCorrupt",

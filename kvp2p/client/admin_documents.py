@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from kvp2p.client.outbox_documents import OutboxSummary
+
 
 class Health(Struct, kw_only=True):
     """The identity of a node. `/healthz` returns it without a token."""
@@ -260,6 +262,8 @@ class NodeStatus(Struct, kw_only=True):
     patterns: list[str] = []  # of the namespaces that it holds
     write_patterns: list[str] = []  # those of `patterns` whose namespaces its site may write
     write_only_patterns: list[str] = []
+    queue_patterns: list[str] = []
+    outbox: OutboxSummary | None = None
     upstream: str | None = None  # the node that sends it deltas
     neighbours: list[str] = []  # the edges to which it has links
     # TLS
@@ -282,13 +286,14 @@ class MemberReport(ListedMember, kw_only=True):
 class SiteSettings(Struct, kw_only=True):
     """The patterns of a site, and the number of its edges.
 
-    They hold the namespaces of `read` and `write`, but none that matches `write_only`.
+    They hold the namespaces of `read`, `write` and `queue`, but none that matches `write_only`.
     """
 
     name: str
     read: list[str]
     write: list[str]
     write_only: list[str]
+    queue: list[str] = []
     edges: int
 
 
@@ -341,6 +346,7 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     copied: bool = False  # two processes use its name
     beyond_fork: bool = False  # it claims to have writes that the epoch of the cluster lacks
     awaits_adoption: bool = False  # it is from before the restore of the cluster
+    outbox: OutboxSummary | None = None  # at the time of its report
     why_behind: str = ""
     stays_behind: bool = False  # all its reports of the last minute say that it is behind
     transfer: Transfer | None = None
@@ -379,6 +385,7 @@ class EdgeTotals(Struct, kw_only=True):
     awaiting_adoption: int = 0
     staying_behind: int = 0
     staying_behind_names: list[str] = []
+    outbox: OutboxSummary | None = None  # the sums of the last reports, and the greatest age
     unanswered: list[str] = []  # members whose reports are missing
 
 

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, UnsetType, field, structs
 from kvp2p.core import limits
 from kvp2p.core.data.admission import JOIN_TOKEN_SECONDS
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, Patterns
-from kvp2p.core.data.sites import Rights
+from kvp2p.core.data.sites import NO_RIGHTS, Rights
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.formats import MapStruct, between, length
 
@@ -137,16 +137,19 @@ class FinalizeRequest(AdminRequest, frozen=True):
 class SiteRequest(AdminRequest, frozen=True):
     """All rights of a site. A pattern is an id, or a title in which * matches any text.
 
-    Its edges hold the namespaces of `read` and `write`, but none that matches `write_only`.
+    Its edges hold the namespaces of `read`, `write` and `queue`, but none that matches
+    `write_only`. Without `queue`, a site keeps that right as it is.
     """
 
     read: Patterns = field(name="read", default=())
     write: Patterns = field(name="write", default=())
     write_only: Patterns = field(name="write_only", default=())
+    queue: Patterns | UnsetType = field(name="queue", default=UNSET)
 
-    def rights(self) -> Rights:
-        """Return the rights as the cluster stores them."""
-        return Rights(self.read, self.write, self.write_only).normalized()
+    def rights(self, stored: Rights = NO_RIGHTS) -> Rights:
+        """Return the rights as the cluster stores them, for a site that has `stored` now."""
+        queue = stored.queue if self.queue is UNSET else self.queue
+        return Rights(self.read, self.write, self.write_only, queue).normalized()
 
 
 class NamedSiteRequest(SiteRequest, frozen=True, kw_only=True):

@@ -54,6 +54,7 @@ from kvp2p.client.documents import (
 from kvp2p.client.errors import NotArrived, RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
 from kvp2p.client.many_writes import ManyWrites
+from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
@@ -302,16 +303,46 @@ class Calls:
         There may be 1 to 256 operations, with different keys and 192 KiB together. Raises
         ConditionFailed if one of the conditions is not met.
         """
-        body = json.dumps([operation_document(operation) for operation in operations]).encode(
-            "ascii"
-        )
-        response = yield from self._write("POST", target_of(namespace), (), body)
-        version = _version(response)
-        try:
-            version.values = _document(response).get("values", {})
-        except RequestFailed:
-            raise failure_of(response, "the server", is_write=True) from None
-        return version
+        body = _atomic_body(operations)
+        return _atomic_version((yield from self._write("POST", target_of(namespace), (), body)))
+
+    def queue(
+        self, namespace: str, operations: Iterable[KeyOperation]
+    ) -> Plan[Queued | WrittenVersion]:
+        """Let an edge store an atomic write, also without an uplink. A member just does the write.
+
+        A `Queued` write is on one disk only, and reads do not show it yet. `acknowledge` does not
+        apply. After OutcomeUnknown, the write may be queued, and be applied at any later time.
+        """
+        response = yield from self._nodes.queue(target_of(namespace), _atomic_body(operations))
+        return _written(response, Queued) if response.status == 202 else _atomic_version(response)
+
+    def queued_write(self, write_id: str) -> Plan[QueuedWrite]:
+        """Return the state of a queued write. Raises RequestFailed `write_not_found`."""
+        response = yield from self._nodes.ask_outbox("GET", _last_segment(write_id))
+        return _typed(_document(response), QueuedWrite)
+
+    def outbox(self, *, state: str | None = None) -> Series[OutboxPage]:
+        """Yield pages with the `waiting`, `rejected` and `unknown` writes of one edge."""
+        query, edge = {} if state is None else {"state": state}, None
+        while True:
+            response = yield from self._nodes.ask_outbox("GET", f"?{urlencode(query)}")
+            page = _typed(_document(response), OutboxPage)
+            if edge not in (None, page.edge):
+                raise Unavailable("changed_meanwhile", f"{page.edge} answered for {edge}; retry")
+            yield steps.Deliver(page)
+            if page.cursor is None:
+                return
+            query["cursor"], edge = page.cursor, page.edge
+
+    def retry_queued(self, write_id: str) -> Plan[Queued]:
+        """Queue a rejected or unknown write again. An unknown one may then be applied twice."""
+        response = yield from self._nodes.ask_outbox("POST", f"{_last_segment(write_id)}/retry")
+        return _written(response, Queued)
+
+    def drop_queued(self, write_id: str) -> Plan[None]:
+        """Remove a rejected or unknown write for good."""
+        yield from self._nodes.ask_outbox("DELETE", _last_segment(write_id))
 
     def increment(
         self, namespace: str, key: str, by: int = 1, *, expires_in_s: int | None = None
@@ -547,10 +578,7 @@ class Calls:
         response = yield from self._nodes.write(
             "PUT", target_of(title), self._write_headers, b"", may_exist=True
         )
-        try:
-            found = _typed(_document(response), Namespace)
-        except RequestFailed:
-            raise failure_of(response, "the server", is_write=True) from None
+        found = _written(response, Namespace)
         version = response.headers.get(b"kv-version", b"").decode("ascii", "replace")
         return Namespace(found.id, found.title, response.status == 201, version)
 
@@ -587,11 +615,16 @@ class Calls:
         read: Iterable[str] = (),
         write: Iterable[str] = (),
         write_only: Iterable[str] = (),
+        queue: Iterable[str] | None = None,
     ) -> Plan[SiteSettings]:
-        """Create a site, or replace all its rights. This needs an admin token."""
-        if any(isinstance(patterns, str) for patterns in (read, write, write_only)):
+        """Create a site, or replace all its rights. This needs an admin token.
+
+        Without `queue`, the site keeps that right. `queue=[]` withdraws it.
+        """
+        if any(isinstance(patterns, str) for patterns in (read, write, write_only, queue)):
             raise TypeError("each right must be a list of patterns, not one text")
-        rights = SiteRequest(tuple(read), tuple(write), tuple(write_only))
+        queued = UNSET if queue is None else tuple(queue)
+        rights = SiteRequest(tuple(read), tuple(write), tuple(write_only), queued)
         return _typed((yield from self.admin("PUT", _path("sites", name), rights)), SiteSettings)
 
     def remove_site(self, name: str) -> Plan[None]:
@@ -659,7 +692,11 @@ class Calls:
 
 
 def _path(kind: str, name: str) -> str:
-    return f"/{kind}/" + quote(name, safe="").replace(".", "%2E")  # `..` must not leave the path
+    return f"/{kind}{_last_segment(name)}"
+
+
+def _last_segment(name: str) -> str:
+    return "/" + quote(name, safe="").replace(".", "%2E")  # `..` must not leave the path
 
 
 def put_headers(
@@ -717,6 +754,24 @@ def _version(response: Response) -> WrittenVersion:
     version = WrittenVersion(response.headers[b"kv-version"].decode("ascii", "replace"))
     version.is_visible = response.headers.get(b"kv-visible") != b"pending"
     return version
+
+
+def _atomic_body(operations: Iterable[KeyOperation]) -> bytes:
+    return json.dumps([*map(operation_document, operations)]).encode("ascii")
+
+
+def _atomic_version(response: Response) -> WrittenVersion:
+    version = _version(response)
+    version.values = _written(response, dict[str, Any]).get("values", {})
+    return version
+
+
+def _written(response: Response, kind: type[T]) -> T:
+    """Return the answer to a write. An invalid one leaves the outcome unknown."""
+    try:
+        return _typed(_document(response), kind)
+    except RequestFailed:
+        raise failure_of(response, "the server", is_write=True) from None
 
 
 def _document(response: Response) -> dict[str, Any]:

@@ -52,7 +52,8 @@ class RequestFailed(KvError):
     def is_misdirected(self) -> bool:
         """Whether an edge or an old node has refused a request that another node may serve."""
         # The event that ends a watch has no status.
-        return self.status == 421 or self.code in {"namespace_not_held", "upgrade_required"}
+        codes = {"namespace_not_held", "upgrade_required", "write_not_found"}
+        return self.status == 421 or self.code in codes
 
     @property
     def is_missing_namespace(self) -> bool:

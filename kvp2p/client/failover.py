@@ -3,6 +3,7 @@
 Decides: a client stays with one node until this node fails, and then moves to the next. A request
 goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`. A
 request that an edge cannot serve goes to the next node, but the client stays with the edge.
+Queued writes stay with the edge that took the last one: it fails other calls while it is cut off.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
 the newest version that this client has written, so it shows that write at any node. If a recovery
 has dropped this version, the client forgets it.
@@ -30,6 +31,7 @@ PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
+_RESPOND_ASYNC: Final[Headers] = ((b"Prefer", b"respond-async"),)
 _LOG: Final = logging.getLogger("kvp2p.client")
 _UNSAFE_IN_TARGET: Final = re.compile('[^!-~]+|[#"<>`]')
 
@@ -58,6 +60,7 @@ class Nodes:
         self.retry_s = retry_s
         self.wait_for_rate = wait_for_rate
         self.current = 0  # the index of the node that gets the next request
+        self.queuing = 0  # the same for queued writes
         self.lag_s = 0  # of the node that has answered last
         self._written = b""  # versions are hex digits of one length, so they compare as text
 
@@ -113,6 +116,23 @@ class Nodes:
             self._written = version if is_later else max(self._written, version)
         return response
 
+    def queue(self, target: str, body: bytes) -> Plan[Response]:
+        """Send an atomic write that an edge may queue. Raises as `write` does."""
+        rounds = Rounds(self, self.retry_s, self.queuing)
+        try:
+            response = yield from self.write("POST", target, _RESPOND_ASYNC, body, rounds=rounds)
+        except OutcomeUnknown:
+            self.queuing = rounds.next_node
+            raise
+        if response.status == 202:
+            self.queuing = rounds.node
+        return response
+
+    def ask_outbox(self, method: str, rest: str) -> Plan[Response]:
+        """Send a request to /outbox plus `rest`. Members, and edges without the write, pass."""
+        rounds = Rounds(self, self.retry_s, self.queuing)
+        return self.ask(method, f"/outbox{rest}", is_write=method != "GET", rounds=rounds)
+
     def ask(
         self,
         method: str,
@@ -153,12 +173,12 @@ class Nodes:
 
 
 class Rounds:
-    """The attempts of one call. They begin at the client's current node."""
+    """The attempts of one call. They begin at the index `first`, or at the current node."""
 
-    def __init__(self, nodes: Nodes, retry_s: float) -> None:
+    def __init__(self, nodes: Nodes, retry_s: float, first: int | None = None) -> None:
         self._urls = nodes.urls
         self._wait_for_rate = nodes.wait_for_rate
-        self._node = nodes.current
+        self.node = nodes.current if first is None else first
         self.start_again(retry_s)
         self._failures = 0
         self._answer: RequestFailed | None = None  # the most informative failure so far
@@ -168,17 +188,17 @@ class Rounds:
         pause. So a watch pauses even if each of its connections brings an event before it ends.
         """
         self._failures = -1
-        self._misdirected: set[int] = set()  # the edges that cannot serve this call
+        self._misdirected: dict[int, RequestFailed] = {}  # the nodes that cannot serve this call
         self._pause_s = PAUSE_S_MIN
         self._deadline = time.monotonic() + retry_s
 
     @property
     def url(self) -> str:
-        return self._urls[self._node]
+        return self._urls[self.node]
 
     @property
     def next_node(self) -> int:
-        return (self._node + 1) % len(self._urls)
+        return (self.node + 1) % len(self._urls)
 
     def move_on(self, failure: RequestFailed) -> Plan[None]:
         """Move to the next node. When all nodes have failed, pause first, or raise a failure if the
@@ -187,11 +207,13 @@ class Rounds:
         Raise a refusal at once, unless another node may serve the request.
         """
         if failure.is_misdirected:
-            self._misdirected.add(self._node)
+            self._misdirected[self.node] = failure
         may_move = failure.is_misdirected and len(self._misdirected) < len(self._urls)
+        if failure.code == "edge_required" and not may_move:  # the answer of an edge says more
+            raise min(self._misdirected.values(), key=lambda other: other.code == "edge_required")
         if not (may_move or isinstance(failure, Unavailable)):
             raise failure
-        self._node = self.next_node
+        self.node = self.next_node
         self._failures += 1
         has_answer = self._answer is not None and self._answer.status
         if not may_move and (failure.status or not has_answer):

@@ -211,7 +211,8 @@ class StoreBeyondRepair(StoreCorrupt):
     def __init__(self, what: str) -> None:
         super().__init__(
             f"the store has damage that cannot be repaired: {what}. Check the disk. Then replace "
-            "this node by a new one or, if it is the only member, restore a backup"
+            "this node by a new one or, if it is the only member, restore a backup. At an edge "
+            "that queues writes, first try `kvp2p outbox export --dir`"
         )
 
 

@@ -677,3 +677,13 @@ TUNNELS_MAX: Final = 128  # that one edge keeps open for others; each takes two 
 # address, so the relay must keep places there for its other diallers.
 NEW_TUNNELS_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
 TUNNEL_HOPS_MAX: Final = 8  # relays in a row. This also ends a loop of relays. Guess.
+
+# --- the outbox of an edge
+OUTBOX_BYTES_DEFAULT: Final = 256 * 1024 * 1024  # a million writes of 150 bytes; guess
+OUTBOX_SESSIONS_MAX: Final = 16  # that the cluster keeps of one edge; guess
+OUTBOX_REFUSALS_MAX: Final = 16  # runs of refused writes that it keeps of one edge; guess
+OUTBOX_ROW_BYTES_MAX: Final = 9 * 1024  # both. It fits into an entry beside an atomic write
+OUTBOX_BATCH_WRITES_MAX: Final = 1_000  # guess
+OUTBOX_BATCH_BYTES_MAX: Final = 128 * 1024  # unless the batch has only one write; guess
+OUTBOX_APPLIED_RUNS_MAX: Final = 10_000  # runs of applied writes that an edge remembers; guess
+PUBLISHER_QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024  # batches that wait for their turn; guess

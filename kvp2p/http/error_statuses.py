@@ -67,6 +67,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "member_not_found": ErrorStatus(404, "no member has this id"),
     "edge_not_found": ErrorStatus(404, "no edge has this name"),
     "site_not_found": ErrorStatus(404, "no site has this name, or matches this pattern"),
+    "write_not_found": ErrorStatus(404, "the outbox of this edge has no write with this id"),
     "route_not_found": ErrorStatus(404, "the path is unknown"),
     "method_not_allowed": ErrorStatus(405, "the path does not have this method"),
     "request_timeout": ErrorStatus(408, "the request did not arrive in time", retryable=True),
@@ -74,8 +75,11 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "shortens_time": ErrorStatus(
         409, "backups or the archive would reach back less far; `may_shorten` allows that"
     ),
-    "upgrade_incomplete": ErrorStatus(409, "a member is too old for `finalize`, or is silent"),
+    "upgrade_incomplete": ErrorStatus(
+        409, "a feature needs `finalize`, or a member is too old for that, or silent"
+    ),
     "namespace_not_empty": ErrorStatus(409, "deleting a namespace with keys needs `?recursive`"),
+    "write_not_failed": ErrorStatus(409, "the queued write is neither rejected nor unknown"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
     "not_a_counter": ErrorStatus(
         409, "an increment finds no whole number, or would exceed 2^53 - 1"
@@ -93,6 +97,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "expectation_failed": ErrorStatus(417, "`Expect` is not `100-continue`"),
     "namespace_not_held": ErrorStatus(421, "this edge does not hold the namespace; ask a member"),
     "member_required": ErrorStatus(421, "this edge does not administer, or refuses this write"),
+    "edge_required": ErrorStatus(421, "a member has no outbox; ask the edge"),
     "upgrade_required": ErrorStatus(421, "the request needs a later release than this node has"),
     "overloaded": ErrorStatus(429, "too many requests are in progress", retryable=True),
     "too_many_writes": ErrorStatus(429, "the key was written a moment ago", retryable=True),
@@ -115,7 +120,10 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "bucket_unavailable": ErrorStatus(503, "the bucket did not store the value", retryable=True),
     "audit_log_unavailable": ErrorStatus(503, "the audit log is full", retryable=True),
     "http_version_not_supported": ErrorStatus(505, "the HTTP version is not supported"),
-    "disk_full": ErrorStatus(507, "the leader or a majority has no room", retryable=True),
+    "disk_full": ErrorStatus(
+        507, "the leader, a majority or the queuing edge has no room", retryable=True
+    ),
+    "outbox_full": ErrorStatus(507, "the outbox of this edge is at its limit", retryable=True),
     "outcome_unknown": ErrorStatus(504, "the write was not confirmed", applied="unknown"),
 }
 

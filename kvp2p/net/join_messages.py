@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Annotated, Final
 
 from kvp2p.core.data.edges import EdgeName, Key32
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.formats import (
     AccountField,
     ArrayStruct,
@@ -72,11 +73,15 @@ class Welcome(ArrayStruct, frozen=True, tag=8, forbid_unknown_fields=False):
 
 
 class EdgeWelcome(ArrayStruct, frozen=True, tag=12, forbid_unknown_fields=False):
-    """What a new edge needs to know. `enrolment` is an `Enrolment` in JSON. Nothing is secret."""
+    """What a new edge needs to know. `enrolment` is an `Enrolment` in JSON. Nothing is secret.
+
+    `replaced_outbox` is from the last report of the edge that it replaces.
+    """
 
     cluster: ClusterField
     account: AccountField
     enrolment: bytes
+    replaced_outbox: OutboxReport = OutboxReport()
 
 
 class JoinRefusal(ArrayStruct, frozen=True, tag=9, forbid_unknown_fields=False):

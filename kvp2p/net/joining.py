@@ -37,6 +37,7 @@ from typing import Final, NamedTuple, TypeVar
 import trio
 
 from kvp2p.core.data.edges import Enrolment
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.system_rows import decode_value
 from kvp2p.core.data.unknown_fields import later_format
 from kvp2p.core.errors import (
@@ -113,6 +114,7 @@ class JoinedEdge(NamedTuple):
     cluster: ClusterId
     account: AccountId
     enrolment: Enrolment
+    replaced_outbox: OutboxReport = OutboxReport()
 
 
 class _UnreachableError(LinkClosed):
@@ -262,7 +264,7 @@ async def _ask_as_edge(token: JoinToken, edge: EdgeRequest, transport: Transport
     enrolment = decode_value(welcome.enrolment, Enrolment)
     if enrolment is None:
         raise RemoteProtocolError("the enrolment is invalid")
-    return JoinedEdge(welcome.cluster, welcome.account, enrolment)
+    return JoinedEdge(welcome.cluster, welcome.account, enrolment, welcome.replaced_outbox)
 
 
 async def _check_authority(transport: Transport, token: JoinToken) -> None:

@@ -36,6 +36,7 @@ from kvp2p.core.limits import (
     HTTP_HEAD_TIMEOUT_SECONDS,
     HTTP_IDLE_TIMEOUT_SECONDS,
     MEMBERS_MAX,
+    OUTBOX_BYTES_DEFAULT,
     STORE_RESERVE_BYTES,
 )
 from kvp2p.core.member.settings import ReplicaSettings
@@ -89,6 +90,9 @@ class StoreSettings:
     #: Only for an edge: namespaces whose values of over 32 KiB it keeps in its cache, and not in
     #: its store. Each is an id, or a title in which `*` matches any text.
     cached_namespaces: tuple[str, ...] = ()
+    #: Only for an edge: room for queued writes that wait, or are rejected or unknown. Beyond it,
+    #: new ones get 507.
+    outbox_bytes_max: int = OUTBOX_BYTES_DEFAULT
 
     def __post_init__(self) -> None:
         if len(self.cached_namespaces) > EDGE_PATTERNS_MAX or not all(self.cached_namespaces):
@@ -97,6 +101,7 @@ class StoreSettings:
             )
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
         _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
+        _require_range("outbox_bytes_max", self.outbox_bytes_max, 0, MAP_BYTES_MAX)
         _require_range("cache_bytes_max", self.cache_bytes_max, 0, MAP_BYTES_MAX)
         _require_range(
             "backlog_bytes_max", self.backlog_bytes_max, BACKLOG_BYTES_MIN, MAP_BYTES_MAX

@@ -175,9 +175,15 @@ class LmdbTables:
 
     # --- whole tables, in spite of damage
 
-    def is_intact(self, table: str, key: bytes, stored: bytes) -> bool:
-        """Return whether a stored record can be read."""
-        return intact_value(table, key, stored) is not None
+    def readable_value(self, table: str, key: bytes, stored: bytes) -> bytes | None:
+        """Return the value of a stored record, or None if it is damaged."""
+        return intact_value(table, key, stored)
+
+    def intact_records(self, table: str) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the keys and values of a table, without the damaged records."""
+        for key, stored in self._cursor(table):
+            if (value := self.readable_value(table, key, stored)) is not None:
+                yield key, value
 
     def damaged_records(self, table: str, *, removes: bool = False) -> Iterator[DamagedRecord]:
         """Iterate over the damaged records of a table. This makes no search, so it finds all."""
@@ -186,7 +192,7 @@ class LmdbTables:
         waiting: list[DamagedRecord] = []  # for the next intact key
         cursor.first()
         while key := cursor.key():
-            if self.is_intact(table, key, stored := cursor.value()):
+            if self.readable_value(table, key, stored := cursor.value()) is not None:
                 yield from (record._replace(before=key) for record in waiting)
                 after = key
                 waiting = []

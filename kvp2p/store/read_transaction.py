@@ -14,6 +14,7 @@ from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable, OutboxTotals, WriteId
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import (
@@ -42,6 +43,7 @@ from kvp2p.core.state.store_port import (
 from kvp2p.store.tables import backlog, history, layout, meta
 from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, scan_rows, split_key
 from kvp2p.store.tables.meta import Decoded, Field, cached_field
+from kvp2p.store.tables.store_format import format_in
 
 T = TypeVar("T")
 
@@ -252,6 +254,21 @@ class StoreReadTransaction:
 
     def kept_deltas(self) -> Iterator[KeptDelta]:
         return starmap(layout.decode_kept_delta, self.tables.scan(layout.DELTAS))
+
+    @property
+    def has_outbox(self) -> bool:
+        return format_in(self.tables).version >= OUTBOX_CLUSTER_VERSION
+
+    @property
+    def outbox_totals(self) -> OutboxTotals:
+        return self._fact(meta.OUTBOX_TOTALS)
+
+    def outbox(self, table: OutboxTable, start: bytes = b"") -> Iterator[tuple[WriteId, bytes]]:
+        for write, stored in self.tables.scan(table.value, start):
+            yield WriteId(bytes(write)), stored
+
+    def outbox_count(self, table: OutboxTable) -> int:
+        return self.tables.count(table.value)
 
     def expiring(self, after: bytes = b"") -> Iterator[tuple[bytes, RowKey]]:
         for place, full_key in self.tables.scan(layout.EXPIRY, after, after=bool(after)):

@@ -19,10 +19,11 @@ from msgspec import structs
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
-from kvp2p.core.data.edges import EdgeProgress, Enrolment
+from kvp2p.core.data.edges import SESSIONS_PREFIX, EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.outbox import OutboxTable, OutboxTotals, WriteId
 from kvp2p.core.data.row import (
     ROW_EXPIRY,
     ROW_VERSION,
@@ -102,6 +103,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         "_backlog_limit",
         "_cache",
         "_changed_facts",
+        "_changed_system_keys",
         "_changed_totals",
         "_history_bytes_before",
         "_history_bytes_max",
@@ -124,6 +126,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._history_bytes_before = self.history_bytes
         self._changed_facts: dict[bytes, Field[Any]] = {}
         self._stored_tail: Tail | None = None  # what the table has, if the tail has changed since
+        self._changed_system_keys: set[bytes] = set()
         self._changed_totals: dict[NamespaceId, None] = {}
         # A cache of the rows that this transaction has read or written: applying an entry reads its
         # row, and the row of its namespace, several times.
@@ -174,6 +177,7 @@ class StoreWriteTransaction(StoreReadTransaction):
             self.tables.put(layout.LONG_KEYS, layout.long_key(full_key), row)
         rows[full_key] = row
         if namespace == SYSTEM_NAMESPACE:
+            self._changed_system_keys.add(key)
             copy = layout.encode_keyed_row(namespace, key, row)
             self.tables.put(layout.SYSTEM_COPIES, short_hash(full_key), copy)
             if key == CLUSTER_VERSION_KEY:  # the next row may already need the new format [I13]
@@ -207,6 +211,7 @@ class StoreWriteTransaction(StoreReadTransaction):
             return
         self.drop_record_of_row(full_key)
         if namespace == SYSTEM_NAMESPACE:
+            self._changed_system_keys.add(key)
             self.tables.delete(layout.SYSTEM_COPIES, short_hash(full_key))
         self._index(full_key, before, None)
 
@@ -403,6 +408,16 @@ class StoreWriteTransaction(StoreReadTransaction):
         dropped = {*older, *(key for key, _ in scan(layout.DELTAS, end))}
         self.tables.delete_many(layout.DELTAS, sorted(dropped))
 
+    def put_in_outbox(self, table: OutboxTable, items: Sequence[tuple[WriteId, bytes]]) -> None:
+        if items:
+            self.tables.put_many(table.value, items)
+
+    def remove_from_outbox(self, table: OutboxTable, writes: Sequence[WriteId]) -> None:
+        self.tables.delete_many(table.value, writes)
+
+    def set_outbox_totals(self, totals: OutboxTotals) -> None:
+        self._set_fact(meta.OUTBOX_TOTALS, totals)
+
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         self.tables.put(layout.CHUNKS, chunk + layout.CONTENT_MARK, content)
 
@@ -573,9 +588,22 @@ class StoreWriteTransaction(StoreReadTransaction):
                 self.tables.delete(layout.HASHES, namespace)
             else:
                 self.tables.put(layout.HASHES, namespace, layout.encode_totals(totals))
+        if self._changed_system_keys or SYSTEM_NAMESPACE in self._changed_totals:
+            self._flush_generation()
         self._changed_facts.clear()
         self._changed_totals.clear()
         return self._cache
+
+    def _flush_generation(self) -> None:
+        name = meta.STEADY_GENERATION.name
+        keys, self._changed_system_keys = self._changed_system_keys, set()
+        is_steady = bool(keys) and all(key.startswith(SESSIONS_PREFIX) for key in keys)
+        was_steady = self.tables.get(META, name) is not None
+        if is_steady and not was_steady and self.has_outbox:
+            totals = self.tables.get(layout.HASHES, SYSTEM_NAMESPACE) or b""
+            self.tables.put(META, name, short_hash(totals))
+        elif was_steady and not is_steady:
+            self.tables.delete(META, name)
 
 
 def initialize_store(tables: WritableTables, identity: Identity, *, bootstrapped: bool) -> None:

@@ -6,11 +6,13 @@ import os
 import random
 import signal
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvp2p.core.data.edges import REWIND_KEY
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.store.reads.replica import Replica
@@ -84,10 +86,31 @@ def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli:
     assert cli("edge", "remove", "oslo-a", "oslo-c", "oslo-a", "--yes").status == 0
     assert [edge["name"] for edge in listed(cli, "--site", "oslo")] == ["oslo-b"]
     assert "has edges, such as oslo-b" in cli("site", "remove", "oslo", "--yes").err
-    assert "oslo\t1 unconfirmed\tsettings, menu-*\t-\t-\n" in cli("site", "list").out.decode()
+    assert "oslo\t1 unconfirmed\tsettings, menu-*\t-\t-\t-\n" in cli("site", "list").out.decode()
     assert "use --yes" in cli("site", "remove", "oslo", "--with-edges").err
     assert cli("site", "remove", "oslo", "--with-edges", "--yes").status == 0
     assert (listed(cli, "--site", "oslo"), b"oslo" in cli("site", "list").out) == ([], False)
+
+
+def test_removal_and_replacement_warn_of_writes_that_another_member_knows_of(
+    cli: Cli, tmp_path: Path
+) -> None:
+    busy = SampleEdge("busy", "riga", "n1", "n1", outbox=OutboxReport(3, 1, 300_000))
+    add(cli, busy, SampleEdge("idle", "riga", "n1", "n1"))
+    writes = "3 waiting for 5 min, 1 failed"
+    assert f"\t{writes}\t" in cli("edge", "list", "--site", "riga").out.decode()
+    assert f"Their queued writes: {writes}." in cli("status").err
+    warning = f"busy has reported queued writes: {writes}."
+    for command in (("edge", "remove", "busy", "idle"), ("site", "remove", "riga", "--with-edges")):
+        unconfirmed = cli(*command).err
+        assert (warning in unconfirmed, unconfirmed.count("Warning")) == (True, 1)
+    token = cli("join-token", "create", "--site", "riga", "--uses", "2", "--json").document
+    for name in ("busy", "idle"):
+        done = cli(
+            "init", "--dir", f"{tmp_path}/{name}", "--join", token["join_token"], "--replace"
+        )
+        assert done.status == 0, done.err
+        assert warning in done.err if name == "busy" else "Warning" not in done.err
 
 
 def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:

@@ -11,7 +11,7 @@ import pytest
 from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.errors import JoinIncomplete, StoreFull
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId
-from kvp2p.net.joining import JoinToken
+from kvp2p.net.joining import JoinedEdge, JoinToken
 from kvp2p.server.offline import data_directory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
@@ -20,7 +20,7 @@ from tests.net.test_joining import ENROLMENT
 
 Run = Callable[..., Any]
 EDGE_TOKEN = JoinToken("127.0.0.1:1", bytes(32), bytes(32), is_for_edges=True).text
-JOINED_EDGE = (ClusterId(b"c" * 16), AccountId(b"a" * 16), ENROLMENT)
+JOINED_EDGE = JoinedEdge(ClusterId(b"c" * 16), AccountId(b"a" * 16), ENROLMENT)
 
 
 def test_init_creates_a_cluster_and_stores_its_first_token(kvp2p: Run, tmp_path: Path) -> None:

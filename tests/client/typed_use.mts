@@ -16,6 +16,8 @@ await kv.putMany("n", new Map([["k", "v"]]));
 await kv.putMany("n", [{ key: "k", value: "v", ifExists: false }]);
 await kv.deleteMany("n", ["k"]).catch((error) => error instanceof BatchIncomplete && error.refused);
 await kv.wait("n", version, { site: "b*", onProgress: ({ missing }) => missing[0]?.silentMs });
+const sale = await kv.queue("n", [{ op: "increment", key: "k" }]);
+if ("id" in sale) await kv.write("n", (await kv.queuedWrite(sale.id)).operations);
 const mirror: Mirror = await kv.mirror("n", "flags/", { file: "flags.json" });
 mirror.onChange((changes) => changes.get("k")?.json());
 for (const [key, value] of mirror) key.concat(value.text());
@@ -28,3 +30,5 @@ mirror.get("k").text();
 await kv.put("n", "k", { a: 1 });
 // @ts-expect-error: a put needs a value
 await kv.write("n", [{ op: "put", key: "k" }]);
+// @ts-expect-error: a queued write has no version
+sale.version;

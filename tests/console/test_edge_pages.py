@@ -8,13 +8,15 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from kvp2p import Client
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.shown import Fetching
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import ATTACK, Node
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 from tests.console.person import accessibility_faults, confirm, row_with
 from tests.system.cluster.rig import Cluster, running_cluster
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long
 EDGES = sample_mesh(("n1", "n2", "n3"), 500, 20)
@@ -94,6 +96,26 @@ def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
     row_with(page, "edges to bergen").get_by_role("button").click()
     confirm(page, "Revoke")
     expect(page.get_by_text("0 usable join tokens.")).to_be_visible()
+
+
+def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
+    page: Page, node: Node, cluster: Cluster
+) -> None:
+    busy = [SampleEdge("busy", "riga", "n1", "n1", outbox=OutboxReport(3, 1, 300_000))]
+    admit(cluster.node("n1"), busy)
+    report(cluster.state.nodes, busy)
+    with Client(node.data_url, node.token, retry_s=WAIT_S) as admin:
+        admin.set_site("riga", queue=["orders-1"])
+    sign_in(page, node.data_url, node.token, "sites")
+    page.get_by_role("searchbox").fill("riga")
+    expect(row_with(page, "riga")).to_contain_text("orders-1")
+    link(page, "riga").click()
+    writes = "3 waiting for 5 min, 1 failed"
+    expect(page.get_by_role("region", name="Tree of edges")).to_contain_text(writes)
+    link(page, "Edges").first.click()
+    expect(row_with(page, "busy")).to_contain_text(writes)
+    button(page, "Remove busy").click()
+    expect(page.get_by_role("dialog")).to_contain_text(f"reported queued writes: {writes}")
 
 
 def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(

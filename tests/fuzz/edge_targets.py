@@ -35,7 +35,7 @@ from kvp2p.core.data.system_rows import encode_value, namespace_key
 from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import MS, dialler_context
 from kvp2p.core.edges.edge.machine import EdgeMachine
-from kvp2p.core.edges.edge.store import apply_edge_batch, summarize_edge
+from kvp2p.core.edges.edge.store import apply_store_batch, summarize_edge
 from kvp2p.core.edges.link_flow import LinkFlow
 from kvp2p.core.edges.messages import (
     EdgeMessage,
@@ -319,7 +319,7 @@ class _Scene:
                     yield True, PersistFailed(ticket, "the disk is full")
                     return
                 with self._store.write() as txn:
-                    result = apply_edge_batch(txn, batch)
+                    result = apply_store_batch(txn, batch)
                 yield True, events.Stored(ticket, result)
             case events.ServeSlice(link=link, request=request):
                 with self._store.read() as reader:
@@ -377,6 +377,8 @@ def _examples() -> list[EdgeMessage]:
         messages.WriteRequest(1, 2, operations, Acknowledge.DEFAULT, b"t"),
         messages.UploadChunk(1, 2, _CHUNK),
         messages.UploadEnd(2),
+        messages.OutboxRequest(bytes(16), 1, (("ab", (Put(_MENU, b"k", b"v", is_atomic=True),)),)),
+        messages.OutboxResponse(None, "overloaded", "wait"),
         messages.WriteResponse(1_002, cbor.encode(encode_outcome(Outcome(Ending.ACKED)))),
     ]
 

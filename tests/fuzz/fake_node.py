@@ -19,7 +19,8 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import Version
 from kvp2p.runtime.ipc.messages import ReadinessReport
-from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeCallback
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import OutcomeCallback
 
 _DONE: Final = Outcome(Ending.ACKED, version=Version(b"\x01" * 20))
 

@@ -22,10 +22,12 @@ from kvp2p.core.data.operations import (
     Delete,
     DeleteNamespace,
     Operation,
+    OutboxHead,
     Put,
     RenameNamespace,
     UndeleteNamespace,
     encode_amount,
+    is_atomic,
 )
 from kvp2p.core.data.row import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.voters import VoterId
@@ -242,12 +244,15 @@ class ValueGenerator:
         """Return the operations of a write. A write without any is a linearizable read."""
         operations = [self._operation() for _ in range(self.one_of(0, 1, 1, 1, 2, 3))]
         share = self.one_of(0.0, 0.0, 0.5, 1.0)  # only a write that is all atomic is valid
-        return tuple(
+        write = tuple(
             self._atomic(operation)
             if _may_be_atomic(operation) and self.chance(share)
             else operation
             for operation in operations
         )
+        if write and all(map(is_atomic, write)) and self.chance(0.2):
+            return OutboxHead("till", bytes(32), bytes(16), 1, (1,) * len(write)), *write
+        return write
 
     def _atomic(self, operation: Put | Delete) -> Operation:
         if isinstance(operation, Put) and self.chance(0.3):

@@ -25,7 +25,7 @@ from scripts.programs import ROOT
 from scripts.programs.cluster.ports import choose_ports
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import add_result, json_type
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
 from tests.waiting import wait_until
 
 _TYPE_FIELD: Final = "$type"
@@ -228,9 +228,16 @@ def _use_directories(recorder: Recorder, folder: Path) -> None:
 
 def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     run = recorder.run
-    run("site set", "shop --read 'menu*' --write unknown")
+    run("site set", "shop --read 'menu*' --write unknown --queue menu")
     edge = cluster.add_edge("till", site="shop")
-    run("status", f"--url {edge.url} --token {edge.token}")
+    at_edge = f"--url {edge.url} --token {edge.token}"
+    run("status", at_edge)
+    run("put", f"menu sale 1 --queue {at_edge}")
+    run("delete", f"menu sale --queue {at_edge}")
+    run("outbox retry", f"{rejected_write(edge, 'absent')} {at_edge}")
+    run("outbox drop", f"{rejected_write(edge, 'absent')} --yes {at_edge}")
+    run("outbox list", at_edge)
+    run("outbox export", at_edge)
     run("edge set", "till --forget-after 3600")
     run("edge list")
     run("site list")

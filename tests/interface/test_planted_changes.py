@@ -169,7 +169,7 @@ def test_change_of_a_table_is_judged(
         ('"maximum":1000,', '"maximum":2000,', None),
         ('"no_leader",', '"no_leader","queue_full",', None),
         ('"list_complete":{', '"queued":{"type":"integer"},"list_complete":{', None),
-        ('"207":', '"202":{},"207":', None),
+        ('"207":', '"203":{},"207":', None),
     ],
 )
 def test_change_of_the_http_api_is_judged(old: str, new: str, expected: str | None) -> None:

@@ -164,6 +164,8 @@ class Simulation:
             self._violations.append(Violation("L", str(failure)))
 
     def _check(self) -> None:
+        for feature in self.features.values():
+            self.cluster.history.extend(feature.last_records())
         self.cluster.history.extend(
             self.cluster.final_records(self._reunited_ns, is_purged=self._is_purged)
         )

@@ -32,6 +32,8 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry, Purge
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.outbox import OutboxTotals, WriteId
+from kvp2p.core.data.outbox_sessions import RefusedRun, SessionProgress, SessionsRow
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.system_rows import Permission, decode_value, encode_value
@@ -173,7 +175,17 @@ SYSTEM_ROWS = {
             provenance=PROVENANCE,
         )
     ),
-    "site": system_row(sites.SiteRow(sites.Rights(("menu-*",), ("till",), ("sales",)), PROVENANCE)),
+    "site": system_row(
+        sites.SiteRow(sites.Rights(("menu-*",), ("till",), ("sales",), ("orders",)), PROVENANCE)
+    ),
+    "sessions": system_row(
+        SessionsRow(
+            KEY,
+            (SessionProgress(b"s" * 16, upto=4, unknown_upto=1),),
+            (RefusedRun(b"s" * 16, first=2, last=3, code="forbidden", message=b"why"),),
+            dropped_upto=b"d" * 16,
+        )
+    ),
     "signing": system_row(edges.SigningRow(KEY, (SUCCESSION,), occasion=b"occasion", withheld=1)),
     "archive": system_row(
         ArchiveRow(
@@ -231,6 +243,7 @@ SYSTEM_ROWS = {
 META_VALUES = {
     "identity": meta_value(meta.IDENTITY, Identity(CLUSTER, ACCOUNT, NODE, "n1")),
     "epoch": meta_value(meta.EPOCH, Epoch(id=EpochId(b"eeee"), forks=(EARLIER,))),
+    "outbox": meta_value(meta.OUTBOX_TOTALS, OutboxTotals(1, WriteId(b"w" * 24))),
     "purged": meta_value(meta.PURGED, Purged(position=LATER, expired_s=1)),
     "history": meta_value(
         meta.HISTORY_TOTALS, HistoryTotals(kept=1, unordered_upto=LATER, start=Stamp(2))
@@ -264,6 +277,7 @@ META_VALUES = {
             certificate=b"signed",
             neighbours=(edges.Address(name="till", url="wss://till"),),
             refusal="removed",
+            voided=b"voided",
         ),
     ),
     "edge_progress": meta_value(

@@ -5,6 +5,7 @@ Keeps true: `remove` removes nothing if one of the named edges is unknown.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Final
 
 from msgspec import to_builtins
@@ -13,7 +14,14 @@ from kvp2p.cli.failures import usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.status.edges import LIST_COLUMNS, describe_edges, edge_row, some_of
+from kvp2p.client.admin_documents import EdgeInfo
+from kvp2p.client.status.edges import (
+    LIST_COLUMNS,
+    describe_edges,
+    edge_row,
+    outbox_warning,
+    some_of,
+)
 from kvp2p.client.status.wording import counted, shown_duration
 
 _NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
@@ -39,6 +47,7 @@ def list_edges(
     UPSTREAM      the member or the edge from which it gets new writes
     LAG           how far it was behind at its last report, or ? if that report is too old
     LAST CONTACT  the age of its last report. Members keep reports only in memory
+    OUTBOX        its queued writes at that report, and for how long the first had waited
 
     Each edge reports these itself. An edge with an old or unknown signing key is never current.
 
@@ -70,16 +79,17 @@ def remove(
 
     They get no further writes, neither from members nor from other edges. They keep the data
     that they have, and go on answering reads. If a machine was stolen, also revoke the tokens
-    that its clients have used.
+    that its clients have used. The command warns if an edge has reported queued writes.
 
     Example:
       kvp2p edge remove till-1 till-2
     """
     names = list(dict.fromkeys(names))
     with session.client() as client:
-        known = {edge.name for edge in client.edges().edges}
+        known = {edge.name: edge for edge in client.edges().edges}
     if unknown := [name for name in names if name not in known]:
         usage(f"no edge has the name {unknown[0]!r}; nothing was removed. See `kvp2p edge list`")
+    warn_of_outboxes(known[name] for name in names)
     if not yes:
         chosen = some_of(names, len(names))
         confirm(f"Remove {chosen} from the cluster for good?", "nothing was removed")
@@ -90,6 +100,13 @@ def remove(
                 say(f"Removed {name}.")
     if session.as_json:
         print_json({"removed": names})
+
+
+def warn_of_outboxes(edges: Iterable[EdgeInfo]) -> None:
+    """Name the queued writes that the removal of these edges would leave behind."""
+    for edge in edges:
+        if warning := outbox_warning(edge.name, edge.outbox):
+            say(warning)
 
 
 @with_session

@@ -30,7 +30,7 @@ from typing import IO, Annotated, Any, Final
 from urllib.parse import unquote_to_bytes
 
 from kvp2p.cli.commands.wait import PlannedWait, Site, Timeout, Waits, plan_wait
-from kvp2p.cli.failures import not_written, refused, usage
+from kvp2p.cli.failures import UNKNOWN, Failure, not_written, refused, usage
 from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
@@ -45,11 +45,17 @@ from kvp2p.cli.session import (
     with_session,
 )
 from kvp2p.cli.standard_streams import finish_output, parts_of
-from kvp2p.client import FileChanged, KeyInfo, WrittenVersion
+from kvp2p.client import FileChanged, KeyDelete, KeyInfo, KeyPut, Queued, WrittenVersion
 from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN, VALUE_BYTES_MAX
+from kvp2p.core.limits import (
+    ATOMIC_BYTES_MAX,
+    EXPIRES_AT_MAX,
+    EXPIRES_IN_MAX,
+    TTL_SECONDS_MIN,
+    VALUE_BYTES_MAX,
+)
 from kvp2p.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
 
@@ -69,6 +75,10 @@ Prefix = Annotated[str, Option(help="Only keys with this prefix.")]
 ExpiresIn = Annotated[
     int | None,
     Option(help="Seconds until the key expires.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX),
+]
+Queues = Annotated[
+    bool,
+    Option("--queue", help="At an edge: queue the write, also without an uplink. Print its id."),
 ]
 IfVersion = Annotated[
     str | None, Option(help="Write only if the key has this version.", metavar="VERSION")
@@ -169,6 +179,7 @@ def put(
         bool, Option("--if-absent", help="Write only if the key does not exist.")
     ] = False,
     encoded: Encoded = False,
+    queues: Queues = False,
     waits: Waits = False,
     site: Site = None,
     timeout: Timeout = None,
@@ -178,11 +189,15 @@ def put(
     The version appears when a majority of the voters has the value on disk. With --wait, the
     exit code is 1 if the value is stored, but has not reached all nodes in time.
 
+    With --queue, the write is only on the disk of the edge, and reads do not show it yet. It may
+    have 192 KiB. A member just does the write.
+
     Examples:
       kvp2p put settings theme dark
       kvp2p put images logo.png --file logo.png --metadata '{"by":"ada"}'
       kvp2p put site app.js --file app.js.gz --content-encoding gzip --cache-control max-age=60
       kvp2p put prices milk 1.09 --wait --timeout 120
+      kvp2p put orders till-1/1042 420 --queue
       date | kvp2p put settings started
       kvp2p put locks job-7 mine --if-absent --expires-in 3600
       kvp2p put videos intro --file intro.mp4      up to 25 MiB
@@ -194,6 +209,8 @@ def put(
         usage("use either --if-version or --if-absent, not both")
     if expires_in is not None and expires_at is not None:
         usage("use either --expires-in or --expires-at, not both")
+    if queues and waits:
+        usage("use either --queue or --wait, not both")
     check_version("--if-version", if_version)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
@@ -201,25 +218,25 @@ def put(
     namespace = wait.namespace if wait else namespace
     with (
         open_source(value, file) as (source_name, source),
+        _fitting_advice(queues=queues),
         session.client() as client,
         _progress("writing") as on_progress,
     ):
         if content_type is None and file is not None:
             content_type = guessed_type(file, source, is_compressed=bool(content_encoding))
-        headers = _value_headers(content_type, content_encoding, cache_control)
+        options: dict[str, Any] = {
+            "metadata": parsed,
+            "headers": _value_headers(content_type, content_encoding, cache_control),
+            "expires_in_s": expires_in,
+            "expires_at": expires_at,
+            "if_version": if_version,
+            "if_exists": False if if_absent else None,
+        }
         try:
-            version = client.put(
-                namespace,
-                name,
-                source,
-                metadata=parsed,
-                headers=headers,
-                expires_in_s=expires_in,
-                expires_at=expires_at,
-                if_version=if_version,
-                if_exists=False if if_absent else None,
-                on_progress=on_progress,
-            )
+            if queues:
+                version = client.queue(namespace, [KeyPut(name, _queued_value(source), **options)])
+            else:
+                version = client.put(namespace, name, source, on_progress=on_progress, **options)
         except FileChanged:
             usage(f"{source_name} changed its size while it was read; nothing was stored")
         except OSError as error:
@@ -239,6 +256,7 @@ def delete(
     ] = None,
     is_dry_run: DryRun = False,
     yes: Yes = False,
+    queues: Queues = False,
     waits: Waits = False,
     site: Site = None,
     timeout: Timeout = None,
@@ -253,6 +271,8 @@ def delete(
       kvp2p delete settings theme --if-version 000000010193...
       kvp2p delete logs --prefix 2025- --dry-run
     """
+    if queues and (waits or prefix is not None):
+        usage("--queue works without --wait and --prefix")
     if prefix is not None:
         if key is not None or if_version is not None or encoded:
             usage("--prefix works without KEY, --if-version and --encoded")
@@ -266,9 +286,34 @@ def delete(
     check_version("--if-version", if_version)
     name = key_of(key, encoded=encoded)
     wait = plan_wait(session, namespace, site, timeout, waits=waits)
-    with session.client() as client:
-        version = client.delete(wait.namespace if wait else namespace, name, if_version=if_version)
+    namespace = wait.namespace if wait else namespace
+    with _fitting_advice(queues=queues), session.client() as client:
+        if queues:
+            version = client.queue(namespace, [KeyDelete(name, if_version=if_version)])
+        else:
+            version = client.delete(namespace, name, if_version=if_version)
     _print_version(session, version, wait)
+
+
+def _queued_value(source: IO[bytes]) -> bytes:
+    value = source.read(ATOMIC_BYTES_MAX + 1)
+    if len(value) > ATOMIC_BYTES_MAX:
+        message = f"the value is too large for --queue; the limit is {ATOMIC_BYTES_MAX} bytes"
+        raise refused("value_too_large", message)
+    return value
+
+
+@contextmanager
+def _fitting_advice(*, queues: bool) -> Iterator[None]:
+    """Replace the advice that is wrong for a queued write."""
+    try:
+        yield
+    except Failure as failure:
+        if queues and failure.status == UNKNOWN:
+            failure.advice = "Before you retry, check `kvp2p outbox list`, and then the key."
+        elif queues and failure.code == "disk_full":
+            failure.advice = "Nothing was written. Free some space on that disk."
+        raise
 
 
 def _delete_prefix(
@@ -386,7 +431,15 @@ def value_fields(value: bytes) -> dict[str, Any]:
         return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
 
 
-def _print_version(session: Session, version: WrittenVersion, wait: PlannedWait | None) -> None:
+def _print_version(
+    session: Session, version: WrittenVersion | Queued, wait: PlannedWait | None
+) -> None:
+    if isinstance(version, Queued):
+        if not session.as_json:
+            sys.stdout.write(shown(version.id) + "\n")
+        text = f"Queued at {version.edge}. Reads show the write when the leader has applied it."
+        report(session, {"id": version.id, "edge": version.edge}, text)
+        return
     document: dict[str, object] = {"version": version, "visible": version.is_visible}
     if session.as_json:
         print_json(wait.after_write(version, document) if wait else document)

@@ -17,6 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Final
 
+from msgspec import structs
+
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.file_arguments import path_only
@@ -24,6 +26,8 @@ from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, un
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.cli.standard_streams import exiting_on_signals
+from kvp2p.client import OutboxSummary
+from kvp2p.client.status.edges import outbox_warning
 from kvp2p.client.status.wording import shown_size
 from kvp2p.net.tls.names import advice_on_missing
 
@@ -124,7 +128,8 @@ def init(
     the node is a member or an edge, and the site of an edge.
 
     The name of an edge must be unique in its cluster. With --replace, the edge that has the name
-    is removed in the same write, and gets no further data.
+    is removed in the same write, and gets no further data. If it has reported queued writes, the
+    command says so afterwards. `kvp2p edge list` shows them before.
 
     Examples:
       kvp2p init --dir ./n1 --host 10.0.0.1
@@ -162,6 +167,9 @@ def init(
         else:
             with _unknown_if_interrupted("if the token was used already, create a new one"):
                 created = create_member(directory, name, join, settings)
+    left = created.replaced_outbox
+    if left and (left.waiting or left.failed):
+        say(outbox_warning(f"the old {name}", OutboxSummary(**structs.asdict(left))))
     document: dict[str, Any] = {
         "cluster_id": created.cluster_id.hex(),
         "account_id": created.account_id.hex(),

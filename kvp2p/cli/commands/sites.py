@@ -9,12 +9,14 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import msgspec
 
 from kvp2p.cli.bulk_writes import batches_of
+from kvp2p.cli.commands.edges import warn_of_outboxes
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.file_arguments import file_or_dash, open_input
 from kvp2p.cli.output import confirm, print_table, say
@@ -22,7 +24,7 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import EdgeList, SiteSettings
 from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
-from kvp2p.client.status.edges import shown_rights, some_of
+from kvp2p.client.status.edges import patterns_by_right, shown_rights, some_of
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
 from kvp2p.core.data.sites import NO_RIGHTS, Rights
@@ -38,7 +40,7 @@ _Name = Annotated[str, Argument(metavar="SITE", help="Name of the site.")]
 
 
 class _Change(NamedTuple):
-    """The rights of a site before and after an import. None: the site does not exist."""
+    """The rights of a site before and after a command. None: the site does not exist."""
 
     name: str
     before: Rights | None
@@ -47,6 +49,11 @@ class _Change(NamedTuple):
     @property
     def action(self) -> str:
         return "create" if self.before is None else "remove" if self.after is None else "change"
+
+    @property
+    def concerns_queue(self) -> bool:
+        """Whether the request must name that right. Members of 0.1.0 reject its field."""
+        return any(rights.queue for rights in (self.before, self.after) if rights)
 
 
 @with_session
@@ -64,6 +71,10 @@ def change(
         list[str] | None,
         Option(metavar="PATTERN", help="Pass on writes to these, but never hold them. Repeatable."),
     ] = None,
+    queue: Annotated[
+        list[str] | None,
+        Option(metavar="PATTERN", help="Like --write, and also queue writes to these. Repeatable."),
+    ] = None,
 ) -> None:
     """Create a site, or replace all its rights. They apply to each of its edges.
 
@@ -73,17 +84,26 @@ def change(
     The edges fetch their new namespaces, and delete the others. An edge that is away does this when
     it returns. A write through an edge also needs a token that permits it.
 
+    With --queue, only the edge checks that token. So a stolen edge can write these namespaces
+    until you remove it. If you withdraw the right, the writes that still wait are rejected.
+
     Examples:
       kvp2p site set berlin --read common --read prices --write shop-berlin
       kvp2p site set paris --read 'menu-*' --write-only sales
+      kvp2p site set oslo --read prices --queue orders-oslo
     """
-    rights = Rights(tuple(read or ()), tuple(write or ()), tuple(write_only or ())).normalized()
+    given = (tuple(patterns or ()) for patterns in (read, write, write_only, queue))
+    rights = Rights(*given).normalized()
     _require_valid(name, rights)
-    with session.client() as client:
+    with _naming_the_upgrade(), session.client() as client:
         before = _rights_by_name(client.sites(linearizable=True)).get(name, NO_RIGHTS)
         unmatched = _unmatched(client, [rights])
         site = client.set_site(
-            name, read=rights.read, write=rights.write, write_only=rights.write_only
+            name,
+            read=rights.read,
+            write=rights.write,
+            write_only=rights.write_only,
+            queue=rights.queue if _Change(name, before, rights).concerns_queue else None,
         )
     if session.as_json:
         print_json({**msgspec.to_builtins(site), "unmatched": unmatched})
@@ -118,11 +138,14 @@ def list_sites(session: Session) -> None:
         (
             site.name,
             states.get(site.name, "none"),
-            *(", ".join(patterns) or "-" for patterns in (site.read, site.write, site.write_only)),
+            *(
+                ", ".join(patterns) or "-"
+                for patterns in (site.read, site.write, site.write_only, site.queue)
+            ),
         )
         for site in sites
     )
-    print_table(("SITE", "EDGES", "READ", "WRITE", "WRITE-ONLY"), rows, folds="READ")
+    print_table(("SITE", "EDGES", "READ", "WRITE", "WRITE-ONLY", "QUEUE"), rows, folds="READ")
     if not sites:
         say("The cluster has no sites. To create one: kvp2p site set --help")
 
@@ -144,7 +167,9 @@ def remove(
       kvp2p site remove berlin --with-edges
     """
     with session.client() as client:
-        edges = [edge.name for edge in client.edges(site=name).edges] if with_edges else []
+        found = client.edges(site=name).edges if with_edges else []
+    warn_of_outboxes(found)
+    edges = [edge.name for edge in found]
     if not yes:
         also = f" and its edges {some_of(edges, len(edges))}" if edges else ""
         confirm(f"Remove the site {name}{also} for good?", "nothing was removed")
@@ -175,6 +200,7 @@ def import_sites(
       read = ["common", "prices"]
       write = ["shop-berlin"]
       write_only = ["sales"]
+      queue = ["orders-berlin"]
 
     An invalid file changes nothing. Up to 128 sites change in one atomic write. If a later write
     fails, the command says how far it got; run it again. --prune removes only sites without edges.
@@ -200,10 +226,19 @@ def import_sites(
         rows = ((step.action, step.name, _difference(step)) for step in changes)
         print_table(("ACTION", "SITE", "RIGHTS"), rows, folds="RIGHTS")
     if not dry_run:
-        _apply(session, changes)
+        with _naming_the_upgrade():
+            _apply(session, changes)
     kept = [] if prune else [site.name for site in absent]
     if session.as_json:
-        listed = [{"action": step.action, **step._asdict()} for step in changes]
+        listed = [
+            {
+                "action": step.action,
+                "name": step.name,
+                "before": _as_in_file(step.before),
+                "after": _as_in_file(step.after),
+            }
+            for step in changes
+        ]
         document = {"dry_run": dry_run, "changes": listed, "kept": kept, "unmatched": unmatched}
         print_json(msgspec.to_builtins(document))
         return
@@ -213,6 +248,25 @@ def import_sites(
     same = len(names) - len(changes)
     verb = "Would write" if dry_run else "Wrote"
     say(f"{verb} {counted(len(changes), 'site')}; {same} without a difference.")
+
+
+@contextmanager
+def _naming_the_upgrade() -> Iterator[None]:
+    """Explain why a member of 0.1.0 refuses the right to queue."""
+    try:
+        yield
+    except Failure as failure:
+        # The commands have checked all other fields.
+        if failure.message.startswith(("unknown field 'queue", "sites must be")):
+            failure.advice = "For this right, upgrade all members and run `kvp2p cluster finalize`."
+        raise
+
+
+def _as_in_file(rights: Rights | None) -> dict[str, tuple[str, ...]] | None:
+    if rights is None:
+        return None
+    lists = patterns_by_right(rights)
+    return {right.replace("-", "_"): patterns for right, patterns in lists.items() if patterns}
 
 
 def _read_file(file: Path) -> dict[str, Rights]:
@@ -234,7 +288,7 @@ def _read_file(file: Path) -> dict[str, Rights]:
         except msgspec.ValidationError as error:
             usage(
                 f"the site {name[:80]!r} is invalid: {str(error)[:200]}. A site has the lists "
-                'read, write and write_only. Quote a name with a dot: [sites."a.b"]'
+                'read, write, write_only and queue. Quote a name with a dot: [sites."a.b"]'
             )
         _require_valid(name, wanted[name])
     return wanted
@@ -269,9 +323,15 @@ def _apply(session: Session, changes: list[_Change]) -> None:
 def _batches(changes: Iterable[_Change]) -> Iterator[list[NamedSiteRequest]]:
     """Yield the sites that are created or changed, as many at a time as a request can have."""
     sites = (
-        NamedSiteRequest(rights.read, rights.write, rights.write_only, name=name)
-        for name, _, rights in changes
-        if rights is not None
+        NamedSiteRequest(
+            rights.read,
+            rights.write,
+            rights.write_only,
+            rights.queue if step.concerns_queue else msgspec.UNSET,
+            name=step.name,
+        )
+        for step in changes
+        if (rights := step.after) is not None
     )
     return batches_of(
         sites,
@@ -289,13 +349,13 @@ def _difference(step: _Change) -> str:
 
 
 def _each_right(rights: Rights) -> list[str]:
-    lists = {"read": rights.read, "write": rights.write, "write-only": rights.write_only}
+    lists = patterns_by_right(rights)
     return [f"{right} {pattern}" for right, patterns in lists.items() for pattern in patterns]
 
 
 def _rights_by_name(sites: Iterable[SiteSettings]) -> dict[str, Rights]:
     return {
-        site.name: Rights(tuple(site.read), tuple(site.write), tuple(site.write_only))
+        site.name: Rights(*map(tuple, (site.read, site.write, site.write_only, site.queue)))
         for site in sites
     }
 

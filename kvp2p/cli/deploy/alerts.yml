@@ -100,6 +100,41 @@ groups:
             `kvp2p edge list` shows which ones, and why. Most often a disk is full, or a line is
             too slow.
 
+      # An edge that is cut off cannot report. Only its own metrics show its outbox then.
+      - alert: Kvp2pQueuedWritesOld
+        expr: |
+          max by (job) (kvp2p_cluster_outbox_age_seconds) > 900
+          or kvp2p_edge_outbox_age_seconds > 900
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queued writes of {{ $labels.job }} have waited for over 15 minutes"
+          description: >-
+            They are on one disk only. `kvp2p edge list` shows the edges that have reported some,
+            and `kvp2p status` at an edge says why they wait.
+
+      - alert: Kvp2pQueuedWritesFailed
+        expr: |
+          max by (job) (kvp2p_cluster_outbox_failed_writes) > 0
+          or kvp2p_edge_outbox_failed_writes > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queued writes of {{ $labels.job }} are rejected or unknown"
+          description: >-
+            `kvp2p edge list` shows the edges. There, `kvp2p outbox list` says why. Retry or drop
+            the writes.
+
+      - alert: Kvp2pOutboxAlmostFull
+        expr: kvp2p_edge_outbox_bytes > 0.8 * kvp2p_edge_outbox_limit_bytes
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The outbox of {{ $labels.instance }} is almost full"
+          description: >-
+            At its limit, the edge queues no more writes. Repair its uplink, retry or drop its
+            failed writes, or raise `outbox_bytes_max`.
+
       - alert: Kvp2pEpochsDiffer
         expr: max by (job) (kvp2p_node_other_epoch_peers) > 0
         for: 1m

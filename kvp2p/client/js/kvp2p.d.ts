@@ -72,6 +72,35 @@ export type Operation =
   | ({ op: "increment"; key: string; by?: number } & Attributes & Condition)
   | ({ op: "delete"; key: string } & Condition);
 
+/** A write that is on the disk of one edge. */
+export interface Queued {
+  id: string;
+  edge: string;
+}
+
+/** An applied write has only `minVersion`, for `get`, and no operations. */
+export interface QueuedWrite {
+  id: string;
+  state: "waiting" | "applied" | "rejected" | "unknown";
+  minVersion?: string;
+  namespace?: string;
+  operations: Operation[];
+  queuedAtMs?: number;
+  tokenId?: string;
+  /** Why the write is rejected or unknown. `message` is its sentence. */
+  code?: string;
+  message?: string;
+}
+
+export interface OutboxPage {
+  edge: string;
+  /** Counts the writes of all tokens. Rejected and unknown ones are `failed`. */
+  summary: { waiting: number; failed: number; ageMs: number };
+  /** Those that the token may see, oldest first. */
+  writes: QueuedWrite[];
+  cursor: string | null;
+}
+
 export interface KeyInfo {
   name: string;
   version: string;
@@ -363,6 +392,31 @@ export class Client {
     key: string,
     options?: { by?: number } & Attributes & Condition & WriteOptions,
   ): Promise<number>;
+
+  /**
+   * Let an edge store an atomic write, also without an uplink. A member just does the write. A
+   * queued write is on one disk only, and reads do not show it yet. After an unknown outcome, the
+   * write may be queued, and be applied at any later time.
+   */
+  queue(
+    namespace: string,
+    operations: Operation[],
+    options?: Abortable,
+  ): Promise<Queued | { version: string; values: Record<string, number> }>;
+
+  /** Return the state of a queued write. Fails with `write_not_found` if no node has it. */
+  queuedWrite(id: string, options?: Abortable): Promise<QueuedWrite>;
+
+  /** Yield pages with the writes of one edge that are not applied. */
+  outbox(
+    options?: { state?: "waiting" | "rejected" | "unknown" } & Abortable,
+  ): AsyncGenerator<OutboxPage, void>;
+
+  /** Queue a rejected or unknown write again. An unknown one may then be applied twice. */
+  retryQueued(id: string, options?: Abortable): Promise<Queued>;
+
+  /** Remove a rejected or unknown write for good. */
+  dropQueued(id: string, options?: Abortable): Promise<void>;
 
   /** Like the next form, with the values. Each large one takes a request of its own. */
   list(

@@ -99,6 +99,7 @@ export class Client {
   #timeoutMs;
   #retryMs;
   #current = 0; // the index of the node that gets the next request
+  #queuing = 0; // the same for queued writes; failover.py has the reason
   #written = ""; // the newest version that this client has written
 
   constructor({ url, token, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
@@ -237,6 +238,60 @@ export class Client {
   async increment(namespace, key, options = {}) {
     const operation = { ...options, op: "increment", key };
     return (await this.write(namespace, [operation], options)).values[key];
+  }
+
+  async queue(namespace, operations, { signal } = {}) {
+    const body = bytesOf(JSON.stringify(operations.map(operationJson)));
+    const request = { method: "POST", path: namespacePath(namespace), body, isWrite: true };
+    request.headers = { Prefer: "respond-async" };
+    const attempt = async (node) => {
+      const response = await this.#sendTo(node, request, signal).catch((error) => {
+        if (error?.applied === "unknown") this.#queuing = (node + 1) % this.#urls.length;
+        throw error;
+      });
+      if (response.status !== 202) return { values: {}, ...documentOf(response) };
+      this.#queuing = node;
+      return documentOf(response);
+    };
+    return this.#retrying(attempt, signal, this.#queuing);
+  }
+
+  async queuedWrite(id, { signal } = {}) {
+    return withOperations(documentOf(await this.#askOutbox({ path: writePath(id) }, signal)));
+  }
+
+  async *outbox({ state, signal } = {}) {
+    let last = null;
+    do {
+      const request = { path: "/outbox", query: { state, cursor: last?.cursor } };
+      const page = documentOf(await this.#askOutbox(request, signal));
+      if (last && last.edge !== page.edge) {
+        const message = `${page.edge} answered for ${last.edge}; retry`;
+        throw new KvError("changed_meanwhile", message, { retryable: true });
+      }
+      yield { ...page, writes: page.writes.map(withOperations) };
+      last = page;
+    } while (last.cursor);
+  }
+
+  async retryQueued(id, { signal } = {}) {
+    const request = { method: "POST", path: `${writePath(id)}/retry`, isWrite: true };
+    return documentOf(await this.#askOutbox(request, signal));
+  }
+
+  async dropQueued(id, { signal } = {}) {
+    await this.#askOutbox({ method: "DELETE", path: writePath(id), isWrite: true }, signal);
+  }
+
+  // Members, and edges without the write, pass. The answer of an edge says more than a member's.
+  async #askOutbox(request, signal) {
+    let notFound = null;
+    const attempt = (node) =>
+      this.#sendTo(node, request, signal).catch((error) => {
+        if (error?.code === "write_not_found") notFound = error;
+        throw error?.code === "edge_required" ? (notFound ?? error) : error;
+      });
+    return this.#retrying(attempt, signal, this.#queuing);
   }
 
   async getMany(namespace, keys, { linearizable, signal } = {}) {
@@ -524,7 +579,7 @@ export class Client {
   }
 
   async #json(request, signal) {
-    return camelCased(JSON.parse(decodeText((await this.#send(request, signal)).bytes)));
+    return documentOf(await this.#send(request, signal));
   }
 
   async #send(request, signal) {
@@ -533,10 +588,10 @@ export class Client {
 
   // Try each node once, then retry with pauses until the time for retries is over. After progress,
   // that time begins again, with the shortest pause.
-  async #retrying(attempt, signal) {
+  async #retrying(attempt, signal, node = this.#current) {
     let deadline = performance.now() + this.#retryMs;
     const count = this.#urls.length;
-    let node = this.#current;
+    let failure = null; // of the last node that may serve the request later
     const misdirected = new Set(); // the edges that cannot serve this request
     for (let attempts = 1; ; attempts++) {
       signal?.throwIfAborted();
@@ -549,12 +604,14 @@ export class Client {
         if (!(error instanceof KvError)) throw error;
         if (error.retryable || error.applied === "unknown") {
           this.#current = node = (node + 1) % count;
+          failure = error;
         }
-        if (error.status === 421 && misdirected.add(node).size < count) node = (node + 1) % count;
+        const isElsewhere = error.status === 421 || error.code === "write_not_found";
+        if (isElsewhere && misdirected.add(node).size < count) node = (node + 1) % count;
         else if (!error.retryable) throw error;
         if (attempts % count === 0) {
           const ms = pauseMs(attempts / count - 1, error);
-          if (performance.now() + ms >= deadline) throw error;
+          if (performance.now() + ms >= deadline) throw failure ?? error;
           await sleep(ms, signal);
         }
       }
@@ -984,6 +1041,21 @@ function camelCased(json) {
       USERS_FIELDS.has(name) ? field : camelCased(field),
     ]),
   );
+}
+
+function documentOf({ bytes }) {
+  return camelCased(JSON.parse(decodeText(bytes)));
+}
+
+function writePath(id) {
+  return `/outbox/${encodeURIComponent(id)}`;
+}
+
+// Return a queued write whose operations `write` and `queue` accept.
+function withOperations({ operations = [], ...write }) {
+  const decoded = ({ base64, ...fields }) =>
+    base64 ? { ...fields, value: withBytes({ base64, ...fields }).bytes } : fields;
+  return { ...write, operations: operations.map(decoded) };
 }
 
 function withBytes({ base64, value, bytes: _, ...data }) {

@@ -11,12 +11,13 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals
+from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core.data.sites import Rights
 
 LIST_COLUMNS: Final = (
     *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "RELEASE"),
-    "PROBLEM",
+    *("OUTBOX", "PROBLEM"),
 )
 _NAMED_MAX: Final = 5
 
@@ -31,13 +32,42 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
         "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
         edge.release or "-",
+        shown_outbox(edge.outbox) or "-",
         "; ".join(filter(None, dict.fromkeys([edge.why_behind, *edge.problems]))) or "-",
     )
 
 
+def shown_outbox(outbox: OutboxSummary | None) -> str:
+    """Return a text such as "3 waiting for 5 min, 1 failed", or "" for an empty outbox."""
+    if outbox is None:
+        return ""
+    waiting = f"{outbox.waiting} waiting for {shown_duration(outbox.age_ms)}"
+    parts = ((outbox.waiting, waiting), (outbox.failed, f"{outbox.failed} failed"))
+    return ", ".join(text for count, text in parts if count)
+
+
+def outbox_warning(edge: str, outbox: OutboxSummary | None) -> str:
+    """Return the warning for an edge that is removed or replaced, or "" for an empty outbox."""
+    writes = shown_outbox(outbox)
+    return writes and (
+        f"Warning: {edge} has reported queued writes: {writes}. A removed edge cannot send them. "
+        "To save them, run `kvp2p outbox export --dir DIR` on its machine."
+    )
+
+
+def patterns_by_right(rights: Rights) -> dict[str, tuple[str, ...]]:
+    """Return the patterns of a site by the name of their option."""
+    return {
+        "read": rights.read,
+        "write": rights.write,
+        "write-only": rights.write_only,
+        "queue": rights.queue,
+    }
+
+
 def shown_rights(rights: Rights) -> str:
     """Return the rights of a site, such as "read: common, prices; write: shop-berlin"."""
-    lists = {"read": rights.read, "write": rights.write, "write-only": rights.write_only}
+    lists = patterns_by_right(rights)
     return "; ".join(f"{right}: {', '.join(named)}" for right, named in lists.items() if named)
 
 
@@ -58,6 +88,8 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
     if releases := sorted(summary.releases.items()):
         parts = (f"{release} on {counted(count, 'edge')}" for release, count in releases)
         yield f"Their {'releases are' if releases[1:] else 'release is'} {', '.join(parts)}.", False
+    if writes := shown_outbox(summary.outbox):
+        yield f"Their queued writes: {writes}. `kvp2p outbox list` at an edge shows them.", False
     if summary.unanswered:
         lacking = f"The reports that reach {listed(summary.unanswered)} are missing."
         yield f"{lacking} No edge is forgotten until all members answer.", False
@@ -80,7 +112,10 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
         yield f"Edges that report an old signing key: {names}. {advice}", True
     if summary.copied:
         names = some_of(summary.copied_names, summary.copied)
-        advice = "Run `kvp2p edge remove NAME`, and let each machine join again."
+        advice = (
+            "Run `kvp2p edge remove NAME`, and let each machine join again. First check "
+            "`kvp2p outbox list` on each."
+        )
         yield f"Two processes report as the edge {names}: its directory was copied. {advice}", True
     if summary.beyond_fork:
         names = some_of(summary.beyond_fork_names, summary.beyond_fork)

@@ -17,7 +17,7 @@ from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
 from kvp2p.client.status.archive import archive_problem
 from kvp2p.client.status.bucket import bucket_remarks
-from kvp2p.client.status.edges import describe_edges
+from kvp2p.client.status.edges import describe_edges, shown_outbox
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
 from kvp2p.client.status.members import (
     ANOTHER,
@@ -416,9 +416,16 @@ def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
     if edge.write_only_patterns:
         patterns = listed(edge.write_only_patterns)
         yield f"Its site may write, but does not hold, the namespaces that match {patterns}."
+    if edge.queue_patterns:
+        yield f"It may queue writes to those that match {listed(edge.queue_patterns)}."
+    if writes := shown_outbox(edge.outbox):
+        yield f"Its queued writes: {writes}. See `kvp2p outbox list`."
+    elif edge.queue_patterns:
+        yield "Its outbox is empty."
     if edge.neighbours:
         yield f"It has links to its neighbours {listed(edge.neighbours)}."
-    yield "It passes on writes." if edge.takes_writes else f"No writes: {edge.write_refusal}."
+    refusal = "It passes on no writes" if edge.queue_patterns else "No writes"
+    yield "It passes on writes." if edge.takes_writes else f"{refusal}: {edge.write_refusal}."
     if edge.upstream and _is_behind(edge):
         yield (
             f"{name} is behind, although it has a link to {edge.upstream}. It may lack new values "

@@ -8,7 +8,9 @@ import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
 import { admin } from "../session.js";
 import { empty, heading, input, note, rowButton, table, toast, withCode } from "../widgets.js";
-import { lagOf, meshPicture, problemsOf, siteLink, stateOf, treePicture } from "./mesh.js";
+import {
+  lagOf, meshPicture, outboxOf, problemsOf, siteLink, stateOf, treePicture,
+} from "./mesh.js";
 
 const POLL_MS = 5_000; // an edge reports every 30 s, and when something changes
 const LISTED_MAX = 50;
@@ -99,6 +101,8 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
       `Writes that the cluster lacks are claimed by ${count(beyondFork, "edge")}. After a new ` +
         "epoch, run `kvp2p edge rewind`. Otherwise the claim is false: remove them.",
     waiting > 0 && `Waiting for \`kvp2p edge adopt\`: ${count(waiting, "edge")}.`,
+    totals.outbox?.failed > 0 &&
+      `Queued writes: ${outboxOf(totals)}. \`kvp2p outbox list\` at an edge shows them.`,
     unanswered.length > 0 && `The reports that reach ${unanswered.join(", ")} are missing.`,
   ].filter(Boolean);
   const counts = Object.entries(states)
@@ -124,15 +128,21 @@ function edgeTable(edges, refresh) {
     "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
     Upstream: ({ upstream }) => upstream ?? "-",
     Release: ({ release }) => release || "-",
+    Outbox: (edge) => outboxOf(edge) || "-",
     "": (edge) => removeButton(edge, refresh),
   });
 }
 
-function removeButton({ name }, refresh) {
+function removeButton(edge, refresh) {
+  const { name } = edge;
+  const warning =
+    `It has reported queued writes: ${outboxOf(edge)}. A removed edge cannot send them. To save ` +
+    "them, run `kvp2p outbox export --dir DIR` on its machine.";
   return rowButton("Remove", name, async () => {
     const isRemoved = await ask({
       title: `Remove ${name} from the cluster for good?`,
       body: [
+        outboxOf(edge) && el("p.warning", {}, withCode(warning)),
         el("p", {}, "It gets no further writes. It keeps its data, and goes on answering reads."),
         el("p", {}, "If the machine was stolen, also revoke the tokens of its clients."),
       ],

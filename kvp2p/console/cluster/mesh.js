@@ -17,6 +17,14 @@ export function lagOf({ lag_ms: ms }) {
   return ms === null ? "?" : duration(ms);
 }
 
+// The queued writes in the last report of an edge, or of all edges. Without any, this is "".
+export function outboxOf({ outbox }) {
+  return [
+    outbox?.waiting > 0 && `${number(outbox.waiting)} waiting for ${duration(outbox.age_ms)}`,
+    outbox?.failed > 0 && `${number(outbox.failed)} failed`,
+  ].filter(Boolean).join(", ");
+}
+
 export function siteLink(site, attributes, ...content) {
   return el("a", { href: `#/edges/${site}`, ...attributes }, content);
 }
@@ -137,7 +145,7 @@ export function treePicture(edges, members, actionsOf) {
 
 function edgeCard(edge, actions) {
   const contact = edge.silent_ms === null ? "no report" : `seen ${duration(edge.silent_ms)} ago`;
-  const facts = [contact, edge.release];
+  const facts = [contact, edge.release, outboxOf(edge) && `outbox: ${outboxOf(edge)}`];
   return el(
     "div.card",
     {},

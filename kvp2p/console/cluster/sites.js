@@ -71,7 +71,7 @@ function counted(items, noun, order) {
 }
 
 function siteTable(sites, refresh) {
-  const patterns = (right) => (site) => clamped(site[right].map(shown).join(", ") || "-");
+  const patterns = (right) => (site) => clamped(site[right]?.map(shown).join(", ") || "-");
   const state = ({ report }) =>
     report ? [stateOf(worstState(report), describe(report)), whyBehind(report)] : "none";
   return table("Sites", sites.slice(0, LISTED_MAX), {
@@ -80,6 +80,7 @@ function siteTable(sites, refresh) {
     Read: patterns("read"),
     Write: patterns("write"),
     "Write only": patterns("write_only"),
+    Queue: patterns("queue"),
     "": ({ name }) => rowButton("Add edges", `to ${name}`, () => addEdges(name).then(refresh)),
   });
 }

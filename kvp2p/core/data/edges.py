@@ -6,6 +6,7 @@ same write. So its neighbours learn of it before they pass on a later row.
 In and out: typed values in, writes and (key, compact JSON) out. An invalid row counts as missing.
 
     edge/{name}      an `EdgeRow`. Only members have it.
+    outbox/{name}    a `SessionsRow` (`core/data/outbox_sessions.py`). Only members have it.
     revoked/{name}   no value. The certificates of this edge from before the row's version are void.
                      The row expires after them. All edges get it.
     rewind           the id of an epoch, in hex. An edge that is beyond the fork of this epoch may
@@ -21,7 +22,7 @@ from hashlib import blake2b
 from typing import Annotated, Final, NewType, TypeVar
 
 import msgspec
-from msgspec import Meta, field, structs
+from msgspec import UNSET, Meta, UnsetType, field, structs
 
 from kvp2p.core.data.log_entry import Purge
 from kvp2p.core.data.operations import Condition, Delete, Put
@@ -49,6 +50,7 @@ from kvp2p.core.limits import (
 )
 
 EDGE_PREFIX: Final = b"edge/"
+SESSIONS_PREFIX: Final = b"outbox/"
 REVOKED_PREFIX: Final = b"revoked/"
 REWIND_KEY: Final = b"rewind"
 # Like the authority, this key comes after `removed/`, so that no removed member gets a new one.
@@ -171,6 +173,8 @@ class Enrolment(Record, frozen=True):
     certificate   a signed `EdgeCertificate`. It is empty until the first renewal
     neighbours    other edges of its site and stream
     refusal       why the cluster does not feed it any more, or ""
+    voided        its last certificate, from a new signing key until the renewal. The edge still
+                  queues writes by these rights, because its uplink may fail in between
     """
 
     key: Succession = field(name="key")
@@ -179,6 +183,13 @@ class Enrolment(Record, frozen=True):
     certificate: bytes = field(name="certificate", default=b"")
     neighbours: tuple[Address, ...] = field(name="neighbours", default=())
     refusal: str = field(name="refusal", default="")
+    voided: bytes | UnsetType = field(name="voided?", default=UNSET)
+
+    def with_key(self, key: Succession) -> Enrolment:
+        """Return the enrolment with a new signing key, which voids the certificate."""
+        return structs.replace(
+            self, key=key, certificate=b"", voided=self.certificate or self.voided
+        )
 
 
 class Caching(Record, frozen=True):
@@ -227,6 +238,16 @@ def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:
 def edge_key(name: str) -> bytes:
     """Return the key of an edge's row."""
     return EDGE_PREFIX + name.encode()
+
+
+def sessions_key(name: str) -> bytes:
+    """Return the key of the row with the sessions of an edge's outbox."""
+    return SESSIONS_PREFIX + name.encode()
+
+
+def sessions_removal(name: str) -> Delete:
+    """Return the operation that belongs into the atomic write that removes an edge."""
+    return Delete(SYSTEM_NAMESPACE, sessions_key(name), is_atomic=True)
 
 
 def edge_put(name: str, edge: EdgeRow, replaces: Version | None) -> Put:

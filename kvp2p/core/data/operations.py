@@ -15,7 +15,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Annotated, Final
+from itertools import accumulate, pairwise
+from typing import Annotated, Final, cast
 
 from msgspec import structs
 
@@ -34,7 +35,7 @@ from kvp2p.core.formats import (
     exact_length,
     length,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, TOKEN_HASH_BYTES, Version
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, TOKEN_HASH_BYTES, NamespaceId, Version
 from kvp2p.core.limits import COUNTER_MAX
 
 
@@ -69,6 +70,9 @@ ACKNOWLEDGE_NAMES: Final = {"majority": Acknowledge.MAJORITY, "all": Acknowledge
 ValueField = Annotated[bytes, length(0, limits.ROW_VALUE_BYTES_MAX)]
 _Title = Annotated[str, length(1, limits.NAMESPACE_TITLE_CHARS_MAX)]
 _TitleOrEmpty = Annotated[str, length(0, limits.NAMESPACE_TITLE_CHARS_MAX)]
+SessionField = Annotated[bytes, exact_length(ID_BYTES)]
+WriteNumberField = Annotated[int, between(1, COUNTER_MAX - limits.OUTBOX_BATCH_WRITES_MAX)]
+_WriteLength = Annotated[int, between(1, limits.ATOMIC_OPERATIONS_MAX)]
 _Sum = Annotated[int, between(-COUNTER_MAX, COUNTER_MAX)]
 _VERSION_IS: Final = Condition.VERSION_IS  # faster than an attribute of the Enum
 
@@ -205,9 +209,32 @@ class UndeleteNamespace(ArrayStruct, frozen=True, tag=10):
     title: _Title
 
 
-Operation = Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
+class OutboxHead(ArrayStruct, frozen=True, tag=11):
+    """Makes the operations after it a batch from the outbox of an edge. Cluster version 2 adds it.
+
+    The batch has the writes of a session from the number `first` on. `lengths` has the number of
+    operations in each. Each write is atomic, and is accepted or refused by itself.
+    """
+
+    edge: Annotated[str, length(1, limits.EDGE_NAME_CHARS_MAX)]
+    public_key: Annotated[bytes, exact_length(32)]
+    session: SessionField
+    first: WriteNumberField
+    lengths: Annotated[tuple[_WriteLength, ...], length(1, limits.OUTBOX_BATCH_WRITES_MAX)]
+
+    @property
+    def namespace(self) -> NamespaceId:
+        """That of the row with the progress of the session."""
+        return SYSTEM_NAMESPACE
+
+
+RowOperation = (
+    Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
+)
+Operation = RowOperation | OutboxHead
 # `check_write` has the limits of a whole write.
 OperationsField = Annotated[tuple[Operation, ...], Packing.OPERATIONS]
+_OF_KEY: Final = (Put, Delete)
 MAY_BE_BY_TITLE: Final = (Put, Delete, DeleteNamespace)
 
 # The hashes of the tokens that must not be revoked when a write is applied. The first is that of
@@ -247,6 +274,8 @@ def operation_bytes(operation: Operation) -> int:
             return size + by_title_bytes(operation.by_title)
         case CreateNamespace() | RenameNamespace() | UndeleteNamespace():
             return _NAMESPACE_ROW_BYTES + _TITLE_BYTES_PER_CHAR_MAX * len(operation.title)
+        case OutboxHead():
+            return limits.OUTBOX_ROW_BYTES_MAX
         case _:
             return _NAMESPACE_ROW_BYTES + by_title_bytes(operation.by_title)
 
@@ -282,6 +311,25 @@ def check_write(operations: tuple[Operation, ...]) -> None:
         raise RemoteProtocolError(
             f"a write has {total} bytes; the limit is {limits.WRITE_BYTES_MAX}"
         )
+    if OutboxHead in map(type, operations):
+        head = operations[0]
+        if type(head) is not OutboxHead or sum(head.lengths) != len(operations) - 1:
+            raise RemoteProtocolError("the head of a batch does not describe its queued writes")
+        for write in queued_writes(head, operations):
+            check_queued(write)
+
+
+def queued_writes(head: OutboxHead, batch: tuple[Operation, ...]) -> list[tuple[Put | Delete, ...]]:
+    """Return the writes of a batch whose first operation is `head`."""
+    bounds = pairwise(accumulate(head.lengths, initial=1))
+    return cast("list[tuple[Put | Delete, ...]]", [batch[start:end] for start, end in bounds])
+
+
+def check_queued(write: tuple[Operation, ...]) -> None:
+    """Raise RemoteProtocolError unless a write is atomic, and for one namespace."""
+    for operation in write:
+        if not is_atomic(operation) or operation.namespace != write[0].namespace:
+            raise RemoteProtocolError("a queued write must be atomic, and for one namespace")
 
 
 def check_conditions(operations: tuple[Operation, ...]) -> None:
@@ -306,7 +354,7 @@ def _contradiction(operation: Put | Delete) -> str:
 
 def is_atomic(operation: Operation) -> bool:
     """Return whether an operation belongs to an atomic write."""
-    return isinstance(operation, Put | Delete) and operation.is_atomic
+    return isinstance(operation, _OF_KEY) and operation.is_atomic
 
 
 def reads_its_key(operation: Put | Delete) -> bool:
@@ -374,7 +422,8 @@ class Outcome(ArrayStruct, frozen=True):
     created     for CreateNamespace: whether the namespace is new
     visible     False if readers of the client's node do not see the write yet
                 (`KV-Visible: pending`)
-    sums        the new values of the counters, in the order of the write's increments
+    sums        the new values of the counters, in the order of the write's increments. After an
+                `OutboxHead`: the progress of its session before and after the batch
     """
 
     ending: Ending

@@ -47,6 +47,10 @@ from kvp2p.core.limits import EDGE_PATTERNS_MAX
 
 SITE_PREFIX: Final = b"site/"
 WRITE_ONLY_PREFIX: Final = b"write-only/"
+WOULD_REVEAL: Final = (
+    "the namespace is write-only for the site of this edge, and a condition or an increment would "
+    "reveal its keys; write without them, or through a member"
+)
 _OF_SITE: Final = re.compile("([0-9a-f]{32})(/.*)")
 
 
@@ -56,16 +60,19 @@ class Rights(Record, frozen=True, omit_defaults=True):
     read         its edges hold these namespaces
     write        they hold them, and pass on writes to them
     write_only   they pass on writes to them, and never hold them
+    queue        like `write`, and they may also queue writes, for which the leader asks no token
     """
 
     read: Patterns = field(name="read", default=())
     write: Patterns = field(name="write", default=())
     write_only: Patterns = field(name="write_only", default=())
+    queue: Patterns = field(name="queue?", default=())
 
     @property
     def held(self) -> tuple[str, ...]:
         """The patterns of the namespaces that the edges hold, unless those are write-only."""
-        return (*self.read, *self.write)
+        named = (*self.read, *self.write, *self.write_only)
+        return (*self.read, *self.write, *(text for text in self.queue if text not in named))
 
     @property
     def patterns(self) -> tuple[str, ...]:
@@ -74,13 +81,13 @@ class Rights(Record, frozen=True, omit_defaults=True):
 
     @property
     def stream(self) -> StreamId:
-        """The stream of the edges. It is the same for `read` and `write`."""
+        """The stream of the edges. It is the same for `read`, `write` and `queue`."""
         return stream_of(self.held, self.write_only)
 
     @property
     def has_writes(self) -> bool:
         """Whether the edges pass on any writes."""
-        return bool(self.write or self.write_only)
+        return bool(self.write or self.write_only or self.queue)
 
     def holds(self, namespace: StoredNamespace, first: AccountId) -> bool:
         """Return whether the edges hold a namespace. `first` is the first account."""
@@ -89,19 +96,24 @@ class Rights(Record, frozen=True, omit_defaults=True):
 
     def may_write(self, namespace: StoredNamespace, first: AccountId) -> bool:
         """Return whether the edges may pass on writes to a namespace."""
-        return matches((*self.write, *self.write_only), namespace, first)
+        return matches((*self.write, *self.write_only, *self.queue), namespace, first)
+
+    def may_queue(self, namespace: StoredNamespace, first: AccountId) -> bool:
+        """Return whether the edges may queue writes to a namespace."""
+        return matches(self.queue, namespace, first)
 
     def normalized(self) -> Rights:
-        """Return the same rights in sorted lists, each pattern only with its greatest right."""
-        read, write, write_only = (
+        """Return the same rights in sorted lists, without those to read what it may write."""
+        read, write, write_only, queue = (
             {*map(normal_pattern, patterns)}
-            for patterns in (self.read, self.write, self.write_only)
+            for patterns in (self.read, self.write, self.write_only, self.queue)
         )
         return structs.replace(
             self,
             read=tuple(sorted(read - write)),
             write=tuple(sorted(write)),
             write_only=tuple(sorted(write_only)),
+            queue=tuple(sorted(queue)),
         )
 
     def why_invalid(self) -> str:

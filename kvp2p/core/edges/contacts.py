@@ -20,6 +20,7 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import KeyId
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.connection import MS, REPORT_NS, SILENT_MS
 from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.publisher.directory import KnownEdge
@@ -60,6 +61,7 @@ class LastReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     fetching: Fetching = Fetching()
     newest_cluster_version: int = 1
     edge_protocol: int = 1
+    outbox: OutboxReport = OutboxReport()
 
     def silent_ms(self, clock_ms: int) -> int:
         """Return its age. A relay can delay a report, and the edge can sign a future time."""
@@ -162,6 +164,7 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
         fetching=report.fetching,
         newest_cluster_version=report.newest_cluster_version,
         edge_protocol=report.edge_protocol,
+        outbox=report.outbox,
     )
 
 

@@ -17,7 +17,7 @@ What the host promises
 * Each link has a `LinkFlow`. So the messages of one lane arrive in order, and pass those of later
   lanes. The host may drop a `Push` if the link is congested. For any other message it closes it.
 * While bytes arrive that complete no message, it sends `Progress`, also for a part of a TLS record.
-* It applies `StoreBatch`es in order with `apply_edge_batch`. Each ends in one `Stored`
+* It applies `StoreBatch`es in order with `apply_store_batch`. Each ends in one `Stored`
   or `PersistFailed`, in the same order.
 * It limits the number of fetches, and sends `EndFetch` for one without a chunk or `StillFetching`
   for some time.
@@ -27,9 +27,11 @@ from __future__ import annotations
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation
+from kvp2p.core.data.outbox import OutboxEntry, WriteId
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult
 from kvp2p.core.edges.messages import EdgeMessage, SliceRequest
+from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult
 from kvp2p.core.fast_dataclass import fast_dataclass
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.member.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
@@ -86,7 +88,7 @@ class Stored:
     """A batch was applied and is durable."""
 
     ticket: int
-    result: EdgeResult
+    result: EdgeResult | OutboxResult
 
 
 @fast_dataclass
@@ -101,6 +103,27 @@ class CallerWrite:
     deadline_ns: int
     acknowledge: Acknowledge = Acknowledge.DEFAULT
     token: bytes = b""
+
+
+@fast_dataclass
+class QueueWrite:
+    """A write for the outbox, whose token the host has checked. It may retry a failed write.
+
+    The answer is one Reply. If that is *acked*, the write is queued, and the message is its id.
+    """
+
+    request: int
+    entry: OutboxEntry
+    deadline_ns: int
+    replaces: WriteId | None = None
+
+
+@fast_dataclass
+class DropWrite:
+    """Remove a failed write from the outbox. The answer is one Reply."""
+
+    request: int
+    write: WriteId
 
 
 @fast_dataclass
@@ -176,7 +199,7 @@ class StoreBatch:
     """Apply a batch to the store of the edge."""
 
     ticket: int
-    batch: EdgeBatch
+    batch: EdgeBatch | OutboxBatch
 
 
 @fast_dataclass
@@ -219,6 +242,8 @@ class Submit:
 
     The publisher has checked that `token` and `edge` permit it. `token` is None for a linearizable
     read, and for the publisher's own writes. `address` is that of the edge.
+
+    A batch from an outbox has no token either. `claimed_tokens` has an id for each of its writes.
     """
 
     request: int
@@ -228,12 +253,14 @@ class Submit:
     token: Token | None = None
     edge: str = ""
     address: str = ""
+    claimed_tokens: tuple[str, ...] = ()
 
 
 _LinkEvent = Wake | LinkOpened | LinkEnded | Arrived | Progress
 _LinkEffect = Transmit | CloseLink | Notice
 _CallerEvent = CallerWrite | StageChunk | EndUpload | Await | Resync | FetchValue | EndFetch
-EdgeEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
+ReplicaEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
+EdgeEvent = ReplicaEvent | QueueWrite | DropWrite
 EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched | StillFetching
 # The publisher is a client of the replica. So some events of an edge are effects of the publisher,
 # and the reverse.

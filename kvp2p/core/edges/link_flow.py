@@ -40,7 +40,7 @@ class EdgeLane(IntEnum):
     URGENT = 0  # handshakes, requests, writes and reports
     DELTAS = 1
     MISSES = 2  # slices for which a reader waits
-    BULK = 3  # other slices, parts of snapshots, and uploads
+    BULK = 3  # other slices, parts of snapshots, uploads, and queued writes
 
 
 def lane_of(message: EdgeMessage) -> EdgeLane:
@@ -53,7 +53,12 @@ def lane_of(message: EdgeMessage) -> EdgeLane:
             return EdgeLane.DELTAS if message.has_system_rows else EdgeLane.BULK
         case messages.Slice():
             return EdgeLane.MISSES if message.request else EdgeLane.BULK
-        case messages.PartRequest() | messages.UploadChunk() | messages.UploadEnd():
+        case (
+            messages.PartRequest()
+            | messages.UploadChunk()
+            | messages.UploadEnd()
+            | messages.OutboxRequest()
+        ):
             return EdgeLane.BULK
         case _:
             return EdgeLane.URGENT

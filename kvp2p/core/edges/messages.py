@@ -32,6 +32,9 @@ from kvp2p.core.data.edges import (
     Url,
 )
 from kvp2p.core.data.log_entry import Purge
+from kvp2p.core.data.operations import Delete, Put, SessionField, WriteNumberField
+from kvp2p.core.data.outbox import OutboxReport, TokenIdField
+from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.sites import NO_RIGHTS, Rights
 from kvp2p.core.data.system_rows import decode_value
 from kvp2p.core.data.unknown_fields import Record, document_of
@@ -54,6 +57,7 @@ from kvp2p.core.formats import (
 )
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import (
+    ATOMIC_OPERATIONS_MAX,
     CHUNK_BYTES,
     EDGE_HOPS_MAX,
     EDGE_MESSAGE_BYTES_MAX,
@@ -61,6 +65,7 @@ from kvp2p.core.limits import (
     EPOCH_FORKS_MAX,
     EXPLANATION_CHARS_MAX,
     LEADER_CLOCK_MS_MAX,
+    OUTBOX_BATCH_WRITES_MAX,
     ROSTER_ROWS_MAX,
     RUN_DIGEST_BYTES,
     RUNS_MAX,
@@ -85,6 +90,7 @@ _Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
 _ClusterVersion = Annotated[int, between(1, UINT32_MAX)]
 _Protocol = Annotated[int, between(1, 255)]
 _Protocols = tuple[_Protocol, _Protocol]  # the oldest and the newest
+_QueuedWrite = Annotated[tuple[Put | Delete, ...], length(1, ATOMIC_OPERATIONS_MAX)]
 _Token = Annotated[bytes, length(0, 4_096)]
 # The longest report of this release has 5.3 KiB. Relays must also pass those of later ones.
 _SignedReport = Annotated[bytes, length(0, 8_192)]
@@ -170,8 +176,8 @@ class EdgeReport(_Growing, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process.
 
     `key` is the signing key that it trusts. `holding` and `digest` are those of its store, as in a
-    `Delta`. `version` is its release, and the last two fields are the newest versions that this
-    supports. The signature proves only who makes these claims [E9].
+    `Delta`. `version` is its release, which supports up to `newest_cluster_version` and
+    `edge_protocol`. The signature proves only who makes these claims [E9].
     """
 
     name: EdgeName
@@ -189,6 +195,7 @@ class EdgeReport(_Growing, frozen=True):
     fetching: Fetching = Fetching()
     newest_cluster_version: _ClusterVersion = 1
     edge_protocol: _Protocol = 1
+    outbox: OutboxReport = OutboxReport()
 
 
 SignedDocument = Delta | RangeDelta | EdgeCertificate | EdgeReport
@@ -424,6 +431,27 @@ class WriteResponse(_Growing, frozen=True, tag=20):
     is_write_only: bool = False
 
 
+class OutboxRequest(_Growing, frozen=True, tag=21):
+    """The queued writes of a session from the number `first` on. Edge protocol 2 adds it.
+
+    Each write has the id of its caller's token, which is only a claim [E9].
+    """
+
+    session: SessionField
+    first: WriteNumberField
+    writes: Annotated[
+        tuple[tuple[TokenIdField, _QueuedWrite], ...], length(1, OUTBOX_BATCH_WRITES_MAX)
+    ]
+
+
+class OutboxResponse(_Growing, frozen=True, tag=22):
+    """A receipt that settles at least the first of these writes, or why the edge must retry."""
+
+    receipt: OutboxReceipt | None
+    code: _Label = ""
+    message: _Text = ""
+
+
 # --- thin lines
 
 
@@ -466,6 +494,8 @@ EdgeMessage = (
     | UploadChunk
     | UploadEnd
     | WriteResponse
+    | OutboxRequest
+    | OutboxResponse
     | Busy
     | UnknownMessage
 )

@@ -30,6 +30,7 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
 from kvp2p.core.data.bucket_row import BUCKET_KEY
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, require_applicable
+from kvp2p.core.data.edges import SESSIONS_PREFIX
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail, entry_of
 from kvp2p.core.data.messages import SnapshotPart
 from kvp2p.core.data.operations import Operation, Outcome
@@ -543,6 +544,8 @@ class _BatchApplier:
                 self._journal(keyed_row)
 
     def _journal(self, keyed_row: KeyedRow) -> None:
+        if keyed_row[0] == SYSTEM_NAMESPACE and keyed_row[1].startswith(SESSIONS_PREFIX):
+            return  # an operator cannot write it again, and the journal has the writes themselves
         if keyed_row[:2] not in _NOT_JOURNALED and self.txn.put_journal_row(keyed_row):
             self.rows.chunks.add_references(keyed_row[2])
 

@@ -19,7 +19,7 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
 
@@ -40,9 +40,11 @@ from kvp2p.core.data.operations import (
     DeleteNamespace,
     Ending,
     Operation,
+    OutboxHead,
     Outcome,
     Put,
     RenameNamespace,
+    RowOperation,
     Tokens,
     UndeleteNamespace,
     decode_counter,
@@ -53,6 +55,7 @@ from kvp2p.core.data.operations import (
     reads_its_key,
     refused,
     title_changed,
+    write_bytes,
 )
 from kvp2p.core.data.row import (
     Kind,
@@ -94,6 +97,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.apply_purge import plan_purge
 from kvp2p.core.state.batches import PurgeLimits
+from kvp2p.core.state.judge_queued import JudgedState, judge_queued
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.namespace_table import NamespaceCache
 from kvp2p.core.state.quotas import QuotaJudge, is_system_put
@@ -198,14 +202,33 @@ class _Judge:
     def judge(self) -> Judgement:
         group = self._group
         tokens = group.tokens or ((),) * len(group.writes)
-        outcomes = tuple(starmap(self._write, zip(group.writes, tokens, strict=True)))
+        outcomes = tuple(starmap(self._submitted, zip(group.writes, tokens, strict=True)))
         self._end_entry()
         purge = None if group.purge is None else plan_purge(self._txn, group.purge)
         if purge is not None:
             self._entries.append(LogEntry(self._last, self._version(0), purge=purge))
         return Judgement(outcomes, tuple(self._entries))
 
-    def _write(self, operations: tuple[Operation, ...], tokens: Tokens) -> Outcome:
+    def _submitted(self, operations: tuple[Operation, ...], tokens: Tokens) -> Outcome:
+        """Judge a write, or a batch from an outbox. All rows of a batch are in one entry [O2]."""
+        if not operations or not isinstance(operations[0], OutboxHead):
+            return self._write(cast("tuple[RowOperation, ...]", operations), tokens)
+        if self._entry_bytes + write_bytes(operations) > ENTRY_BYTES_MAX:
+            self._end_entry()
+        system_row = partial(self._row, SYSTEM_NAMESPACE)
+        state = JudgedState(self._txn.identity.account, system_row, self._write, self._accept_puts)
+        return self._group.no_room or judge_queued(state, operations[0], operations)
+
+    def _accept_puts(self, puts: tuple[Put, ...]) -> bool:
+        """Accept queued puts together, unless a rule could refuse only some of them."""
+        key = system_rows.namespace_key(puts[0].namespace)
+        has_flags = _has_flags(key, self._row(SYSTEM_NAMESPACE, key) or b"")
+        if has_flags or self._group.key_interval_ms or self._quotas.has_quota(puts[0].namespace):
+            return False
+        outcome = self._title_refusal(puts[:1]) or self._write_simple_puts(puts, ())
+        return outcome.ending is Ending.ACKED
+
+    def _write(self, operations: tuple[RowOperation, ...], tokens: Tokens = ()) -> Outcome:
         """Accept all operations of one write, or none of them."""
         group = self._group
         if not operations:
@@ -455,7 +478,7 @@ class _Judge:
         purged_s = self._group.tail.purged_upto_s
         return system_rows.hides_namespace(row) and row_expires_at(row) > purged_s
 
-    def _refusal(self, operation: Operation, group: WriteGroup) -> Outcome | None:
+    def _refusal(self, operation: RowOperation, group: WriteGroup) -> Outcome | None:
         match operation:
             case Put() | Delete():
                 if not self._is_live(operation.namespace):
@@ -621,7 +644,7 @@ class _Judge:
         limit = f"the limit is one write in {group.key_interval_ms} ms"
         return not_applied("too_many_writes", f"the key was written {age_ms} ms ago; {limit}")
 
-    def _row_of(self, operation: Operation, version: Version, wall_ms: int) -> KeyedRow:
+    def _row_of(self, operation: RowOperation, version: Version, wall_ms: int) -> KeyedRow:
         namespace = SYSTEM_NAMESPACE
         match operation:
             case Put():

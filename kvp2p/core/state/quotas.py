@@ -218,6 +218,10 @@ class QuotaJudge:
 
     # --- bytes and keys
 
+    def has_quota(self, namespace: NamespaceId) -> bool:
+        """Return whether the account of a namespace has a quota of bytes or keys."""
+        return self._limited(namespace) is not None
+
     def _limited(self, namespace: NamespaceId) -> _LimitedAccount | None:
         """Return the account of a namespace, if it has a quota of bytes or keys."""
         if namespace not in self._namespaces:

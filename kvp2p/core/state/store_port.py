@@ -21,6 +21,7 @@ from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.outbox import OutboxTable, OutboxTotals, WriteId
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.errors import RowsLost
@@ -341,6 +342,18 @@ class ReadTransaction(Protocol):
     def kept_deltas(self) -> Iterator[KeptDelta]:
         """Iterate over the deltas that an edge keeps, the oldest first."""
 
+    @property
+    def has_outbox(self) -> bool:
+        """Whether the format of the store has the tables of an outbox. Only an edge uses them."""
+
+    @property
+    def outbox_totals(self) -> OutboxTotals: ...
+
+    def outbox(self, table: OutboxTable, start: bytes = b"") -> Iterator[tuple[WriteId, bytes]]:
+        """Iterate over a table of the outbox in the order of the ids, from `start` on."""
+
+    def outbox_count(self, table: OutboxTable) -> int: ...
+
     def tombstones_by_version(self) -> Iterator[tuple[Version, RowKey]]:
         """Iterate over the tombstones, ordered by version."""
 
@@ -475,6 +488,12 @@ class WriteTransaction(ReadTransaction, Protocol):
 
     def drop_deltas(self, start: Version, end: Version) -> None:
         """Drop the kept deltas, except those that begin from `start` on and before `end`."""
+
+    def put_in_outbox(self, table: OutboxTable, items: Sequence[tuple[WriteId, bytes]]) -> None: ...
+
+    def remove_from_outbox(self, table: OutboxTable, writes: Sequence[WriteId]) -> None: ...
+
+    def set_outbox_totals(self, totals: OutboxTotals) -> None: ...
 
     def put_chunk(self, chunk: ChunkId, content: bytes) -> None:
         """Store the content of a chunk, but do not change its state."""

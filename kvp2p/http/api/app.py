@@ -50,6 +50,7 @@ from kvp2p.http.api.endpoints import Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, exposition
+from kvp2p.http.api.outbox import OutboxRoutes
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.http.api.traffic_history import TrafficHistory
 from kvp2p.http.api.wait import Waits
@@ -118,6 +119,7 @@ class Api:
         namespaces = AdminNamespaces(permissions, node)
         bucket = AdminBucket(permissions, node)
         join_tokens = AdminJoinTokens(permissions, node)
+        outbox = OutboxRoutes(permissions, node)
         access = AdminAccess(permissions, node)
         nodes = AdminNodes(
             permissions,
@@ -134,6 +136,13 @@ class Api:
             route("/kvp2p.js", GET=(console_files.client, None)),
             route("/openapi.json", GET=(console_files.openapi, None)),
             route("/wait", GET=(self._waits.wait, audit_log.AWAIT_ARRIVAL)),
+            route("/outbox", GET=(outbox.list, audit_log.LIST_OUTBOX)),
+            route(
+                "/outbox/{write_id}",
+                GET=(outbox.show, audit_log.LIST_OUTBOX),
+                DELETE=(outbox.drop, audit_log.DROP_QUEUED),
+            ),
+            route("/outbox/{write_id}/retry", POST=(outbox.retry, audit_log.RETRY_QUEUED)),
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),

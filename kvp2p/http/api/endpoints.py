@@ -25,7 +25,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 
 Handler = Callable[[Request], Awaitable[Response]]
 
-_WAIT = "/wait"  # programs use it, so it is no administration
+_FOR_PROGRAMS = ("/wait", "/outbox")  # these are no administration
 _ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
 # The query parameters of administration. Others are rejected: with a misspelt `with_children`, the
 # children of a token would stay valid.
@@ -38,7 +38,8 @@ _QUERY_PARAMETERS = {
     "/admin/v1/self": ("title",),
     "/admin/v1/tokens/{token_id}": ("with_children",),
     "/admin/v1/traffic": ("after",),
-    _WAIT: ("namespace", "version", "site", "timeout"),
+    "/outbox": ("state", "cursor"),
+    "/wait": ("namespace", "version", "site", "timeout"),
 }
 _LOG = structlog.get_logger("kvp2p.api")
 
@@ -53,8 +54,8 @@ class Endpoints:
 
     def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
         """Return a route. `methods` has the handler of each method, and its operation in the audit
-        log. The handler of GET also serves HEAD. Only /wait and routes without an operation are
-        open to clients outside `admin_addresses`.
+        log. The handler of GET also serves HEAD. Only /wait, /outbox and routes without an
+        operation are open to clients outside `admin_addresses`.
         """
 
         async def answer(request: Request) -> Response:
@@ -72,10 +73,10 @@ class Endpoints:
     ) -> Response:
         try:
             needs_member = route.startswith("/admin/") and route not in _ROUTES_OF_EDGES
-            is_admin = operation is not None and route != _WAIT
+            is_admin = operation is not None and not route.startswith(_FOR_PROGRAMS)
             self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
             # Without a valid token, the handler returns 401 whatever the query is.
-            if route.startswith(("/admin/", _WAIT)) and guarded(request).token is not None:
+            if route.startswith(("/admin/", *_FOR_PROGRAMS)) and guarded(request).token is not None:
                 _require_known_query(request, _QUERY_PARAMETERS.get(route, ()))
             await self._wait_if_linearizable(request)
             return await handler(request)

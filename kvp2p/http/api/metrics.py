@@ -133,6 +133,11 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_edge_takes_writes": "1 if the site of this edge may write, and it reaches a member.",
     "kvp2p_edge_has_upstream": "1 while a member or a neighbour sends deltas to this edge.",
+    "kvp2p_edge_outbox_waiting_writes": "Queued writes that wait for the leader.",
+    "kvp2p_edge_outbox_failed_writes": "Queued writes that are rejected or unknown.",
+    "kvp2p_edge_outbox_age_seconds": "For how long the first waiting write has waited.",
+    "kvp2p_edge_outbox_bytes": "The size of the waiting and failed writes.",
+    "kvp2p_edge_outbox_limit_bytes": "The setting outbox_bytes_max.",
     "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
     "kvp2p_edge_converting_namespaces": (
         "Namespaces whose large values move between the store and the cache of this edge."
@@ -341,6 +346,15 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_cluster_edges_with_wrong_key": (
         "On the leader: edges that report an unknown signing key, or still run with an old one."
+    ),
+    "kvp2p_cluster_outbox_waiting_writes": (
+        "On the leader: the waiting writes in the last reports of all edges."
+    ),
+    "kvp2p_cluster_outbox_failed_writes": (
+        "On the leader: the rejected and unknown writes in the last reports of all edges."
+    ),
+    "kvp2p_cluster_outbox_age_seconds": (
+        "On the leader: the longest wait of a queued write in the last reports of all edges."
     ),
     "kvp2p_cluster_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
     # --- the archive

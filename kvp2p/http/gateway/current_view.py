@@ -11,6 +11,7 @@ longer (`hand_over`).
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 from time import monotonic
 
 from msgspec import structs
@@ -43,6 +44,11 @@ class CurrentView:
         self.view: View | None = None
         # A commit, and its position if readers see all writes up to it. Otherwise VERSION_ZERO.
         self._shown = (-1, VERSION_ZERO)
+
+    @cached_property
+    def node_name(self) -> str:
+        """The name of this node. Raises StoreError."""
+        return self.open().transaction.identity.name
 
     def open(self) -> View:
         """Return the open view, or open one. Raises StoreError."""

@@ -42,7 +42,8 @@ from kvp2p.core.ids import NamespaceId, version_stamp, with_stamp
 from kvp2p.core.limits import ACCESS_CACHED_MAX, WRITE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.pause_detector import PauseDetector
-from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeCallback
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import OutcomeCallback
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 

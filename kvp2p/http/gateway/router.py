@@ -28,6 +28,7 @@ from kvp2p.http.gateway.request.client_address import is_from_proxy
 from kvp2p.http.gateway.request.exchange import (
     EVALUATIONS,
     FORWARDED,
+    FORWARDED_WITH_CORS,
     NATIVE_WRITES,
     REFUSALS,
     REST,
@@ -54,8 +55,8 @@ _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _WITHOUT_CORS: Final = REST | {Route.ADMIN}
 _NO_NODE: Final = "the node process of this machine is not running"
 _NO_ROUTE: Final = (
-    "this port serves /v1, /wait, /flags, /ofrep, /client/v4, /admin/v1, /console/, /metrics, "
-    "/healthz and /readyz"
+    "this port serves /v1, /wait, /outbox, /flags, /ofrep, /client/v4, /admin/v1, /console/, "
+    "/metrics, /healthz and /readyz"
 )
 _NO_ENVELOPE: Final = (
     "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
@@ -68,7 +69,7 @@ _NO_PROXY: Final = (
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
-    b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding\r\n"
+    b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding, Location\r\n"
 )
 # `*` is for the headers of later clients. A browser would not send their requests at all, and the
 # page could not tell that from a lost answer.
@@ -203,7 +204,7 @@ class Router:
         route = exchange.route
         origin = exchange.fields.origin
         is_preflight = exchange.method == b"OPTIONS" and origin is not None
-        if route in FORWARDED and not (route is Route.WAIT and is_preflight):
+        if route in FORWARDED and not (route in FORWARDED_WITH_CORS and is_preflight):
             assert exchange.upload is not None, "the parser has added it as a large request"
             exchange.upload.begin()
             return None

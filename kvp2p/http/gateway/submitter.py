@@ -32,6 +32,8 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.http.error_statuses import failure_of
 from kvp2p.http.gateway.merged_puts import PAUSED, RequestBatch, may_merge
+from kvp2p.http.gateway.native.queued import end_queued, outbox_entry
+from kvp2p.http.gateway.request.body import is_for_outbox
 from kvp2p.http.gateway.request.exchange import REFUSALS, REST, Exchange
 from kvp2p.http.gateway.response.errors import error_response_for, outcome_response_for
 from kvp2p.http.pause_detector import PauseDetector
@@ -56,6 +58,10 @@ class Submitter:
 
         def write(exchange: Exchange) -> None:
             operation = operation_of(exchange)
+            if exchange.fields.prefers_async and is_for_outbox(self.batch.view, exchange):
+                assert isinstance(operation, Put | Delete), "an edge changes no namespace"
+                self._queue(exchange, (operation,))
+                return
             acknowledge = exchange.fields.acknowledge()
             upload = exchange.upload
             if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:
@@ -107,9 +113,18 @@ class Submitter:
             exchange.deleted_keys = [
                 operation.key for operation in operations if not isinstance(operation, Put)
             ]
-            self._submit(exchange, operations)
+            if exchange.fields.prefers_async and is_for_outbox(self.batch.view, exchange):
+                self._queue(exchange, operations)
+            else:
+                self._submit(exchange, operations)
 
         return write
+
+    def _queue(self, exchange: Exchange, operations: Sequence[Put | Delete]) -> None:
+        view = self.batch.view
+        self.admit(exchange)
+        entry = outbox_entry(exchange, operations, view.token(exchange.authorization))
+        self.node.queue_nowait(entry, partial(end_queued, exchange, view.node_name))
 
     def _submit(self, exchange: Exchange, operations: Sequence[Operation]) -> None:
         acknowledge = exchange.fields.acknowledge()

@@ -129,9 +129,9 @@ class AuditLog:
     ) -> None:
         """Log an operation that has ended. This never waits, and never raises.
 
-        `outcome` is `done`, `unchanged`, `not_found`, `refused` or `unknown`. `namespace` is an id,
-        or the name that the client used. `subject` is what was changed, such as the id of a token
-        or the name of a member. `status` is the HTTP status, or 0 if there was no request.
+        `outcome` is `done`, `queued`, `unchanged`, `not_found`, `refused` or `unknown`. `namespace`
+        is an id, or the name that the client used. `subject` is what was changed, such as the id of
+        a token or the name of a member. `status` is the HTTP status, or 0 if there was no request.
         `version` is that of a key that was written.
         """
         is_refusal = _is_refusal(operation, outcome)
@@ -376,6 +376,10 @@ EVALUATE_FLAG: Final = Operation("flag.evaluate", Permission.READ, only_reads=Tr
 PUT_KEY: Final = Operation("key.put", Permission.WRITE)
 DELETE_KEY: Final = Operation("key.delete", Permission.WRITE)
 
+LIST_OUTBOX: Final = Operation("outbox.list", only_reads=True)
+RETRY_QUEUED: Final = Operation("outbox.retry")
+DROP_QUEUED: Final = Operation("outbox.drop")
+
 CREATE_NAMESPACE: Final = Operation("namespace.create")
 RENAME_NAMESPACE: Final = Operation("namespace.rename")
 DELETE_NAMESPACE: Final = Operation("namespace.delete")
@@ -429,5 +433,5 @@ SHOW_CLUSTER: Final = Operation("cluster.show", only_reads=True)
 def outcome_of(status: int) -> str:
     """Return the outcome of an operation that got this HTTP status."""
     if status < 400:
-        return "done"
+        return "queued" if status == 202 else "done"
     return {404: "not_found", 500: "unknown", 504: "unknown"}.get(status, "refused")

@@ -28,7 +28,8 @@ from kvp2p.core.limits import (
 )
 from kvp2p.runtime.config import BUCKET_SOCKET_FILE
 from kvp2p.runtime.ipc.messages import SubmitWrite
-from kvp2p.runtime.ipc.node_client import MS, NodeClient, OutcomeCallback, PendingRequest
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import MS, OutcomeCallback, PendingRequest
 
 _START_MS_MAX: Final = 15_000  # guess: for a machine that is very busy
 

@@ -49,6 +49,19 @@ def travels_over_links(path: str) -> bool:
     return _NAME.fullmatch(path) is not None
 
 
+async def fetch_document(node: NodeClient, member: NodeId, name: str, kind: type[T]) -> T | None:
+    """Ask a member for a document, through the node process. Return None without a valid one."""
+    try:
+        packed = await node.query(name, member)
+        if not packed.startswith(_FORMAT):
+            return None
+        unpacker = zlib.decompressobj()
+        text = unpacker.decompress(packed[len(_FORMAT) :], _UNPACKED_BYTES_MAX)
+        return msgspec.json.decode(text, type=kind) if unpacker.eof else None
+    except (KvError, zlib.error, ValueError, RecursionError, msgspec.DecodeError):
+        return None
+
+
 class MemberDocuments:
     """Fetches the documents of other members, and makes those of this one."""
 
@@ -68,15 +81,7 @@ class MemberDocuments:
 
     async def fetch(self, member: NodeId, name: str, kind: type[T]) -> T | None:
         """Return a document of a member, or None if the links bring no valid one."""
-        try:
-            packed = await self._node.query(name, member)
-            if not packed.startswith(_FORMAT):
-                return None
-            unpacker = zlib.decompressobj()
-            text = unpacker.decompress(packed[len(_FORMAT) :], _UNPACKED_BYTES_MAX)
-            return msgspec.json.decode(text, type=kind) if unpacker.eof else None
-        except (KvError, zlib.error, ValueError, RecursionError, msgspec.DecodeError):
-            return None
+        return await fetch_document(self._node, member, name, kind)
 
     def _on_query(self, query: Query) -> None:
         try:

@@ -31,8 +31,10 @@ from kvp2p.core.data.operations import (
     TokenHashField,
     Tokens,
     check_conditions,
+    check_queued,
     check_write,
 )
+from kvp2p.core.data.outbox import OutboxEntry, WriteIdField
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.formats import (
     ArrayStruct,
@@ -52,6 +54,8 @@ from kvp2p.core.limits import (
     LOCAL_MESSAGE_BYTES_MAX,
     LOCAL_NAME_CHARS_MAX,
     OPS_PER_WRITE_MAX,
+    OUTBOX_ROW_BYTES_MAX,
+    WRITE_BYTES_MAX,
 )
 from kvp2p.version import __version__
 
@@ -254,6 +258,32 @@ class SetClock(ArrayStruct, frozen=True, tag=17):
     offset_ms: Annotated[int, between(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX)]
 
 
+class LocalQueueWrite(ArrayStruct, frozen=True, tag=18):
+    """Add a write to the outbox of an edge. It `replaces` a failed one, if it is the retry of that.
+
+    The node answers with a LocalOutcome. If that is acked, its message is the id of the write.
+    """
+
+    request: Unsigned
+    deadline_ns: Unsigned
+    entry: OutboxEntry
+    replaces: WriteIdField | None = None
+
+    def check(self) -> None:
+        """Check all that a member would check. Such a write would block the queue."""
+        check_write(self.entry.operations)
+        check_queued(self.entry.operations)
+        if not 0 < self.entry.size <= WRITE_BYTES_MAX - OUTBOX_ROW_BYTES_MAX:
+            raise RemoteProtocolError(f"a queued write cannot have {self.entry.size} bytes")
+
+
+class LocalDropWrite(ArrayStruct, frozen=True, tag=19):
+    """Remove a failed write from the outbox of an edge. The node answers with a LocalOutcome."""
+
+    request: Unsigned
+    write: WriteIdField
+
+
 LocalMessage = (
     Hello
     | SubmitWrite
@@ -272,12 +302,14 @@ LocalMessage = (
     | QueryAnswer
     | ReadinessReport
     | SetClock
+    | LocalQueueWrite
+    | LocalDropWrite
 )
 
 
 _PREFIX_BYTES: Final = 4
 # These were checked before, and are too frequent for a second check.
-_CHECKED_BEFORE: Final = frozenset((SubmitWrite, LocalOutcome, LocalStageChunk))
+_CHECKED_BEFORE: Final = frozenset((SubmitWrite, LocalQueueWrite, LocalOutcome, LocalStageChunk))
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(LocalMessage).decode
 

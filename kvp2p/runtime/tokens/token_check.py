@@ -84,6 +84,7 @@ class TokenChecker:
         self._system_generation = b""
         self.generation = 0  # grows whenever a granted permission may have ended
         self._is_bootstrapped = self.is_edge = False
+        self._loading: tuple[NamespaceId, ...] = ()  # of an edge; part of the system generation
         self._tokens: dict[bytes, Token] = {}
         self._holders: dict[bytes, Holder] = {}  # cached for some of `_tokens`
         self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
@@ -107,6 +108,7 @@ class TokenChecker:
             self._clear()
         generation = view.system_generation
         if generation != self._system_generation:
+            self._loading = view.transaction.edge_progress.loading if view.is_edge else ()
             self._system_generation = generation
             self._clear()
             self._is_table_current = False
@@ -310,7 +312,7 @@ class TokenChecker:
                 "bad_namespace",
                 f"{text[:80]!r} is not a namespace of flags; see `kvp2p namespace set-flags`",
             )
-        if self.is_edge and found.namespace in view.transaction.edge_progress.loading:
+        if found.namespace in self._loading:
             raise still_loading(text)
         return found
 

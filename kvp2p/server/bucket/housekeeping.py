@@ -41,7 +41,8 @@ from kvp2p.core.ids import Now
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, WRITE_DEADLINE_MS, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.member.events import Notice
 from kvp2p.runtime import log_output
-from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeWaiter
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.runtime.objects.object_store import Bucket, seal, unseal
 from kvp2p.server.bucket.writes import BucketWrites

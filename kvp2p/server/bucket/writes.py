@@ -44,7 +44,8 @@ from kvp2p.core.state.judge import NOT_IN_BUCKET
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime.cache.value_cache import ByteBudget
 from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite
-from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeWaiter
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.runtime.objects.bucket_values import BucketObjects, UploadedObject
 from kvp2p.server.node.ipc_server import LocalConnection
 

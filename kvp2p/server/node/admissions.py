@@ -43,11 +43,14 @@ from kvp2p.core.data.edges import (
     edge_put,
 )
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome, Put, Tokens, refused
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import SiteRow, site_key
 from kvp2p.core.data.system_rows import decode_token, encode_value, token_key
 from kvp2p.core.data.unknown_fields import require_supported
+from kvp2p.core.edges.contacts import ContactPage, ContactQuery, LastReport, newest_reports
+from kvp2p.core.edges.publisher.reports import signer_of
 from kvp2p.core.errors import RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
@@ -59,6 +62,9 @@ from kvp2p.net.joining import fingerprint_of
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime.audit.audit_log import JOIN_EDGE, JOIN_MEMBER, OUTCOMES, AuditLog
+from kvp2p.runtime.config import SOCKET_FILE
+from kvp2p.runtime.ipc.member_documents import fetch_document
+from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.token_limits import is_allowed
 from kvp2p.store.lmdb_store import LmdbStore
 
@@ -69,6 +75,7 @@ _WAIT_SECONDS: Final = 8.0
 _WAITING_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
 # The pause after a conflict with another member's write: about the time of one write.
 _JITTER_SECONDS: Final = 0.05
+_REPORTS_SECONDS: Final = 2.0  # of _WAIT_SECONDS, to find the report of a replaced edge; guess
 _CREATE: Final = "Create a new join token with `kvp2p join-token create`"
 _EXPIRED: Final = refused("unauthorized", f"the join token has expired. {_CREATE}")
 _PARENT_ENDED: Final = (
@@ -90,6 +97,8 @@ _Writes = tuple[Put | Delete, ...]
 Submit = Callable[[tuple[Operation, ...], Tokens], Awaitable[Outcome]]
 # Returns the writes that admit the new machine: none if it is admitted. Raises RequestError.
 _Admission = Callable[[ReadTransaction, JoinTerms, Provenance], _Writes]
+# Runs before the write, and only for a request with a valid token.
+_Preparation = Callable[[], Awaitable[None]] | None
 
 log = structlog.get_logger("kvp2p.admissions")
 
@@ -120,8 +129,15 @@ class Admissions:
         await self._admit(secret, row, remote, node.hex(), is_edge=False)
         log.info("node_admitted", node_id=node.hex(), remote=remote)
 
-    async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> bytes:
-        """Admit a new edge, and return its `Enrolment` in JSON."""
+    async def admit_edge(
+        self, secret: bytes, edge: EdgeRequest, remote: str
+    ) -> tuple[bytes, OutboxReport]:
+        """Admit a new edge. Return its `Enrolment` in JSON, and the outbox of a replaced edge."""
+        left = OutboxReport()
+
+        async def find_outbox() -> None:  # the members drop the report at the write
+            nonlocal left
+            left = await self._reported_outbox(edge.name)
 
         def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> _Writes:
             if terms.edge is None:
@@ -131,13 +147,50 @@ class Admissions:
                 txn, edge, terms.edge.row(edge.public_key, generation, provenance)
             )
 
-        await self._admit(secret, row, remote, edge.name, is_edge=True)
+        await self._admit(secret, row, remote, edge.name, is_edge=True, prepare=find_outbox)
         log.info("edge_admitted", edge=edge.name, remote=remote)
+        if left.waiting or left.failed:
+            log.warning("outbox_left", edge=edge.name, waiting=left.waiting, failed=left.failed)
         with self._store.read() as txn:
-            return encode_value(_enrolment(txn))
+            return encode_value(_enrolment(txn)), left
+
+    async def _reported_outbox(self, name: str) -> OutboxReport:
+        """Return the outbox in the last report of an edge. Any member may have that report."""
+        with self._store.read() as txn:
+            known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(name)), EdgeRow)
+            members = txn.members
+        if known is None:
+            return OutboxReport()
+        node, signer = NodeClient(SOCKET_FILE, "admissions"), signer_of(known.public_key)
+        reports: list[LastReport] = []
+
+        async def ask(member: NodeId) -> None:
+            query = ContactQuery()
+            while page := await fetch_document(node, member, query.name(), ContactPage):
+                reports.extend(report for report in page.reports if report.signer == signer)
+                if not page.has_more:
+                    return
+                query = ContactQuery(page.started_ns, page.upto)
+
+        async with trio.open_nursery() as connected:
+            await connected.start(node.run)
+            async with trio.open_nursery() as asking:
+                asking.cancel_scope.relative_deadline = _REPORTS_SECONDS
+                for member in members:
+                    asking.start_soon(ask, member.node)
+            connected.cancel_scope.cancel()
+        newest = newest_reports(reports).get(name)
+        return OutboxReport() if newest is None else newest.outbox
 
     async def _admit(
-        self, secret: bytes, row: _Admission, remote: str, subject: str, *, is_edge: bool
+        self,
+        secret: bytes,
+        row: _Admission,
+        remote: str,
+        subject: str,
+        *,
+        is_edge: bool,
+        prepare: _Preparation = None,
     ) -> None:
         self._audit.require_room()
         address = plain_address((remote.rpartition(":")[0].strip("[]"),))
@@ -147,7 +200,7 @@ class Admissions:
             self._audit.record(operation, OUTCOMES[ending], address=address, subject=subject)
 
         try:
-            outcome = await self._use_token(join_token_key(secret), row, address, record)
+            outcome = await self._use_token(join_token_key(secret), row, address, record, prepare)
         except RequestError as error:
             outcome = refused(error.code, error.message)
         if outcome is _BUSY:
@@ -161,12 +214,19 @@ class Admissions:
         raise RequestError("unavailable", outcome.message)
 
     async def _use_token(
-        self, key: bytes, row: _Admission, address: str, record: Callable[[Ending], None]
+        self,
+        key: bytes,
+        row: _Admission,
+        address: str,
+        record: Callable[[Ending], None],
+        prepare: _Preparation,
     ) -> Outcome:
         deadline = trio.current_time() + _WAIT_SECONDS
         outcome = await self._submit((), ())  # this node may lack the token, or its parent
         if outcome.ending is not Ending.ACKED or self._write(key, row, address) is None:
             return outcome
+        if prepare is not None:
+            await prepare()
         if self._one_at_a_time.statistics().tasks_waiting >= _WAITING_MAX:
             return _BUSY
         with trio.move_on_at(deadline) as waiting:  # only valid requests wait here

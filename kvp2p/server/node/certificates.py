@@ -67,7 +67,7 @@ from kvp2p.net.tls.contexts import last_certificate, link_client_context, link_s
 from kvp2p.net.tls.names import covered
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.config import CA_FILE, NodeConfig
-from kvp2p.runtime.ipc.node_client import OutcomeWaiter
+from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.server.node.admissions import Admissions
 from kvp2p.server.node.member_driver import MS, MemberDriver
 from kvp2p.store.atomic_file import replace_atomically
@@ -261,8 +261,8 @@ class Certificates:
 
     async def admit_edge(self, secret: bytes, edge: EdgeRequest, remote: str) -> EdgeWelcome:
         """Admit a new edge that has the secret of a join token."""
-        enrolment = await self._admissions.admit_edge(secret, edge, remote)
-        return EdgeWelcome(self._identity.cluster, self._identity.account, enrolment)
+        enrolment, outbox = await self._admissions.admit_edge(secret, edge, remote)
+        return EdgeWelcome(self._identity.cluster, self._identity.account, enrolment, outbox)
 
     def unseen_members(self) -> list[NodeId]:
         """Return the members that have joined, but have never started."""

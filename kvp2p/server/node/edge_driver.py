@@ -22,16 +22,19 @@ import structlog
 import trio
 
 from kvp2p.core.data.operations import Acknowledge, Operation, Tokens, not_applied
+from kvp2p.core.data.outbox import OutboxEntry, WriteId
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.edges.edge.machine import EdgeMachine
-from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, apply_edge_batch, summarize_edge
+from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, apply_store_batch, summarize_edge
 from kvp2p.core.edges.events import (
     CallerWrite,
+    DropWrite,
     EdgeEffect,
     EdgeEvent,
     EndFetch,
     Fetched,
     FetchValue,
+    QueueWrite,
     ServeFromCache,
     ServeSlice,
     StillFetching,
@@ -39,6 +42,7 @@ from kvp2p.core.edges.events import (
     Stored,
     Wake,
 )
+from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import StoreFull, ValueUnavailable
 from kvp2p.core.ids import Now, Version
@@ -58,6 +62,7 @@ _ADVICE: Final = {
     "edge_link_rejected": "if this repeats, check that node, or run `kvp2p edge remove` for it",
     "edge_refused": "this edge still answers reads, but gets no new data; see `kvp2p edge list`",
     "edge_rewinds": "this edge drops its data, and answers no reads until it has the new data",
+    "queued_writes_failed": "the edge keeps them; `kvp2p outbox list` has the reasons",
     "fallen_behind": "free some disk space; this edge then continues by itself",
 }
 log = structlog.get_logger("kvp2p.edge")
@@ -72,7 +77,9 @@ class EdgeDriver:
     def __init__(self, store: LmdbStore, config: NodeConfig, wall_clock: WallClock) -> None:
         self.store = store
         self.wall_clock = wall_clock
-        self.writer = StoreWriter[EdgeBatch, EdgeResult](store, apply_edge_batch, self._on_results)
+        self.writer = StoreWriter[EdgeBatch | OutboxBatch, EdgeResult | OutboxResult](
+            store, apply_store_batch, self._on_results
+        )
         self.on_events_handled: Callable[[], None] = lambda: None
         self.is_stopping = False
         self._slept_ns = 0
@@ -95,6 +102,7 @@ class EdgeDriver:
             now=self._now(),
             join=config.join,
             cached=config.store.cached_namespaces,
+            outbox_bytes_max=config.store.outbox_bytes_max,
         )
 
     # --- requests of local processes. After the last one, the caller must call `handle_events`.
@@ -114,6 +122,23 @@ class EdgeDriver:
         request = self._register(callback)
         token = b"".join(tokens)
         self._inbox.append(CallerWrite(request, operations, deadline_ns, acknowledge, token))
+
+    def queue_write(
+        self,
+        entry: OutboxEntry,
+        deadline_ns: int,
+        replaces: WriteId | None,
+        callback: OutcomeCallback,
+    ) -> None:
+        """Add a client's write to the outbox."""
+        if self.is_stopping:
+            callback(not_applied("node_unavailable", STOPPING))
+        else:
+            self._inbox.append(QueueWrite(self._register(callback), entry, deadline_ns, replaces))
+
+    def drop_write(self, write: WriteId, callback: OutcomeCallback) -> None:
+        """Remove a failed write from the outbox."""
+        self._inbox.append(DropWrite(self._register(callback), write))
 
     async def await_version(  # async is required by Driver
         self, version: Version, deadline_ns: int, callback: OutcomeCallback
@@ -222,7 +247,9 @@ class EdgeDriver:
         self._slept_ns = max(self._slept_ns, reading.slept_ns)
         return Now(reading.mono_ns, self.wall_clock.now_ms(), self._slept_ns // MS)
 
-    def _on_results(self, results: Sequence[tuple[int, EdgeResult | StoreFull]]) -> None:
+    def _on_results(
+        self, results: Sequence[tuple[int, EdgeResult | OutboxResult | StoreFull]]
+    ) -> None:
         self._inbox.extend(
             PersistFailed(ticket, str(result))
             if isinstance(result, StoreFull)

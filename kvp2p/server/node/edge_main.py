@@ -18,8 +18,10 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
+from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.edges.events import Resync, Wake
@@ -34,7 +36,9 @@ from kvp2p.runtime.cache.value_cache import ValueCache
 from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
 from kvp2p.runtime.ipc.messages import (
+    LocalDropWrite,
     LocalMessage,
+    LocalQueueWrite,
     LocalRepair,
     ReadinessReport,
     RecoverToken,
@@ -130,7 +134,12 @@ class EdgeServer(LocalServer[EdgeDriver]):
         self._driver.handle(Wake())
 
     async def _take_command(self, message: LocalMessage, connection: LocalConnection) -> None:
-        if isinstance(message, LocalRepair):
+        if isinstance(message, LocalQueueWrite):
+            answer = connection.answer(message.request)
+            self._driver.queue_write(message.entry, message.deadline_ns, message.replaces, answer)
+        elif isinstance(message, LocalDropWrite):
+            self._driver.drop_write(message.write, connection.answer(message.request))
+        elif isinstance(message, LocalRepair):
             self._driver.handle(Resync())
             connection.answer(message.request)(Outcome(Ending.ACKED))
         elif isinstance(message, RecoverToken):
@@ -245,6 +254,7 @@ class Reports:
             problems=[
                 *filter(None, [machine.link_problem()]),
                 *machine.version_problems(),
+                *machine.outbox.problems(),
                 *status.skew_problem(skew_ms, self._config.replication),
             ],
             lag_ms=machine.lag_ms(),
@@ -271,6 +281,8 @@ class Reports:
             patterns=list(rights.held),
             write_patterns=list(rights.write),
             write_only_patterns=list(rights.write_only),
+            queue_patterns=list(rights.queue),
+            outbox=OutboxSummary(**structs.asdict(machine.outbox.report())),
             upstream=None if state.upstream is None else state.upstream.name,
             neighbours=sorted({link.name for link in state.open_links(to_members=False)}),
         )
@@ -280,6 +292,7 @@ def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
     """Return the counters and gauges of the node process. `own` is its present status."""
     state = driver.machine.state
     links = driver.links
+    outbox = driver.machine.outbox
     totals = asdict(state.counters) | asdict(links.counters)
     return {
         "kvp2p_node_ready": int(own.ready),
@@ -298,6 +311,11 @@ def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
         "kvp2p_edge_takes_writes": int(own.takes_writes),
         "kvp2p_edge_has_upstream": int(own.upstream is not None),
         "kvp2p_edge_neighbours": len(own.neighbours),
+        "kvp2p_edge_outbox_waiting_writes": outbox.stored.waiting,
+        "kvp2p_edge_outbox_failed_writes": outbox.stored.failed,
+        "kvp2p_edge_outbox_age_seconds": outbox.report().age_ms / 1_000,
+        "kvp2p_edge_outbox_bytes": outbox.stored.totals.size,
+        "kvp2p_edge_outbox_limit_bytes": outbox.bytes_max,
         "kvp2p_edge_tunnels": 0 if links.tunnels is None else links.tunnels.count,
         "kvp2p_edge_converting_namespaces": len(state.store.progress.caching.converting),
         **{f"kvp2p_edge_{name}_total": total for name, total in totals.items()},

@@ -107,7 +107,7 @@ class PublisherHost:
             credentials = txn.credentials
         assert credentials is not None, "the node process does not start without them"
         self.machine = PublisherMachine(credentials.cluster_key, SystemRandom())
-        self.writes = PassedWrites(node, policy, self.handle)
+        self.writes = PassedWrites(node, replica.store, policy, self.handle)
         self.links = EdgeLinks(
             nursery,
             self.handle,

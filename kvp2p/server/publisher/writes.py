@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from msgspec import structs
@@ -24,12 +24,15 @@ from kvp2p.core.data.operations import (
     Delete,
     Ending,
     Operation,
+    OutboxHead,
     Outcome,
     Put,
     chunked_value_bytes,
     not_applied,
+    queued_writes,
     write_bytes,
 )
+from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.row import (
     ChunkId,
     decode_chunk_list,
@@ -38,8 +41,9 @@ from kvp2p.core.data.row import (
     split_metadata,
 )
 from kvp2p.core.edges.events import Submit
+from kvp2p.core.edges.outbox.publisher import receipt_for
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import moved_version
+from kvp2p.core.ids import Version, moved_version
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
     CHUNK_BYTES,
@@ -56,9 +60,11 @@ from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
+from kvp2p.store.lmdb_store import LmdbStore
 
 _DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the last second is for the audit log
 _STATUS_DONE: Final = 204
+_STATUS_UNKNOWN: Final = 504
 _TOO_MANY_CHUNKS: Final = not_applied("overloaded", "edges upload too many large values at once")
 
 
@@ -74,10 +80,15 @@ class PassedWrites:
     """The open writes and uploads of all edges. `count` is the number of writes so far."""
 
     def __init__(
-        self, node: NodeClient, policy: RequestPolicy, on_reply: Callable[[Reply], None]
+        self,
+        node: NodeClient,
+        store: LmdbStore,
+        policy: RequestPolicy,
+        on_reply: Callable[[Reply], None],
     ) -> None:
         self.count = 0
         self._node = node
+        self._store = store
         self._policy = policy
         self._on_reply = on_reply
         self._uploads: dict[int, _PassedUpload] = {}
@@ -88,7 +99,7 @@ class PassedWrites:
     def perform(self, effect: Submit | StageChunk | EndUpload) -> None:
         """Perform an effect. The reply to a refused one may come before this call returns."""
         if isinstance(effect, Submit):
-            self._submit(effect)
+            (self._submit_queued if effect.claimed_tokens else self._submit)(effect)
         elif isinstance(effect, StageChunk):
             self._stage(effect)
         else:
@@ -117,8 +128,7 @@ class PassedWrites:
         end = partial(self._end, submit.request, request, keys)
         self._unanswered += 1
         try:
-            if self._drained is not None:
-                raise RequestError("unavailable", "this member is stopping")
+            self._require_running()
             if token is not None:
                 self.count += 1
                 self._policy.admit(request, PUT_KEY)
@@ -152,10 +162,52 @@ class PassedWrites:
                 if version is not None and not operation.is_atomic:  # they are consecutive
                     version = moved_version(version, index - len(keys))
                 self._policy.record(logged, operation.key, status, version)
+        self._reply(number, outcome)
+
+    def _require_running(self) -> None:
+        if self._drained is not None:
+            raise RequestError("unavailable", "this member is stopping")
+
+    def _reply(self, number: int, outcome: Outcome) -> None:
         self._unanswered -= 1
         self._on_reply(Reply(number, outcome))
         if self._drained is not None and not self._unanswered:
             self._drained.set()
+
+    # --- queued writes
+
+    def _submit_queued(self, submit: Submit) -> None:
+        request = GuardedRequest(submit.address)
+        end = partial(self._end_queued, submit, request)
+        self._unanswered += 1
+        try:
+            self._require_running()
+            self._policy.admit(request, PUT_KEY)
+            operations = (submit.operations[0], *map(_checked, submit.operations[1:]))
+        except RequestError as error:
+            end(not_applied(error.code, error.message))
+            return
+        self.count += len(submit.claimed_tokens)
+        self._node.submit_nowait(operations, 0, end, deadline_ns=submit.deadline_ns)
+
+    def _end_queued(self, submit: Submit, request: GuardedRequest, outcome: Outcome) -> None:
+        head = submit.operations[0]
+        assert isinstance(head, OutboxHead), "only a batch has claimed tokens"
+        if request.operation is not None and outcome.ending is not Ending.REFUSED:
+            with self._store.read() as txn:
+                receipt = receipt_for(txn, head, outcome)
+            writes = queued_writes(head, submit.operations)
+            results = _logged_results(head, outcome, receipt)
+            for write, token_id, result in zip(
+                writes, submit.claimed_tokens, results, strict=False
+            ):
+                request.subject = f"edge {submit.edge}, queued; it claims the token {token_id}"
+                request.outcome = result.outcome
+                request.namespace = write[0].namespace.hex()
+                for operation in write:
+                    request.operation = DELETE_KEY if isinstance(operation, Delete) else PUT_KEY
+                    self._policy.record(request, operation.key, result.status, result.version)
+        self._reply(submit.request, outcome)
 
     # --- large values
 
@@ -209,12 +261,45 @@ class PassedWrites:
         raise RequestError("bad_request", "the chunks of the value do not have the listed sizes")
 
 
+class _LoggedResult(NamedTuple):
+    status: int
+    version: Version | None = None
+    outcome: str = ""  # as in a `GuardedRequest`
+
+
+def _logged_results(
+    head: OutboxHead, outcome: Outcome, receipt: OutboxReceipt | None
+) -> list[_LoggedResult]:
+    """Return what the audit log says about the writes of a batch, up to the last settled one.
+
+    A repeated write is logged, because the member that first passed it on may have crashed. But it
+    is `unchanged`: the leader has not read it, so a stolen edge can put any keys there.
+    """
+    if receipt is None or outcome.version is None:
+        return [_LoggedResult(_STATUS_UNKNOWN)] * len(head.lengths)
+    before, after = outcome.sums
+    numbered = [*zip(range(head.first, after + 1), head.lengths, strict=False)]
+    results = []
+    rows_after = 1  # the last row has the progress of the session
+    for number, length in reversed(numbered):
+        if number <= before:
+            results.append(_LoggedResult(_STATUS_DONE, outcome="unchanged"))
+        elif (failure := receipt.failure_of(number)) is not None:
+            error = ERROR_STATUSES.get(failure[0], ERROR_STATUSES["unavailable"])
+            results.append(_LoggedResult(error.status))
+        else:
+            results.append(_LoggedResult(_STATUS_DONE, moved_version(outcome.version, -rows_after)))
+            rows_after += length
+    return results[::-1]
+
+
 def _checked(operation: Operation) -> Operation:
     """Return an operation as a gateway would have made it. Raises RequestError."""
     assert isinstance(operation, Put | Delete), "the machine permits no others"
     require_key(operation.key)
     if (
         isinstance(operation, Put)
+        and operation.to_bucket
         and not operation.is_chunked
         and len(operation.value) <= BUCKET_THRESHOLD_BYTES_MIN
     ):

@@ -15,6 +15,7 @@ Decides: what the loss of a record means.
     history, backlog     they get a gap
     kept deltas          an edge ignores those before the gap
     the journal          the row is gone
+    a queued write       an *unknown* entry without operations takes its place
     indexes and counts   they are derived again
     the node's own state the store is beyond repair, except for the values in `_REPLACEABLE`
 
@@ -28,6 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from kvp2p.core.data.outbox import OutboxTable, WriteId, write_id
 from kvp2p.core.data.row import (
     STATE_HASH_MASK,
     ChunkId,
@@ -35,6 +37,7 @@ from kvp2p.core.data.row import (
     row_chunks,
     row_version,
 )
+from kvp2p.core.edges.outbox.store import rebuild_outbox
 from kvp2p.core.errors import StoreBeyondRepair
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
 from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
@@ -62,7 +65,9 @@ _REPLACEABLE: Final = (
     meta.LEFT_AT,  # it only adds conflicts to an export of journals
     meta.LOG_START,
     meta.MEMBERS,
+    meta.OUTBOX_TOTALS,
     meta.RECOUNT,
+    meta.STEADY_GENERATION,
 )
 _HISTORY_TABLES: Final = {layout.HISTORY, layout.HISTORY_INDEX, layout.HISTORY_KEYS}
 _AFTER_ALL: Final = b"\xff" * (ID_BYTES + KEY_BYTES_MAX + 1)
@@ -111,7 +116,7 @@ def require_own_state(store: LmdbStore) -> None:
 
 def _name_of(record: DamagedRecord) -> bytes | None:
     """Return which value of `meta` a record had, even if its key is damaged."""
-    names = (field.name for field in meta.FIELDS.values())
+    names = (field.name for field in (*meta.FIELDS.values(), *_REPLACEABLE))
     return next((name for name in names if is_key_intact(META, name, record.stored)), None)
 
 
@@ -130,6 +135,16 @@ def rebuild(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord], dis
     if tables & _HISTORY_TABLES or meta.HISTORY_TOTALS.name in names:
         writer.note_history_gap(max(writer.position, writer.uncovered))
     _recount(writer, gaps, has_lost_totals=layout.HASHES in tables)
+    if tables.intersection(OutboxTable) or meta.OUTBOX_TOTALS.name in names:
+        rebuild_outbox(writer, _destroyed_writes(removed, disk))
+
+
+def _destroyed_writes(removed: Sequence[DamagedRecord], random: bytes) -> Iterator[WriteId]:
+    """Yield the ids of the damaged writes of an outbox. A damaged id is replaced by a new one."""
+    for number, record in enumerate(removed, 1):
+        if record.table in (OutboxTable.WAITING, OutboxTable.FAILED):
+            made_up = write_id(random.rjust(ID_BYTES, b"\0"), number)
+            yield WriteId(record.key) if record.has_intact_key else made_up
 
 
 # --- rows

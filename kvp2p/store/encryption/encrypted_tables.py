@@ -178,15 +178,12 @@ class EncryptedTables(LmdbTables):
         except StoreCorrupt as error:
             raise self._damage(table, NOT_DECRYPTED) from error
 
-    def is_intact(self, table: str, key: bytes, stored: bytes) -> bool:
+    def readable_value(self, table: str, key: bytes, stored: bytes) -> bytes | None:
         value = intact_value(table, key, stored)
-        if value is None:
-            return False
         try:
-            self._decrypt(table, key, value)
+            return None if value is None else self._decrypt(table, key, value)
         except StoreCorrupt:
-            return False
-        return True
+            return None
 
     def encrypt_slice(self, table: str, after: bytes, bytes_max: int) -> EncryptedSlice:
         """Encrypt values with the current data key, unless they are already.

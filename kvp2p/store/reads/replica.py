@@ -187,10 +187,7 @@ class View:
     @property
     def system_generation(self) -> bytes:
         """Bytes that change whenever the system rows or their meaning change."""
-        replica = self._replica
-        if replica.is_edge:
-            return replica.generation_of_edge(self._transaction)
-        return self._transaction.get(SYSTEM_NAMESPACE, b"", replica.tables[HASHES])
+        return self._replica.system_generation(self._transaction)
 
     @property
     def is_edge(self) -> bool:
@@ -307,7 +304,7 @@ class Replica:
         self.checked_transaction = -1  # the last one that `follow_commit` has read
         self._known = _Known(-1, 0, b"", KnownNamespaces())
         self._hot = (self._known.transaction, self._known.names.ids)
-        self._edge_generation = (-1, b"")  # with the number of its transaction
+        self._generation = (-1, b"")  # with the number of its transaction
         try:
             with self.store.read() as reader:
                 self.is_edge = reader.enrolment is not None
@@ -600,19 +597,19 @@ class Replica:
             self.checked_transaction = transaction.id()
         return has_all_tables
 
-    def generation_of_edge(self, transaction: lmdb.Transaction[bytes]) -> bytes:
-        """Return bytes that change with an edge's system rows, signing key or loading state."""
-        number, generation = self._edge_generation
+    def system_generation(self, transaction: lmdb.Transaction[bytes]) -> bytes:
+        """Return bytes that change with the system rows, or an edge's key or loading state."""
+        number, generation = self._generation
         if number != transaction.id():
-            reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
-            enrolment = reader.enrolment
-            assert enrolment is not None, "an edge stays an edge"
-            totals = transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
-            progress = reader.edge_progress
-            flags = (reader.bootstrapped, progress.is_complete)
-            facts = (totals, enrolment.key.public_key, bytes(flags))
-            generation = b"".join((*facts, *progress.loading))
-            self._edge_generation = (transaction.id(), generation)
+            steady = transaction.get(meta.STEADY_GENERATION.name, b"", self.tables[META])
+            generation = steady or transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
+            if self.is_edge:
+                reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+                enrolment, progress = reader.enrolment, reader.edge_progress
+                assert enrolment is not None, "an edge stays an edge"
+                flags = bytes((reader.bootstrapped, progress.is_complete))
+                generation += b"".join((enrolment.key.public_key, flags, *progress.loading))
+            self._generation = (transaction.id(), generation)
         return generation
 
     def _refresh(self, transaction: lmdb.Transaction[bytes]) -> _Known:
@@ -621,11 +618,7 @@ class Replica:
         if known.transaction == number:
             return known
         self.follow_commit(transaction)
-        generation = (
-            self.generation_of_edge(transaction)
-            if self.is_edge
-            else transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
-        )
+        generation = self.system_generation(transaction)
         offset_ms = self.fact(transaction, meta.CLOCK_OFFSET)
         names = known.names
         if known.transaction < 0 or known.generation != generation:

@@ -18,6 +18,7 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Member
+from kvp2p.core.data.outbox import OutboxTotals
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.unknown_fields import Record, needs_upgrade, record_of
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError, StoreVersionError
@@ -123,6 +124,11 @@ LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = _record_field(
     SECRET_PREFIX + b"lost_ranges", tuple[LostRange, ...], ()
 )
 HISTORY_TOTALS: Final = _record_field(b"history", HistoryTotals, HistoryTotals())
+# Readers cache tokens and namespaces until the totals of the system rows change. But each batch of
+# queued writes changes those. So while only the sessions of outboxes change, this value exists, and
+# readers compare it instead. It is a hash of the totals after the first such change.
+STEADY_GENERATION: Final[Field[bytes]] = Field(b"steady_generation", bytes, bytes, b"")
+OUTBOX_TOTALS: Final = _record_field(b"outbox", OutboxTotals, OutboxTotals())
 BACKLOG_BYTES: Final = _count_field(b"backlog_bytes")
 BOOTSTRAPPED: Final[Field[bool]] = Field(
     b"bootstrapped", lambda flag: bytes([flag]), lambda raw: raw == b"\x01", False
@@ -169,6 +175,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "credentials": CREDENTIALS,
     "enrolment": ENROLMENT,
     "edge_progress": EDGE_PROGRESS,
+    "outbox_totals": OUTBOX_TOTALS,
 }
 """All values of the table except the format, by the name of their property in a transaction."""
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable
 from kvp2p.store.tables.layout import TABLE_NAMES, WritableTables
 
 
@@ -31,7 +32,9 @@ class UpgradeStep(NamedTuple):
     rewrite: Callable[[WritableTables, bytes], bytes | None] = lambda _tables, _after: None
 
 
-UPGRADE_STEPS: Final[dict[int, UpgradeStep]] = {}
+UPGRADE_STEPS: Final[dict[int, UpgradeStep]] = {
+    OUTBOX_CLUSTER_VERSION: UpgradeStep(oldest_reader=1, tables=tuple(map(str, OutboxTable))),
+}
 
 
 def added_tables(version: int | None = None) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ import trio
 from kvp2p import __version__
 from kvp2p.core.data.edges import EdgeRow, KeyId, edge_put
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.sites import Rights, SiteRow, site_key
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges import messages
@@ -45,6 +46,7 @@ class SampleEdge(NamedTuple):
     position: Version = VERSION_ZERO
     key: KeyId | None = None  # None: the present signing key
     fetching: Fetching = Fetching()
+    outbox: OutboxReport = OutboxReport()
 
 
 def sample_mesh(members: Sequence[str], sites: int, edges_per_site: int) -> list[SampleEdge]:
@@ -124,6 +126,7 @@ async def _report(node: Node, edges: Sequence[SampleEdge], instance: bytes) -> N
                             holding=holding.digest,
                             digest=digest,
                             fetching=edge.fetching,
+                            outbox=edge.outbox,
                         )
                     )
                     links.send(relay, messages.PassReport(_key(edge).sign(covered, body)))

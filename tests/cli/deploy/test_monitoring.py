@@ -37,6 +37,7 @@ SOUND: dict[str, float | str] = {
     "kvp2p_node_voters": 3,
     "kvp2p_node_spare_voters": 1,
     "kvp2p_node_disk_free_bytes": 5e10,
+    "kvp2p_edge_outbox_limit_bytes": 1_000,
     "kvp2p_node_store_bytes": 1e9,
     "kvp2p_node_certificate_expiry_timestamp_seconds": 7 * 86_400,
     'kvp2p_gateway_requests_total{status="200"}': "0+1000",
@@ -82,6 +83,14 @@ CASES = {
     "copied edge": Case("EdgesStuck", {"kvp2p_cluster_copied_edges": 1}, ("n1",)),
     "edges beyond a fork": Case("EdgesStuck", {"kvp2p_cluster_edges_beyond_fork": 9}, ("n1",)),
     "edge behind": Case("EdgesBehind", {"kvp2p_cluster_edges_staying_behind": 1}, ("n1",)),
+    "old report": Case("QueuedWritesOld", {"kvp2p_cluster_outbox_age_seconds": 999}, ("n1",)),
+    "long outage": Case("QueuedWritesOld", {"kvp2p_edge_outbox_age_seconds": "0+60"}),
+    "short outage": Case(
+        "", {"kvp2p_edge_outbox_age_seconds": 800, "kvp2p_edge_outbox_bytes": 700}
+    ),
+    "reported rejection": Case("QueuedWritesFailed", {"kvp2p_cluster_outbox_failed_writes": 1}),
+    "rejection": Case("QueuedWritesFailed", {"kvp2p_edge_outbox_failed_writes": 1}),
+    "outbox fills": Case("OutboxAlmostFull", {"kvp2p_edge_outbox_bytes": 900}),
     "archive behind": Case("ArchiveBehind", {"kvp2p_archive_age_seconds": "0+60"}),
     "cut off with a backlog": Case(
         "NodeRefusesWrites NodeLags", NO_WRITES | {"kvp2p_archive_age_seconds": "0+60"}

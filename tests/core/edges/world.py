@@ -46,7 +46,7 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.machine import EdgeMachine
-from kvp2p.core.edges.edge.store import apply_edge_batch, summarize_edge
+from kvp2p.core.edges.edge.store import apply_store_batch, summarize_edge
 from kvp2p.core.edges.messages import EdgeMessage, Push, Slice, decode_message, encode
 from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
@@ -289,7 +289,7 @@ class EdgeNode(Node):
                 self.handle(PersistFailed(effect.ticket, "no room"))
                 return
             with self.store.write() as txn:
-                result = apply_edge_batch(txn, effect.batch)
+                result = apply_store_batch(txn, effect.batch)
             self.handle(events.Stored(effect.ticket, result))
 
         self.world.schedule.after(self.disk_ns, store)

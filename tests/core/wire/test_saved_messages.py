@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, get_args
 
 import pytest
 
+from kvp2p.core.data import outbox
 from kvp2p.core.data.messages import Message
 from kvp2p.core.data.operations import Operation
 from kvp2p.core.edges import messages as edges
@@ -64,6 +65,8 @@ FORMATS = {
     "range": signed(edges.RangeDelta),
     "certificate": signed(edges.EdgeCertificate),
     "report": signed(edges.EdgeReport),
+    "outbox": Format((outbox.OutboxEntry,), outbox.encode_stored, outbox.decode_entry),
+    "applied": Format((outbox.AppliedRun,), outbox.encode_stored, outbox.decode_run),
 }
 
 

@@ -25,6 +25,7 @@ from kvp2p.core.data.edges import (
 )
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Ending, Outcome, Put
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.sites import Rights, SiteRow, site_creation
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
@@ -485,6 +486,24 @@ async def test_only_the_leader_forgets_and_only_when_all_members_answer(
         assert (
             sorted(line["subject"] for line in lines if line["operation"] == "edge.forget") == gone
         )
+
+
+async def test_silent_edges_with_queued_writes_are_counted_and_not_forgotten(
+    short_tmp_path: Path,
+) -> None:
+    outboxes = {"empty": (), "failed": (0, 2), "old": (4, 0, 9_000), "young": (1, 1, 500)}
+    async with two_members(short_tmp_path) as mesh:
+        for name, numbers in outboxes.items():
+            mesh.add(name, forget_after_s=60)
+            mesh.report(N2, name, HOUR_MS, outbox=OutboxReport(*numbers))
+        mesh.lead(mesh.n1)
+        with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
+            for number in range(5):
+                await mesh.rest.api.edges.forget_silent(audit, number * ROUND_MS)
+        assert await mesh.names() == ["failed", "old", "young"]
+        samples = await mesh.rest.api.edges.samples()
+        names = ("waiting_writes", "failed_writes", "age_seconds")
+        assert [samples[f"kvp2p_cluster_outbox_{name}"] for name in names] == [5, 3, 9]
 
 
 async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path) -> None:

@@ -10,15 +10,18 @@ from kvp2p.client.status.edges import describe_edges
 from kvp2p.core.data.operations import not_applied, unknown
 from kvp2p.http.api.admin import finalize
 from kvp2p.http.api.admin.other_nodes import AdminNodes
+from kvp2p.version import CLUSTER_VERSIONS
 from tests.client.status.test_releases import members
 from tests.http.api.test_admin_edges import N2, two_members
 
+NOW = CLUSTER_VERSIONS.newest
+NEXT = NOW + 1
 FINALIZE = "/admin/v1/cluster/finalize"
 
 
 @pytest.fixture(autouse=True)
 def _upgraded_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AdminNodes, "reports", AsyncMock(return_value=members(1, a=2, b=2)))
+    monkeypatch.setattr(AdminNodes, "reports", AsyncMock(return_value=members(NOW, a=NEXT, b=NEXT)))
 
 
 async def test_finalize_names_the_edges_that_are_older_or_have_not_reported(
@@ -27,12 +30,12 @@ async def test_finalize_names_the_edges_that_are_older_or_have_not_reported(
     async with two_members(short_tmp_path) as mesh:
         for name in ("old", "new", "silent"):
             mesh.add(name)
-        mesh.report(N2, "old", version="0.1.0", newest_cluster_version=1)
-        mesh.report(N2, "new", version="0.2.0", newest_cluster_version=2)
+        mesh.report(N2, "old", version="0.1.0", newest_cluster_version=NOW)
+        mesh.report(N2, "new", version="0.2.0", newest_cluster_version=NEXT)
         answer = await mesh.rest.client.post(FINALIZE, json={"dry_run": True})
         assert answer.json() == {
-            "previous_cluster_version": 1,
-            "cluster_version": 2,
+            "previous_cluster_version": NOW,
+            "cluster_version": NEXT,
             "older_edges": ["old"],
             "unknown_edges": ["silent"],
         }
@@ -67,7 +70,7 @@ async def test_finalize_with_an_unknown_outcome_warns_against_going_back(
 async def test_finalize_is_refused_if_only_silent_members_have_the_new_release(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: int
 ) -> None:
-    reports = members(1, a=1, b=2)
+    reports = members(NOW, a=NOW, b=NEXT)
     reports[answers:] = [
         MemberReport(node_id=name, name=name, error="no answer") for name in "ab"[answers:]
     ]
@@ -75,4 +78,4 @@ async def test_finalize_is_refused_if_only_silent_members_have_the_new_release(
     async with two_members(short_tmp_path) as mesh:
         answer = await mesh.rest.client.post(FINALIZE, json={})
     assert answer.status_code == 409
-    assert "stays at version 1: there is no answer from" in answer.json()["error"]["message"]
+    assert f"stays at version {NOW}: there is no answer from" in answer.json()["error"]["message"]

@@ -24,7 +24,14 @@ async def test_change_of_a_site_writes_two_rows_and_a_repetition_none(short_tmp_
         revoked = REVOKED_PREFIX + f"{stream_of((), 'c').hex()}/berlin".encode()
         assert [*filter(None, keys)] == [[site_key("berlin")], [revoked, site_key("berlin")]]
         assert (await client.get(SITES)).json()["sites"] == [
-            {"name": "berlin", "read": [], "write": [], "write_only": ["c"], "edges": 20}
+            {
+                "name": "berlin",
+                "read": [],
+                "write": [],
+                "write_only": ["c"],
+                "queue": [],
+                "edges": 20,
+            }
         ]
         line = (await logged(mesh.rest, 3))[2]
         assert line["operation"] == "site.set"

@@ -95,7 +95,8 @@ async def test_each_route_of_administration_rejects_other_query_parameters(
 
 def test_document_has_the_query_parameters_of_administration() -> None:
     read = found_in_code(r'query(?:_params)?(?:\.get\(|\[)"(\w+)"', "api/*.py", "api/admin/*.py")
-    assert read == names_in(*(line for line in FORMS if "/admin/" in line)) - {"KV-Consistency"}
+    lines = [line for line in FORMS if re.search("/admin/|/outbox", line)]
+    assert read == names_in(*lines) - {"KV-Consistency"}
 
 
 def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:

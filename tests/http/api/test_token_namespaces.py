@@ -35,6 +35,8 @@ async def test_permission_for_another_namespace_opens_no_route(
             rest.node.submitted.clear()
             status = await status_of(rest, example, mixed, "k")
             lists_namespaces = example.target.endswith(("/v1", "/namespaces"))
+            if example.target.startswith("/outbox"):  # it names no namespace, and needs an edge
+                expected = 421
             assert status == expected or (lists_namespaces and status == 200), example
             assert here == "write" or not any(write.operations for write in rest.node.submitted)
             statuses.append(status)

@@ -4,7 +4,7 @@ from kvp2p.core.data.operations import Outcome
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.limits import LOCAL_CHUNKS_IN_FLIGHT_MAX, LOCAL_CHUNKS_QUEUED_MAX
 from kvp2p.runtime.ipc.messages import LocalEndUpload, LocalStageChunk
-from kvp2p.runtime.ipc.node_client import ChunkQueue, PendingRequest
+from kvp2p.runtime.ipc.pending_requests import ChunkQueue, PendingRequest
 
 NAME = ChunkId(b"c" * 32)
 

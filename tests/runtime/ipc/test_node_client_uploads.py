@@ -11,7 +11,7 @@ import trio.testing
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.row import ChunkId, chunk_id
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.runtime.ipc import node_client
+from kvp2p.runtime.ipc import node_client, pending_requests
 from kvp2p.runtime.ipc.messages import (
     LocalDecoder,
     LocalEndUpload,
@@ -22,7 +22,8 @@ from kvp2p.runtime.ipc.messages import (
     SubmitWrite,
     encode_local,
 )
-from kvp2p.runtime.ipc.node_client import MS, NodeClient
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import MS
 from tests.runtime.ipc.test_node_client import (
     ACKED,
     FakeNode,
@@ -116,7 +117,7 @@ async def test_small_write_overtakes_waiting_chunks(short_tmp_path: Path) -> Non
 async def test_number_of_chunks_at_the_node_is_limited(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_client, "LOCAL_CHUNKS_IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr(pending_requests, "LOCAL_CHUNKS_IN_FLIGHT_MAX", 3)
     monkeypatch.setattr(node_client, "ANSWER_GRACE_MS", 50)
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     outcomes: list[Outcome] = []
@@ -150,7 +151,7 @@ async def test_number_of_chunks_at_the_node_is_limited(
 async def test_chunks_beyond_the_queue_limit_are_refused(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_client, "LOCAL_CHUNKS_QUEUED_MAX", 2)
+    monkeypatch.setattr(pending_requests, "LOCAL_CHUNKS_QUEUED_MAX", 2)
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     outcomes: list[Outcome] = []
     async with connected(node) as client:
@@ -207,7 +208,7 @@ async def test_chunk_that_is_not_stored_in_time_is_refused(
 ) -> None:
     monkeypatch.setattr(node_client, "CHUNK_ANSWER_TIMEOUT_MS", 200)
     monkeypatch.setattr(node_client, "WAIT_GRACE_MS", 40)
-    monkeypatch.setattr(node_client, "LOCAL_CHUNKS_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(pending_requests, "LOCAL_CHUNKS_IN_FLIGHT_MAX", 1)
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     # There are two lists, because either of the two chunks may time out first.
     sent_outcomes, unsent_outcomes = list[Outcome](), list[Outcome]()

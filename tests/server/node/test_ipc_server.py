@@ -56,7 +56,7 @@ from kvp2p.runtime.ipc.messages import (
     SubmitWrite,
     encode_local,
 )
-from kvp2p.runtime.ipc.node_client import AdminCommand
+from kvp2p.runtime.ipc.pending_requests import AdminCommand
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.server.node import ipc_server
 from kvp2p.server.node.ipc_server import MemberServer

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from tests.simulator.checkers.violations import Violation, show_time
-from tests.simulator.history import Ended, Health, Invoked, Record, StatusShown
+from tests.simulator.history import NO_DEADLINE_MS, Ended, Health, Invoked, Record, StatusShown
 from tests.simulator.world.virtual_time import MS, SECOND
 
 # Other refusals, such as that of a false condition, are right answers of a cluster that works.
@@ -37,7 +37,7 @@ class _Writes:
     def note(self, record: Record) -> None:
         if isinstance(record, Invoked):
             is_large = any(operation.is_large for operation in record.operations)
-            if record.deadline_ms >= WRITE_DEADLINE_MS and not is_large:
+            if WRITE_DEADLINE_MS <= record.deadline_ms < NO_DEADLINE_MS and not is_large:
                 self._tried[record.write] = record
         elif isinstance(record, Ended) and record.ending == "acked":
             self._acked_ns = record.at_ns

@@ -16,6 +16,8 @@ from functools import wraps
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
 from kvp2p.core.data.bucket_row import BUCKET_KEY
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
+from kvp2p.core.data.edges import SESSIONS_PREFIX
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import NamespaceId
 from tests.simulator.checkers.serializability import check_serializability
@@ -41,8 +43,8 @@ from tests.simulator.history import (
     Watched,
 )
 
-# Each epoch has its own settings of archive and bucket, as `recover/new-epoch.md` says.
-_OF_ONE_EPOCH = ((SYSTEM, ARCHIVE_KEY.hex()), (SYSTEM, BUCKET_KEY.hex()))
+# Each epoch has its own archive, bucket, version and sessions, as `recover/new-epoch.md` says.
+_OF_ONE_EPOCH = (ARCHIVE_KEY, BUCKET_KEY, CLUSTER_VERSION_KEY)
 
 
 def on_final_branch(checker: Checker) -> Checker:
@@ -145,7 +147,7 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
                 continue
             later = list(_later(version, following))
             row = rows.get(key)
-            if position.is_kept or key in _OF_ONE_EPOCH or any(map(_replaces(operation), later)):
+            if position.is_kept or _is_of_one_epoch(key) or any(map(_replaces(operation), later)):
                 continue
             if _has_purged_namespace(operation, later, hides):
                 continue
@@ -154,6 +156,11 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
             if not is_purged or (row and is_back and (row.version, key) not in journal):
                 text = f"write {end.write} of {show_key(key)} was acknowledged as {version}"
                 yield Violation("I11", f"{text}, but is neither in the log nor in a journal")
+
+
+def _is_of_one_epoch(key: Key) -> bool:
+    name = bytes.fromhex(key[1]) if key[0] == SYSTEM else b""
+    return name in _OF_ONE_EPOCH or name.startswith(SESSIONS_PREFIX)
 
 
 def _ends(operation: Requested) -> bool:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import SYSTEM, Violation, has_fork, show_key, states_of
-from tests.simulator.history import Invoked, Issued, Read, Record
+from tests.simulator.history import NO_DEADLINE_MS, Invoked, Issued, Read, Record
 
 _Content = tuple[str, str, str]  # namespace, key, content
 
@@ -44,6 +44,14 @@ def _positions(history: Sequence[Record]) -> dict[_Content, set[str]]:
         content: set() for content, count in operations.items() if count == 1
     }
 
+    # The next leader may issue a queued write again. `outbox_promises.py` counts its commits.
+    queued = {
+        operation.content
+        for record in history
+        if isinstance(record, Invoked) and record.deadline_ms == NO_DEADLINE_MS
+        for operation in record.operations
+    }
+
     def note(namespace: str, key: str, content: str, position: str) -> None:
         if (namespace, key, content) in positions:
             positions[namespace, key, content].add(position)
@@ -53,7 +61,7 @@ def _positions(history: Sequence[Record]) -> dict[_Content, set[str]]:
     for record in history:
         if is_exact and isinstance(record, Read) and record.version is not None:
             note(record.namespace, record.key, record.content, record.version)
-        elif isinstance(record, Issued):
+        elif isinstance(record, Issued) and record.operation.content not in queued:
             put = record.operation
             note(put.namespace, put.key, put.content, record.version)
     for state in states_of(history) if is_exact else ():

@@ -8,12 +8,13 @@ In and out: a `Stage` in; alarms, `NotReached` and counts out. `all_features.py`
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar, TypeVar
 
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import NamespaceId
+from tests.simulator.history import Record
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.cluster import Cluster
 
@@ -76,6 +77,10 @@ class Feature:
 
     def finish(self) -> None:
         """Make the last checks. Values have expired, and garbage is purged."""
+
+    def last_records(self) -> Iterable[Record]:
+        """Return the records that it knows only at the end, also of a run that has failed."""
+        return ()
 
     def effects(self) -> Mapping[str, int]:
         """Return how often the feature itself, by its `NAME`, and each kind had an effect."""

@@ -21,12 +21,14 @@ from kvp2p.core.data.operations import (
     DeleteNamespace,
     Ending,
     Operation,
+    OutboxHead,
     Outcome,
     Put,
     RenameNamespace,
     UndeleteNamespace,
     is_atomic,
 )
+from kvp2p.core.data.row import decode_row, is_tombstone
 from kvp2p.core.data.system_rows import decode_namespace, namespace_of_key
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, moved_version
@@ -71,6 +73,7 @@ def _condition_of(operation: Put | Delete) -> str:
 
 def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
     """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`."""
+    assert not isinstance(operation, OutboxHead), "no client sends it"
     if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
         by_id = to_requested(structs.replace(operation, by_title=""), hidden_s)
         return replace(by_id, by_title=operation.by_title)
@@ -148,6 +151,8 @@ class Recorder:
         self.ledger = CommitLedger()
         self.damaged: Host | None = None  # a fault has damaged its rows
         self.last_leader: Host | None = None
+        # by version: the operations of the queued writes that leaders have accepted
+        self.from_outboxes: dict[Version, list[Requested]] = {}
         self._schedule = schedule
         # by position: the entries that leaders have made, and that no disk has yet
         self._judged: dict[Version, tuple[LogEntry, list[Issued]]] = {}
@@ -285,11 +290,15 @@ class Recorder:
             (version, to_requested(operation, self.hidden_s))
             for write, outcome in zip(group.writes, outcomes, strict=True)
             if write and outcome.ending is Ending.ACKED and outcome.version is not None
-            if outcome.created or not isinstance(write[0], CreateNamespace)
+            if outcome.created or not isinstance(write[0], CreateNamespace | OutboxHead)
             for version, operation in zip(
                 operation_versions(outcome.version, write), write, strict=True
             )
         ]
+        for version, queued in _accepted_from_outboxes(event, {at for at, _ in accepted}):
+            self.from_outboxes.setdefault(version, []).append(queued)
+            accepted.append((version, queued))
+        accepted.sort(key=lambda pair: pair[0])
         for entry in entries:
             issued = [
                 Issued(0, host.name, version.hex(), operation, group.wall_ms, host.disk.generation)
@@ -359,6 +368,27 @@ class Recorder:
         for what, count in self._atomic_views.counts.items():
             yield Measured(now_ns, "", what, count, 0)
         yield Measured(now_ns, "", COMPARED, self._past_states.compared, 0)
+
+
+def _accepted_from_outboxes(
+    event: Judged, others: set[Version]
+) -> Iterator[tuple[Version, Requested]]:
+    """Find queued operations by their rows, because a batch has only one outcome."""
+    sent = {
+        (operation.namespace, operation.key, operation.content): operation
+        for write in event.group.writes
+        if write and isinstance(write[0], OutboxHead)
+        for operation in map(to_requested, write[1:])
+    }
+    for entry in event.judgement.entries if sent else ():
+        for namespace, key, row in entry.rows:
+            found = decode_row(namespace, key, row)
+            content = (
+                ABSENT_CONTENT if is_tombstone(row) else content_of(found.value, found.metadata)
+            )
+            operation = sent.get((namespace.hex(), key.hex(), content))
+            if operation is not None and found.version not in others:
+                yield found.version, operation
 
 
 def _is_pre_vote(message: Message) -> bool:

@@ -27,6 +27,7 @@ from tests.simulator.planted_bugs import (
     expiry_bugs,
     forwarding_bugs,
     judge_bugs,
+    outbox_bugs,
     purge_bugs,
     reader_bugs,
     repair_bugs,
@@ -127,6 +128,12 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "edge trusts a slice": edge_bugs.SliceIsTrusted,
     "edge ignores arriving bytes": edge_bugs.ProgressIsIgnored,
     "cached rows stay without chunks": edge_bugs.CachedRowsStayEmpty,
+    "restart loses a queued write": outbox_bugs.RestartLosesWrite,
+    "repeated batch applied again": outbox_bugs.ProgressForgotten,
+    "batch sent in reverse order": outbox_bugs.BatchReversed,
+    "rejected write called applied": outbox_bugs.RefusalsIgnored,
+    "dropped session taken as new": outbox_bugs.DroppedSessionIsNew,
+    "session reused after a put-back": outbox_bugs.SessionReused,
 }
 
 # With one of these, every seed has an archive.

@@ -7,7 +7,7 @@ from dataclasses import replace
 from msgspec import structs
 
 from kvp2p.core.data.row import chunk_id, is_tombstone
-from kvp2p.core.edges.edge.store import DeltaBatch, EdgeBatch, EdgeResult, EdgeSummary, PartBatch
+from kvp2p.core.edges.edge.store import DeltaBatch, EdgeResult, EdgeSummary, PartBatch
 from kvp2p.core.edges.events import (
     Arrived,
     EdgeEffect,
@@ -27,7 +27,13 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
-from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
+from tests.simulator.features.edges.hosts import (
+    CLUSTER_KEY,
+    AnyBatch,
+    AnyResult,
+    EdgeHost,
+    PublisherHost,
+)
 
 
 class _TakesAnyDelta(EdgeHost):
@@ -65,7 +71,7 @@ class GapIgnored(_TakesAnyDelta):
 class SnapshotKeepsRows(EdgeHost):
     """A snapshot does not remove the rows that the members have purged [E1]."""
 
-    def apply(self, batch: EdgeBatch) -> EdgeResult:
+    def apply(self, batch: AnyBatch) -> AnyResult:
         if isinstance(batch, PartBatch):
             equal = tuple(run.digest for run in batch.runs)
             batch = replace(batch, part=structs.replace(batch.part, equal=equal))
@@ -75,7 +81,7 @@ class SnapshotKeepsRows(EdgeHost):
 class RevocationIgnored(EdgeHost):
     """An edge keeps a token that a delta revokes [E2]."""
 
-    def apply(self, batch: EdgeBatch) -> EdgeResult:
+    def apply(self, batch: AnyBatch) -> AnyResult:
         if isinstance(batch, DeltaBatch):
             writes = batch.delta.writes
             kept = (
@@ -108,8 +114,10 @@ class LagFromStart(EdgeHost):
 class LargeValuesCountAsShown(EdgeHost):
     """An edge reports that it shows a write whose chunks are still missing [E11]."""
 
-    def apply(self, batch: EdgeBatch) -> EdgeResult:
+    def apply(self, batch: AnyBatch) -> AnyResult:
         result = super().apply(batch)
+        if not isinstance(result, EdgeResult):
+            return result
         return result._replace(state=result.state._replace(held_back=()))
 
 
@@ -149,9 +157,9 @@ class ProgressIsIgnored(EdgeHost):
 class CachedRowsStayEmpty(EdgeHost):
     """An edge does not pull the chunks of a namespace that it no longer only caches [E1]."""
 
-    def apply(self, batch: EdgeBatch) -> EdgeResult:
+    def apply(self, batch: AnyBatch) -> AnyResult:
         result = super().apply(batch)
-        if result.state.awaits_chunks:
+        if isinstance(result, EdgeResult) and result.state.awaits_chunks:
             with self.store.write() as txn:
                 caching = structs.replace(txn.edge_progress.caching, converting=())
                 txn.set_edge_progress(structs.replace(txn.edge_progress, caching=caching))

@@ -34,6 +34,12 @@ BUG_RUNS: dict[str, tuple[tuple[str, ...], str]] = {
     "edge trusts a slice": (("forge_slices",), "B6"),
     "edge ignores arriving bytes": (("thin_uplink",), "L"),
     "cached rows stay without chunks": (("change_caching",), "E1"),
+    "restart loses a queued write": (("restart_offline",), "O1"),
+    "repeated batch applied again": (("put_edge_back", "kill_links"), "O2"),
+    "batch sent in reverse order": ((), "O2"),
+    "rejected write called applied": ((), "O3"),
+    "dropped session taken as new": (("put_edge_back",), "O2"),
+    "session reused after a put-back": (("put_edge_back",), "O3"),
 }
 
 

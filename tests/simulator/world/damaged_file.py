@@ -28,6 +28,8 @@ from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES, WritableTables
+from kvp2p.store.tables.store_format import begin_upgrade, format_in
+from kvp2p.store.tables.upgrade_steps import added_tables, known_tables
 from scripts.programs.cluster.bit_flips import Flip, flip_random_bit
 
 _MAP_BYTES: Final = 1 << 30
@@ -60,16 +62,20 @@ class DamagedFile:
         self._is_scrubbed = False
         if is_encrypted:
             encrypt_with_a_new_key(self.store)
-        with self.store.environment.handle.begin(write=True) as transaction:
+        self._format = format_in(intact.tables).version
+        with self.store.write() as writer:
+            begin_upgrade(writer.tables, self._format)
+        with self.store.begin(write=True) as transaction:
             tables = self.store.tables(transaction)
-            for name in TABLE_NAMES:
+            for name in known_tables(self._format):
                 tables.put_many(name, list(intact.tables.scan(name)))
         clear_damage_flag(self.store.directory)
 
-    def flip_some_bits(self, random: Random) -> Iterator[Flip]:
-        """Flip one bit or several, and yield each."""
+    def flip_some_bits(self, random: Random, tables: Sequence[str] = ()) -> Iterator[Flip]:
+        """Flip one bit or several, in these tables or in any, and yield each."""
+        tables = tables or (*_TABLES, *added_tables(self._format))
         for _ in range(random.choice((1, 1, 2, 4, 12))):
-            yield flip_random_bit(self.store.directory, random, _TABLES)
+            yield flip_random_bit(self.store.directory, random, tables)
 
     def scrub(self) -> None:
         """Run `kvp2p scrub`, unless the file is gone. The node salvages it soon in any case."""
@@ -102,7 +108,11 @@ class DamagedFile:
             return None
         self._compare(intact)
         with self.store.read() as txn:
-            tables = {name: dict(txn.tables.scan(name)) for name in TABLE_NAMES}
+            present = known_tables(format_in(txn.tables).version)
+            tables = {
+                name: dict(txn.tables.scan(name) if name in present else ())
+                for name in known_tables()
+            }
         tables[META].pop(RING_NAME, None)
         return tables
 

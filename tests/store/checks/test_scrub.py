@@ -6,13 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.outbox import NO_WRITE_ID, OUTBOX_CLUSTER_VERSION, OutboxTable
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import SCRUB_DAMAGE_MAX
 from kvp2p.store.checks.scrub import Finding, ScrubProgress, Summary, scrub
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import HASHES, ROWS, encode_totals
+from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.store.batches import IDENTITY, NAMESPACES, apply, draw_batches, write
 
 SPACE = NAMESPACES[0]
@@ -59,6 +62,16 @@ def test_scrub_without_a_speed_limit_reads_the_store_without_pauses(store: LmdbS
     assert (found, pauses) == ([], [])
     assert progress[-1].stage == ""
     assert progress[-1].bytes_seen > KEYS * 1_000
+
+
+@pytest.mark.parametrize("table", OutboxTable)
+def test_scrub_finds_damage_in_an_outbox(store: LmdbStore, table: OutboxTable) -> None:
+    write(store, cluster_version_put(OUTBOX_CLUSTER_VERSION, None))
+    with store.write() as writer:
+        writer.put_in_outbox(table, [(NO_WRITE_ID, b"\0a sale")])
+    flip_bit(store.directory, Flip(table.value, NO_WRITE_ID, 8 * len(NO_WRITE_ID) + 9))
+    _, (finding,), _, _ = run_scrub(store)
+    assert f"the table {table} " in finding.damage.message
 
 
 def test_scrub_pauses_after_each_slice_to_keep_the_speed_limit(store: LmdbStore) -> None:

@@ -102,7 +102,7 @@ def test_member_with_old_release_and_old_data_is_not_ready_and_names_both_versio
     assert document(cluster, "n3", "/v1")["code"] == 200, "it still answers reads"
     assert [document(cluster, name, "/readyz")["code"] for name in ("n1", "n2")] == [200, 200]
     link = f"n1 and n2 cannot open a link to n3 at {cluster.node('n3').mesh_url}: the peer needs"
-    both = f"{link} cluster version {CLUSTER_VERSIONS}, and this node {NEW}; install"
+    both = f"{link} cluster version {OLD}, and this node {NEW}; install"
     wait_until(lambda: both in remarks(cluster, "n1"))
     wait_until(lambda: f"n3 does not support cluster version {NEW}" in remarks(cluster, "n3"))
     assert f"n3 is not ready: {reason}" in cluster.kvp2p("status", node="n3", status=1)
@@ -111,7 +111,7 @@ def test_member_with_old_release_and_old_data_is_not_ready_and_names_both_versio
     stop_node(cluster.node("n2"))
     wait_until(lambda: document(cluster, "n3", "/readyz")["code"] == 200)
     wait_until(lambda: "repair the links" in remarks(cluster, "n1"))
-    for name, other in (("n1", CLUSTER_VERSIONS), ("n3", NEW)):
+    for name, other in (("n1", OLD), ("n3", NEW)):
         answer = document(cluster, name, "/readyz")
         assert answer["code"] == 200
         assert f"the nodes with cluster version {other}:" in answer["reason"]

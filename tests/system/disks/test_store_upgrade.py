@@ -1,5 +1,6 @@
 """A member with an archive, and an edge, are upgraded to `tests/store/successor.py`."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ def restart_as(program: tuple[str, ...], node: Served) -> None:
 
 
 def wait_until_upgraded(node: Served) -> None:
-    wait_until(lambda: "store_upgraded" in node.log())
+    wait_until(lambda: re.search(f"store_upgraded.* format={ADDS_TABLE}", node.log()))
     found = stored_format(node.directory)
     assert (found.version, found.rewritten, found.made_by) == (ADDS_TABLE, ADDS_TABLE, RELEASE)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kvp2p import Client
+from kvp2p.client import KeyPut, Queued
 from kvp2p.runtime.config import CONFIG_FILE, load_config
 from kvp2p.runtime.own_address import with_address
 from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
@@ -174,6 +175,15 @@ class EdgeCluster:
         restored = Served(self._directory / name, self.member.token)
         self._stack.callback(restored.stop)
         return restored
+
+
+def rejected_write(edge: Served, key: str, value: bytes = b"1") -> str:
+    """Queue a put to `menu` that needs a missing key. Return its id when it is rejected."""
+    with edge.client() as client:
+        queued = client.queue("menu", [KeyPut(key, value, if_exists=True)])
+        assert isinstance(queued, Queued)
+        wait_until(lambda: client.queued_write(queued.id).state == "rejected")
+    return queued.id
 
 
 def _ports() -> dict[str, object]:

@@ -18,12 +18,13 @@ import pytest
 
 from kvp2p.http.api.openapi.document import openapi_json, request_forms
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed
-from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
 from tests.system.openapi.test_schemathesis import NEVER_SERVED, real_things
 
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
+QUEUING = "POST to the outbox"
 LARGE = 5_000_000_000  # needs 64 bits. As a time, it is in the year 2128
 
 
@@ -104,7 +105,7 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
     }
 
 
-def every_call(cluster: EdgeCluster) -> list[tuple[str, dict[str, Any]]]:
+def every_call(cluster: EdgeCluster, edge: Served) -> list[tuple[str, dict[str, Any]]]:
     """Return each form with its call. The reads come after the writes, and before the deletes."""
     real: Any = real_things(cluster)
     paths = json.loads(openapi_json())["paths"]
@@ -122,6 +123,8 @@ def every_call(cluster: EdgeCluster) -> list[tuple[str, dict[str, Any]]]:
         if takes:
             arguments[takes] = arguments.pop("body", {})
         in_path = values | real["by_operation"].get(line, {})
+        if "{write_id}" in path:
+            in_path["write_id"] = rejected_write(edge, "absent")
         call = {
             "operation": plain(name),
             "path": [(plain(part), in_path[part]) for part in re.findall(r"\{(\w+)\}", path)],
@@ -130,6 +133,9 @@ def every_call(cluster: EdgeCluster) -> list[tuple[str, dict[str, Any]]]:
             "returns": model_in(next(iter(operation["responses"].values()))),
         }
         calls.append((line, call))
+        if name == "write_keys" and not selector:
+            queuing = {plain(takes): [{"op": "delete", "key": "b"}], "prefer": "respond-async"}
+            calls.append((QUEUING, call | {"arguments": queuing}))
     order = ["PUT", "POST", "GET", "HEAD", "DELETE"]
     # A rotation ends URL tokens and join tokens.
     return sorted(calls, key=lambda pair: ("rotate" in pair[0], order.index(pair[0].split()[0])))
@@ -157,20 +163,22 @@ def test_generated_client_makes_every_call(
     command = build(tmp_path)
     with edge_cluster(short_tmp_path) as cluster:
         member, client = cluster.member, cluster.admin
-        cluster.add_edge("till")
-        calls = every_call(cluster)
-        printed = subprocess.check_output(
-            command,
-            input="".join(json.dumps(call) + "\n" for _, call in calls).encode(),
-            cwd=tmp_path,
-            env=os.environ
-            | {"KVP2P_URL": member.url, "KVP2P_TOKEN": member.token, "TMPDIR": str(tmp_path)},
-            timeout=120,
-        )
-        answers = {
-            line: json.loads(answer)
-            for (line, _), answer in zip(calls, printed.splitlines(), strict=True)
-        }
+        client.set_site("till", queue=["menu*"])
+        edge = cluster.add_edge("till")
+        every = every_call(cluster, edge)
+        answers: dict[str, Any] = {}
+        for node in (edge, member):
+            calls = {line: call for line, call in every if ("outbox" in line) == (node is edge)}
+            printed = subprocess.check_output(
+                command,
+                input="".join(json.dumps(call) + "\n" for call in calls.values()).encode(),
+                cwd=tmp_path,
+                env=os.environ
+                | {"KVP2P_URL": node.url, "KVP2P_TOKEN": node.token, "TMPDIR": str(tmp_path)},
+                timeout=120,
+            )
+            answers |= dict(zip(calls, map(json.loads, printed.splitlines()), strict=True))
+        assert answers[QUEUING]["result"]["edge"] == "till"
         for line, answer in answers.items():
             body = answer["body"]
             result = answer.get("result", "") or ""

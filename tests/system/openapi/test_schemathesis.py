@@ -23,7 +23,8 @@ pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
 # Below /nodes, this member answers with the same handlers. So one such route is enough.
-LEFT_OUT = "/nodes/.*/(members|traffic|leader)"
+# A member has no outbox. The generated clients call those routes at an edge.
+LEFT_OUT = "/nodes/.*/(members|traffic|leader)|/outbox"
 OPTIONS = f"--seed 34 --max-examples 3 --phases coverage,fuzzing --exclude-path-regex {LEFT_OUT}"
 # These need a second member, a second epoch or a restore. Their successes have no body.
 NEVER_SERVED = "/members/|/rejoin|/adopt-edges"

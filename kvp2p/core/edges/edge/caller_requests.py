@@ -91,7 +91,8 @@ class CallerRequests:
         self._passed: dict[int, _Passed] = {}
         self._waiting: dict[int, _HeldAnswer] = {}
         self._link: EdgeLink | None = None  # the member keeps uploads only for one link
-        self._leaderless: EdgeLink | None = None  # it is closed when it has answered all requests
+        self._leaving: EdgeLink | None = None  # it is closed when it has answered all requests
+        self._leaving_reason = ""
         self._pulled_ns = 0
 
     @property
@@ -164,7 +165,7 @@ class CallerRequests:
                 outcome, message=f"the member {link.name} says: {outcome.message}"
             )
             if state.now_ns > link.began_ns + _LEADERLESS_NS:
-                self._leaderless = link
+                self.leave(link, "it reaches no leader")
         event, version = passed.event, outcome.version
         if not isinstance(event, CallerWrite) or outcome.ending is not Ending.ACKED or not version:
             self._reply(event.request, outcome)
@@ -184,14 +185,18 @@ class CallerRequests:
             waiting = _HeldAnswer(version, until_ns, pull_at_ns, seen, late, event.operations)
         self._waiting[event.request] = waiting
 
+    def leave(self, link: EdgeLink, reason: str) -> None:
+        """Change to another member, as soon as no caller waits for an answer of this one."""
+        self._leaving, self._leaving_reason = link, reason
+
     # --- what is due
 
     def advance(self) -> None:
-        link = self._leaderless
+        link = self._leaving
         if link is not None and all(passed.link is not link for passed in self._passed.values()):
-            self._leaderless = None
+            self._leaving = None
             if link.number in self.state.links:
-                self.links.leave_member(link, "it reaches no leader")
+                self.links.leave_member(link, self._leaving_reason)
         if self._passed:
             self._pass_on()
         if self._waiting:
@@ -236,7 +241,7 @@ class CallerRequests:
 
     def _is_alive(self, link: EdgeLink | None) -> bool:
         """Return whether a link can take a write. Without heartbeats, it would end as unknown."""
-        if link is None or link is self._leaderless or link.number not in self.state.links:
+        if link is None or link is self._leaving or link.number not in self.state.links:
             return False
         since_ns = max(link.heard_ns, link.grafted_ns)
         return not link.is_grafted or self.state.now_ns < since_ns + STALE_NS

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from kvp2p.core.data.edges import REVOKED_PREFIX, Address
 from kvp2p.core.data.epoch import Epoch
@@ -88,7 +88,7 @@ _RELAYS_MAX: Final = 2  # the first one, which `--via` may have named, and the l
 _NOT_MEMBER: Final = (
     "it has not proved that it is a member: it may be behind or removed, or its cluster was "
     "restored to a time before this edge's signing key. To follow such a cluster, join it with "
-    "`kvp2p init` and an empty directory"
+    "`kvp2p init` and an empty directory, after `kvp2p outbox export` if it queues writes"
 )
 _NOT_ADOPTED: Final = (
     "it claims that its cluster was restored from an archive. This edge keeps its data, and "
@@ -271,6 +271,8 @@ class Links:
         self._next_round_ns = state.now_ns + self._round_ns()
         # An edge with neighbours waits longer: it is enough that one of them gets through.
         longest_ns = _BACKOFF_NS_MAX * (1 + len(state.open_links(to_members=False)))
+        if state.has_queued_writes and state.upstream is not None:
+            longest_ns = _BACKOFF_NS_MAX  # one has got through, but these need a link of their own
         doublings = min(max(0, self._attempts - 3), 10)
         wait_ns = min(_NEXT_DIAL_NS << doublings, longest_ns)
         wait_ns = state.jitter(wait_ns) if doublings else wait_ns
@@ -514,13 +516,14 @@ class Links:
             link.name = challenge.name
             if key != state.enrolment.key and not self._mismatch(link, challenge.protocols):
                 state.notice("signing_key_changed", generation=key.generation)
-                state.use(structs.replace(state.enrolment, key=key, certificate=b""))
+                state.use(state.enrolment.with_key(key))
                 state.store_enrolment()
                 self._renew_at_ns = 0
                 self._close_others(link, "the cluster has a new signing key")
         elif not self._admit(link, challenge.certificate, covered, challenge.proof):
             return
         link.nonce = challenge.nonce
+        link.protocol = min(self.protocols.newest, challenge.protocols[1])
         link.renew_sent_ns = state.now_ns
         covered = dialler_context(state.cluster, link.tls_key, link.nonce, self.protocols)
         proof = state.private_key.sign(covered)
@@ -698,7 +701,7 @@ class Links:
         if link.is_tunnel and link.url not in relays:
             # This may be the only way to a member, even when the relay is no neighbour any more.
             relays = (*relays[: _RELAYS_MAX - 1], link.url)
-        renewed = structs.replace(before, certificate=renewal.certificate, refusal="")
+        renewed = structs.replace(before, certificate=renewal.certificate, voided=UNSET, refusal="")
         state.use(structs.replace(renewed, members=members, relays=relays))
         linked = {other.name for other in state.open_links(to_members=False)}
         if state.stream != stream or (state.certificate and state.certificate.site) != site:

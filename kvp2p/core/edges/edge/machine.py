@@ -29,6 +29,7 @@ from kvp2p.core.edges.edge.values import MissFetcher
 from kvp2p.core.edges.events import (
     Arrived,
     CallerWrite,
+    DropWrite,
     EdgeEffect,
     EdgeEvent,
     EndFetch,
@@ -36,18 +37,27 @@ from kvp2p.core.edges.events import (
     LinkEnded,
     LinkOpened,
     Progress,
+    QueueWrite,
+    ReplicaEvent,
     Resync,
     ServeSlice,
     Stored,
     Wake,
 )
 from kvp2p.core.edges.messages import DISK_FULL, EdgeMessage, EdgeReport, PassReport
+from kvp2p.core.edges.outbox.edge import Outbox
+from kvp2p.core.edges.outbox.store import OutboxResult
 from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.edges.slices import refusal_of
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Now
-from kvp2p.core.limits import EDGE_HOPS_MAX, EXPLANATION_CHARS_MAX, LOG_TRIM_MAX
+from kvp2p.core.limits import (
+    EDGE_HOPS_MAX,
+    EXPLANATION_CHARS_MAX,
+    LOG_TRIM_MAX,
+    OUTBOX_BYTES_DEFAULT,
+)
 from kvp2p.core.member.events import Await, EndUpload, PersistFailed, StageChunk
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
@@ -80,6 +90,7 @@ class EdgeMachine:
         now: Now,
         join: tuple[str, ...] = (),
         cached: tuple[str, ...] = (),
+        outbox_bytes_max: int = OUTBOX_BYTES_DEFAULT,
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
         self.links = Links(state, url, join, self._rewind, self._send_report)
@@ -89,6 +100,7 @@ class EdgeMachine:
         self.values = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
         self.callers = CallerRequests(state, self.links, self.tree.kept)
+        self.outbox = Outbox(state, self.callers, summary.outbox, outbox_bytes_max)
         self.uplink = SlowUplink(state, self.links)
         self._settings = settings
         self._log_ages = StampAges(settings.log_age_ms)
@@ -114,6 +126,16 @@ class EdgeMachine:
         """Handle one event, and return the effects."""
         state = self.state
         state.now, state.now_ns = now, now.mono_ns
+        if isinstance(event, QueueWrite | DropWrite):  # no other part has to know of them
+            self.outbox.on_request(event)
+        else:
+            self._on_event(event)
+            self._advance()
+        effects, state.effects = state.effects, []
+        return effects
+
+    def _on_event(self, event: ReplicaEvent) -> None:
+        state = self.state
         match event:
             case Arrived():
                 self._on_message(event)
@@ -123,19 +145,14 @@ class EdgeMachine:
             case Wake():
                 pass
             case Stored():
-                state.on_stored(event.result)
+                self._on_stored(event)
             case LinkOpened():
                 self.links.on_opened(event)
             case LinkEnded():
                 if event.link in state.links:
                     self.links.on_ended(state.links[event.link], event.reason)
             case PersistFailed():
-                state.on_disk_full(event.reason)
-                self.snapshots.reset()
-                self.chunks.reset()
-                self.repair.on_disk_full()
-                self._is_resetting = True
-                self._is_converting = False
+                self._on_disk_full(event)
             case CallerWrite() | StageChunk():
                 self.callers.on_write(event)
             case EndUpload():
@@ -150,9 +167,23 @@ class EdgeMachine:
                 self.repair.begin("a scrub has found damage")
             case _:
                 assert_never(event)
-        self._advance()
-        effects, state.effects = state.effects, []
-        return effects
+
+    def _on_stored(self, event: Stored) -> None:
+        if isinstance(event.result, OutboxResult):
+            self.outbox.on_stored(event.ticket, event.result)
+        else:
+            self.state.on_stored(event.result)
+
+    def _on_disk_full(self, event: PersistFailed) -> None:
+        if event.ticket < 0:
+            self.outbox.on_disk_full(event.ticket)
+            return
+        self.state.on_disk_full(event.reason)
+        self.snapshots.reset()
+        self.chunks.reset()
+        self.repair.on_disk_full()
+        self._is_resetting = True
+        self._is_converting = False
 
     def _advance(self) -> None:
         state = self.state
@@ -176,6 +207,7 @@ class EdgeMachine:
         self.tree.advance()
         self.chunks.advance()
         self.values.advance()
+        self.outbox.sender.advance()
         self.callers.advance()
         self.uplink.advance(may_write=not self.callers.write_refusal())
         self._report()
@@ -308,6 +340,8 @@ class EdgeMachine:
                 self._on_renewal(link, message)
             case messages.WriteResponse() if link.is_member:
                 self.callers.on_response(link, message)
+            case messages.OutboxResponse() if link.is_member:
+                self.outbox.sender.on_response(link, message)
             case messages.UnknownMessage():
                 link.allowance.spend(UNKNOWN_MESSAGE, self.state.now_ns)
             case _ if not link.is_member:
@@ -425,7 +459,9 @@ class EdgeMachine:
         state, upstream = self.state, self.state.upstream
         problem = self._problem()
         health = (problem, upstream, self.lag_ms() == 0)
-        facts = ReportFacts(health, self.shown(), self._fetching(), self.tree.call)
+        facts = ReportFacts(
+            health, self.shown(), self._fetching(), self.tree.call, self.outbox.report()
+        )
         if not self._report_times.is_due(facts):
             return
         link = upstream or next(iter(state.open_links(to_members=True)), None)
@@ -454,6 +490,7 @@ class EdgeMachine:
             fetching=self._fetching(),
             newest_cluster_version=CLUSTER_VERSIONS.newest,
             edge_protocol=self.links.protocols.newest,
+            outbox=self.outbox.report(),
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode_body(report))))

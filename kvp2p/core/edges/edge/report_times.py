@@ -2,6 +2,7 @@
 
 Decides
 * It reports every REPORT_NS, and soon after a change of its problem, its upstream or its lag.
+* It also reports soon when queued writes fail, begin to wait for long, or no longer wait.
 * During a transfer, it reports its progress more often.
 * While its deltas have a `ReportCall`, it reports as soon as it shows the version of the call. It
   repeats this report after growing pauses, because a link may have lost it.
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.connection import MS, NEVER, REPORT_NS
 from kvp2p.core.edges.edge.shared_state import EdgeState
 from kvp2p.core.edges.messages import ReportCall
@@ -23,6 +25,7 @@ _ANSWER_NS: Final = 250 * MS
 _CHANGE_NS: Final = 1_000 * MS
 _CALLED_PROGRESS_NS: Final = 2_000 * MS
 _PROGRESS_NS: Final = 10_000 * MS
+_DELAYED_MS: Final = 5_000  # the age of a queued write
 _REPEAT_NS: Final = 8_000 * MS  # by then, the call of a successful wait has ended
 
 
@@ -33,6 +36,7 @@ class ReportFacts(NamedTuple):
     shown: Shown = Shown()
     fetching: Fetching = Fetching()
     call: ReportCall | None = None
+    outbox: OutboxReport = OutboxReport()
 
 
 class ReportTimes:
@@ -77,7 +81,7 @@ class ReportTimes:
         sent, call = self._sent, facts.call
         if call is not None and self._answer(facts) not in ((), self._answered):
             return self._sent_ns + _ANSWER_NS
-        if facts.health != sent.health:
+        if facts.health != sent.health or _has_news(facts.outbox, sent.outbox):
             return self._sent_ns + _CHANGE_NS
         if call is not None:
             # Not at once: the disk may take a moment, and a report would delay the answer.
@@ -89,3 +93,8 @@ class ReportTimes:
             if is_fetching and facts.fetching != sent.fetching
             else NEVER
         )
+
+
+def _has_news(outbox: OutboxReport, sent: OutboxReport) -> bool:
+    is_drained = sent.waiting > 0 and not outbox.waiting
+    return is_drained or outbox.failed != sent.failed or sent.age_ms < _DELAYED_MS <= outbox.age_ms

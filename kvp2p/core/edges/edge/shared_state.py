@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.log_entry import RowKey
@@ -52,6 +52,7 @@ class EdgeLink:
     url: str = ""  # the one that was dialled
     is_tunnel: bool = False
     is_open: bool = False
+    protocol: int = 0  # the newest one of both ends, if this edge has dialled
     tls_key: bytes = b""
     nonce: bytes = b""
     certificate: EdgeCertificate | None = None  # of a neighbour
@@ -122,6 +123,7 @@ class EdgeState:
         self.upstream: EdgeLink | None = None
         self.needs_member = False  # set by each part that needs a link to a member
         self.is_member_urgent = False  # the same, if it cannot wait for the turn of this edge
+        self.has_queued_writes = False
         self.store = summary.state
         self.epoch = summary.state.epoch
         self.head = summary.state.head
@@ -144,7 +146,7 @@ class EdgeState:
             self.use(summary.enrolment)
         except RemoteProtocolError as error:  # a later release has stored the certificate
             self.notice("edge_protocol_mismatch", "warning", reason=str(error))
-            self.use(structs.replace(summary.enrolment, certificate=b""))
+            self.use(structs.replace(summary.enrolment, certificate=b"", voided=UNSET))
 
     def use(self, enrolment: Enrolment) -> None:
         """Use another enrolment. The caller stores it."""
@@ -152,6 +154,8 @@ class EdgeState:
         signed = enrolment.certificate
         self.certificate = certificate = decode_signed(signed, EdgeCertificate) if signed else None
         self.stream = certificate.stream if certificate else NO_RIGHTS.stream
+        last = signed or enrolment.voided
+        self.rights = decode_signed(last, EdgeCertificate).rights if last else NO_RIGHTS
         self.unsupported = ""  # why a field of a later release forbids writes [E12]
         if certificate and certificate.critical_fields:
             self.unsupported = needs_upgrade("the certificate of this edge", certificate)

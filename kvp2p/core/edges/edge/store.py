@@ -27,6 +27,13 @@ from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks, row_version
 from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.edge.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
 from kvp2p.core.edges.messages import Delta, RangeDelta
+from kvp2p.core.edges.outbox.store import (
+    OutboxBatch,
+    OutboxResult,
+    OutboxState,
+    apply_outbox_batch,
+    outbox_state,
+)
 from kvp2p.core.edges.publisher.streams import rows_after, state_digest
 from kvp2p.core.edges.shown import Fetching, HeldBack, fetching_in, held_back_in
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_ms
@@ -195,6 +202,7 @@ class EdgeSummary(NamedTuple):
     revocations: tuple[KeyedRow, ...]
     is_recounting: bool
     deltas: tuple[KeptDelta, ...]
+    outbox: OutboxState
 
 
 def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
@@ -209,7 +217,17 @@ def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
         revocations=(*revoked,),
         is_recounting=txn.recount is not None,
         deltas=tuple(txn.kept_deltas()),
+        outbox=outbox_state(txn),
     )
+
+
+def apply_store_batch(
+    txn: WriteTransaction, batch: EdgeBatch | OutboxBatch, *, is_full: bool = False
+) -> EdgeResult | OutboxResult:
+    """Apply a batch to the outbox or to the rest of the store. No batch changes both [O1]."""
+    if isinstance(batch, OutboxBatch):
+        return apply_outbox_batch(txn, batch)
+    return apply_edge_batch(txn, batch, is_full=is_full)
 
 
 def apply_edge_batch(

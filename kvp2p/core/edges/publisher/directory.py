@@ -146,7 +146,7 @@ class Directory:
         if known is not None and (edge is None or edge.public_key != known.row.public_key):
             self._departed.append(name)
         if row is not None and edge is not None:
-            rights = self._rights_of(edge.site)
+            rights = self.rights_of(edge.site)
             self.edges[name] = KnownEdge(edge, row_version(row), rights.stream, rights)
             self._edges_of.setdefault(edge.site, set()).add(name)
             listeners = self._listeners.setdefault(edge.site, [])
@@ -154,17 +154,18 @@ class Directory:
                 insort(listeners, name)
 
     def _read_site(self, name: str, row: bytes | None) -> None:
-        before = self._rights_of(name)
+        before = self.rights_of(name)
         self.sites.pop(name, None)
         if row is not None and (site := decode_row_value(row, SiteRow)) is not None:
             self.sites[name] = KnownSite(site, row_version(row))
-        if (rights := self._rights_of(name)) != before:
+        if (rights := self.rights_of(name)) != before:
             stream = rights.stream
             for edge in sorted(self.edges_of(name)):
                 self.edges[edge] = self.edges[edge]._replace(stream=stream, rights=rights)
                 self._changed_edges.append(edge)
 
-    def _rights_of(self, site: str) -> Rights:
+    def rights_of(self, site: str) -> Rights:
+        """Return the rights of a site. An unknown one has none."""
         return self.sites[site].row.rights if site in self.sites else NO_RIGHTS
 
     def rows_of(self, edge: KnownEdge) -> tuple[Record, ...]:

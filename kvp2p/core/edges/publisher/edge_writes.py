@@ -32,7 +32,7 @@ from kvp2p.core.data.operations import (
     reads_its_key,
 )
 from kvp2p.core.data.row import ChunkId, chunk_id, row_body
-from kvp2p.core.data.sites import Rights
+from kvp2p.core.data.sites import WOULD_REVEAL, Rights
 from kvp2p.core.data.system_rows import (
     Permission,
     StoredNamespace,
@@ -68,10 +68,6 @@ _NOT_GRANTED: Final = (
     "the site of this edge may not write this namespace; write through a member, or see "
     "`kvp2p site set`"
 )
-_WOULD_REVEAL: Final = (
-    "the namespace is write-only for the site of this edge, and a condition or an increment would "
-    "reveal its keys; write without them, or through a member"
-)
 
 
 @dataclass(slots=True, eq=False)
@@ -100,7 +96,7 @@ class EdgeWrites:
 
     def __init__(self, emit: Callable[[PublisherEffect], None]) -> None:
         self._emit = emit
-        self._numbers = count(1)
+        self.numbers = count(1)
         self._submitted: dict[int, list[tuple[LinkWrites, int]]] = {}
         self._write_only: set[int] = set()  # of the submitted writes
         self._open_read = 0
@@ -108,7 +104,7 @@ class EdgeWrites:
 
     def submit_own(self, put: Put, now_ns: int) -> None:
         """Submit a write whose outcome does not matter."""
-        self._emit(Submit(next(self._numbers), (put,), now_ns + WRITE_DEADLINE_MS * MS))
+        self._emit(Submit(next(self.numbers), (put,), now_ns + WRITE_DEADLINE_MS * MS))
 
     def on_request(
         self,
@@ -145,7 +141,7 @@ class EdgeWrites:
                 is_write_only = _check(txn, operations, token, rights, writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
                 effect = Submit(
-                    request=next(self._numbers),
+                    request=next(self.numbers),
                     operations=operations,
                     deadline_ns=deadline_ns,
                     acknowledge=Acknowledge(message.acknowledge),
@@ -164,7 +160,7 @@ class EdgeWrites:
 
     def _submit_read(self, now_ns: int) -> None:
         if self._next_readers and self._open_read not in self._submitted:
-            self._open_read = next(self._numbers)
+            self._open_read = next(self.numbers)
             self._submitted[self._open_read], self._next_readers = self._next_readers, []
             self._emit(Submit(self._open_read, (), now_ns + WRITE_DEADLINE_MS * MS))
 
@@ -174,11 +170,11 @@ class EdgeWrites:
         uploads = writer.load.uploads + (message.upload not in writer.uploads)
         if writer.load.chunks >= EDGE_UPLOAD_CHUNKS_MAX or uploads > EDGE_UPLOADS_MAX:
             raise RequestError("overloaded", "this edge uploads too many large values at once")
-        upload, chunks = writer.uploads.setdefault(message.upload, (next(self._numbers), []))
+        upload, chunks = writer.uploads.setdefault(message.upload, (next(self.numbers), []))
         chunks.append(chunk_id(message.content))
         writer.load.uploads = uploads
         writer.load.chunks += 1
-        return StageChunk(next(self._numbers), upload, chunks[-1], message.content)
+        return StageChunk(next(self.numbers), upload, chunks[-1], message.content)
 
     def _end_upload(self, writer: LinkWrites, number: int) -> None:
         upload, chunks = writer.uploads.pop(number)
@@ -256,7 +252,7 @@ def _check(
         if rights.holds(stored, txn.identity.account):
             held.add(namespace)
     if any(write.namespace not in held and reads_its_key(write) for write in writes):
-        raise RequestError("member_required", _WOULD_REVEAL)
+        raise RequestError("member_required", WOULD_REVEAL)
     for put in operations:
         is_counter = isinstance(put, Put) and put.is_increment  # its outcome reveals the value
         if is_counter and not token.allows(Permission.READ, put.namespace, None, keys):

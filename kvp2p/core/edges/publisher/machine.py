@@ -47,6 +47,7 @@ from kvp2p.core.edges.events import (
     Wake,
 )
 from kvp2p.core.edges.messages import EdgeMessage, Graft, PartRequest
+from kvp2p.core.edges.outbox.publisher import QueuedWrites
 from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges, KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
 from kvp2p.core.edges.publisher.open_streams import OpenStreams, Stream
@@ -108,6 +109,7 @@ class PublisherMachine:
         self._random = random
         self._effects: list[PublisherEffect] = []
         self._writes = EdgeWrites(self._emit)
+        self._outboxes = QueuedWrites(self._emit, self._writes.numbers)
         self._clock = MemberClock(0)
         self._signing: SigningRow | None = None
         self._key = PrivateKey(cluster_key)
@@ -143,6 +145,7 @@ class PublisherMachine:
                     self._forget(self.sessions[event.link])
             case Reply():
                 self._writes.on_reply(event, self._now_ns)
+                self._outboxes.on_reply(event, txn, self._now_ns)
             case _:
                 assert_never(event)
         for namespace in self._calls.advance(self.streams.read_upto, self._now_ns):
@@ -198,6 +201,7 @@ class PublisherMachine:
         if self._now_ns >= self._review_at_ns:
             self._review_at_ns = self._now_ns + _REVIEW_NS
             self._close_silent()
+            self._outboxes.release(self._now_ns)
         for due in self.streams.take_turn(txn, self._now_ns):
             self._emit(Transmit(tuple(due.stream.subscribers), self._sign_delta(*due)))
 
@@ -355,7 +359,8 @@ class PublisherMachine:
             reason = (
                 f"the cluster has no edge {proof.name} with this key: it was removed, replaced or "
                 "forgotten, or the cluster was restored to a time before it joined. To use this "
-                "machine again, run `kvp2p init` with an empty directory"
+                "machine again, run `kvp2p init` with an empty directory. First save its queued "
+                "writes with `kvp2p outbox export`"
             )
             if self._lag_ms() or not self._is_covered:
                 self._close(session, "this member is behind, and does not know this edge")
@@ -473,6 +478,8 @@ class PublisherMachine:
                     clock_ms=self._clock_ms(),
                     now_ns=now_ns,
                 )
+            case messages.OutboxRequest():
+                self._outboxes.on_request(session.writer, message, known, self._txn, now_ns)
             case messages.UnknownMessage():
                 allowance.spend(UNKNOWN_MESSAGE, now_ns)
             case _:

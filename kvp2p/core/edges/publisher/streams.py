@@ -172,10 +172,12 @@ class Logged(NamedTuple):
 
 def read_log(txn: ReadTransaction, after: Version, held: Container[bytes]) -> Iterator[Logged]:
     """Iterate over the log after a position, with the system rows and those of some namespaces."""
+    has_losses = bool(txn.lost_ranges)
     for position, row_key in txn.positions(after):
         row = None
         if row_key[0] == SYSTEM_NAMESPACE or row_key[0] in held:
-            stored = None if purge_at(row_key) or is_lost(txn, *row_key) else txn.row(*row_key)
+            has_no_row = purge_at(row_key) or (has_losses and is_lost(txn, *row_key))
+            stored = None if has_no_row else txn.row(*row_key)
             if stored is not None and row_version(stored) >= position:
                 row = written_row(txn, position, row_key, stored) or stored
         yield Logged(position, row_key, row)

@@ -42,7 +42,8 @@ from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import begin_write, json_response, read_object, require_acked
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
-from kvp2p.runtime.ipc.node_client import AdminCommand, NodeClient
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import AdminCommand
 from kvp2p.store.reads.replica import View
 
 

@@ -12,7 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from kvp2p.client.admin_documents import EdgeInfo, Transfer
+from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.client.status.arrival import describe_transfer
 from kvp2p.core.data.edges import KeyId, SigningRow
 from kvp2p.core.data.epoch import Epoch
@@ -67,6 +70,7 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     edge.silent_ms = report.silent_ms(facts.clock_ms)
     is_recent = edge.silent_ms <= SILENT_MS
     edge.release = report.version
+    edge.outbox = OutboxSummary(**structs.asdict(report.outbox))
     edge.newest_cluster_version = report.newest_cluster_version
     edge.edge_protocol = report.edge_protocol
     edge.signing_key = facts.keys.get(report.key, "unknown")

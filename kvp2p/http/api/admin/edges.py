@@ -6,6 +6,7 @@ Keeps true:
 * E11: no edge is current unless the leader confirms that this node has all writes that have ended.
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
   Requests that arrive together share the answers. Without edges, no member is asked.
+* An edge is not forgotten while its last report has waiting or failed writes.
 * A change of an edge fails if its row has changed since it was read.
 In and out: the rows of the store, and the contacts of each member's publisher, in; documents and
 writes out. `core/edges/contacts.py` joins the contacts, and decides which edges to forget.
@@ -28,6 +29,7 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
 from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
+from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
@@ -38,8 +40,10 @@ from kvp2p.core.data.edges import (
     edge_change,
     edge_put,
     edge_rewind,
+    sessions_removal,
 )
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
+from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.arrival import ArrivalJudge
@@ -52,9 +56,11 @@ from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
+    COUNTER_MAX,
     EDGE_FORGET_SECONDS_MIN,
     WRITE_DEADLINE_MS,
 )
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
@@ -71,6 +77,7 @@ STATES: Final = ("current", "unconfirmed", "behind", "silent", "unknown")
 _SHARED_S: Final = 2.0  # how long the answers of the members are reused; guess
 _CONFIRMING_S: Final = 1.0  # how long a list waits for reports; guess
 _PAUSE_S_PER_EDGE: Final = 20e-6  # about twice the time that it takes to describe one
+_FORGOTTEN_AT_ONCE: Final = ATOMIC_OPERATIONS_MAX // 3  # each edge takes three operations
 _NAMES_MAX: Final = 20  # in each list of a summary
 
 
@@ -101,6 +108,15 @@ class EdgeSurvey:
         with self._replica.view() as view:
             self._judge.update(view.transaction)
         return self._directory
+
+    def has_outboxes(self) -> bool:
+        """Return whether the cluster has the version that lets edges queue writes [I13]."""
+        with self._replica.view() as view:
+            return cluster_version_of(view.transaction) >= OUTBOX_CLUSTER_VERSION
+
+    def sessions_removals(self, names: Iterable[str]) -> list[Delete]:
+        """Return the operations that remove the sessions of these edges."""
+        return [*map(sessions_removal, names)] if self.has_outboxes() else []
 
     async def survey(self, *, waits: bool = True) -> tuple[list[EdgeInfo], EdgeTotals]:
         """Return all edges, ordered by name, and their summary.
@@ -168,6 +184,7 @@ class EdgeSurvey:
     async def samples(self) -> dict[str, float]:
         """Return the metrics of the edges. Only the leader asks the members for them."""
         edges, summary = await self.survey(waits=False) if self._leads() else ([], _summary([], []))
+        outbox = _all_outboxes(edges)
         return {
             **{
                 f'kvp2p_cluster_edges{{state="{state}"}}': summary.states[state] for state in STATES
@@ -178,6 +195,9 @@ class EdgeSurvey:
             "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
             "kvp2p_cluster_edges_with_wrong_key": summary.unknown_key + summary.old_key,
             "kvp2p_cluster_edge_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
+            "kvp2p_cluster_outbox_waiting_writes": outbox.waiting,
+            "kvp2p_cluster_outbox_failed_writes": outbox.failed,
+            "kvp2p_cluster_outbox_age_seconds": outbox.age_ms / 1_000,
             "kvp2p_cluster_forgotten_edges_total": self._forgotten,
         }
 
@@ -200,14 +220,18 @@ class EdgeSurvey:
         # A node that has been replaced as the leader may not know all members.
         is_current = (await self._node.read_index()).ending is Ending.ACKED
         answers = await self._contacts.answers(trio.current_time()) if is_current else []
-        names = self._forgetting.decide(rows, [answer.page for answer in answers], now_ms)
-        for start in range(0, len(names), ATOMIC_OPERATIONS_MAX // 2):
-            some = names[start : start + ATOMIC_OPERATIONS_MAX // 2]
+        overdue = self._forgetting.decide(rows, [answer.page for answer in answers], now_ms)
+        reports = self._judge.reports_in(answers).values()
+        kept = {report.name for report in reports if report.outbox.waiting or report.outbox.failed}
+        names = [name for name in overdue if name not in kept]
+        for start in range(0, len(names), _FORGOTTEN_AT_ONCE):
+            some = names[start : start + _FORGOTTEN_AT_ONCE]
             writes = [
                 operation
                 for name in some
                 for operation in edge_change(name, None, rows[name].version)
             ]
+            writes += self.sessions_removals(some)
             outcome = await self._node.submit(writes, WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
             if outcome.ending is Ending.REFUSED:
                 return  # the next round decides again
@@ -248,6 +272,16 @@ def _greatest_lag_ms(edges: Iterable[EdgeInfo]) -> int | None:
     return max((edge.lag_ms for edge in edges if edge.lag_ms is not None), default=None)
 
 
+def _all_outboxes(edges: Iterable[EdgeInfo]) -> OutboxSummary:
+    outboxes = [edge.outbox for edge in edges if edge.outbox is not None]
+    # An edge may claim any number, and clients read the sums as 64 bits.
+    return OutboxSummary(
+        waiting=min(sum(outbox.waiting for outbox in outboxes), COUNTER_MAX),
+        failed=min(sum(outbox.failed for outbox in outboxes), COUNTER_MAX),
+        age_ms=max((outbox.age_ms for outbox in outboxes), default=0),
+    )
+
+
 def _runs_with_old_key(edge: EdgeInfo) -> bool:
     """Return whether a running edge reports an old signing key.
 
@@ -279,6 +313,7 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
         awaiting_adoption=sum(edge.awaits_adoption for edge in edges),
         staying_behind=len(staying_behind),
         staying_behind_names=staying_behind[:_NAMES_MAX],
+        outbox=_all_outboxes(edges),
         unanswered=unanswered,
     )
 
@@ -317,7 +352,8 @@ def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
 
 def _urgency(edge: EdgeInfo) -> tuple[bool, bool, bool, int]:
     has_wrong_key = edge.signing_key == "unknown" or _runs_with_old_key(edge)
-    is_stuck = edge.copied or edge.beyond_fork or has_wrong_key
+    has_failed_writes = edge.outbox is not None and edge.outbox.failed > 0
+    is_stuck = edge.copied or edge.beyond_fork or has_wrong_key or has_failed_writes
     return not is_stuck, edge.state != "behind", edge.state == "current", -(edge.lag_ms or 0)
 
 
@@ -386,6 +422,7 @@ class AdminEdges:
         writes = (
             revocation,
             structs.replace(removal, condition=Condition.PRESENT, if_version=None),
+            *self._survey.sessions_removals([name]),
         )
         return empty_response(await self._write(request, writes))
 

@@ -32,6 +32,7 @@ class ClusterPermissions:
     def __init__(self, replica: Replica, node: NodeClient) -> None:
         self.replica = replica
         self._token_checker = TokenChecker(lambda: node.readiness.reason)
+        self.namespace = self._token_checker.namespace
 
     @contextmanager
     def view(self, request: Request, permission: Permission) -> Iterator[tuple[View, Token]]:

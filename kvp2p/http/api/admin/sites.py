@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
-from msgspec import structs
+from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -71,26 +71,31 @@ class AdminSites:
         if not re.match(NAME_PATTERN, name):
             raise RequestError("bad_request", f"invalid site name {name[:80]!r}; use {NAME_RULE}")
         asked = await read_request(request, SiteRequest)
-        (site,) = await self._set(request, {name: asked.rights()})
+        (site,) = await self._set(request, {name: asked})
         return json_response(site)
 
     async def set_many(self, request: Request) -> Response:
         """Create several sites, or replace their rights. Other sites stay."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked: Sequence[NamedSiteRequest] = (await read_request(request, SitesRequest)).sites
-        wanted = {site.name: site.rights() for site in asked}
+        wanted = {site.name: site for site in asked}
         if len(wanted) < len(asked):
             raise RequestError("bad_request", "two sites have the same name; nothing was changed")
         return json_response(SiteList(sites=[*await self._set(request, wanted)]))
 
-    async def _set(self, request: Request, wanted: dict[str, Rights]) -> Sequence[SiteSettings]:
-        guarded(request).subject = json.dumps(msgspec.to_builtins(wanted))
-        for name, rights in wanted.items():
-            if reason := rights.why_invalid():
-                raise RequestError("bad_request", f"the site {name} is invalid: {reason}")
+    async def _set(
+        self, request: Request, asked: Mapping[str, SiteRequest]
+    ) -> Sequence[SiteSettings]:
+        named = {name: _named_rights(site.rights()) for name, site in asked.items()}
+        guarded(request).subject = json.dumps(named)
         require_acked(await self._node.read_index())  # this node may lack the latest rows
         lineage = self._permissions.require(request, Permission.ADMIN).lineage
         directory = self._survey.directory()
+        wanted = {name: site.rights(directory.rights_of(name)) for name, site in asked.items()}
+        for name, rights in wanted.items():
+            self._require_valid(name, rights)
+            if asked[name].queue is UNSET:
+                _require_no_exposure(name, directory.rights_of(name), rights)
         if len(directory.sites) + sum(name not in directory.sites for name in wanted) > SITES_MAX:
             message = f"the cluster has {len(directory.sites)} sites; the limit is {SITES_MAX}"
             raise RequestError("bad_request", f"{message}. First remove some", SITES_MAX)
@@ -105,6 +110,16 @@ class AdminSites:
         if writes:
             require_acked(await self._write(request, writes))
         return [_describe(name, rights, directory) for name, rights in wanted.items()]
+
+    def _require_valid(self, name: str, rights: Rights) -> None:
+        if reason := rights.why_invalid():
+            raise RequestError("bad_request", f"the site {name} is invalid: {reason}")
+        if rights.queue and not self._survey.has_outboxes():
+            raise RequestError(
+                "upgrade_incomplete",
+                "the right to queue writes needs cluster version 2; nothing was changed. Upgrade "
+                "all members, and run `kvp2p cluster finalize`",
+            )
 
     async def remove(self, request: Request) -> Response:
         """Remove a site that has no edges, and revoke its join tokens."""
@@ -142,6 +157,22 @@ class AdminSites:
         return await submit_write(request, self._node, operations, acknowledge=Acknowledge.MAJORITY)
 
 
+def _named_rights(rights: Rights) -> dict[str, object]:
+    """Return the rights under their public names, for the audit log."""
+    return {name: patterns for name, patterns in structs.asdict(rights).items() if patterns}
+
+
+def _require_no_exposure(name: str, before: Rights, after: Rights) -> None:
+    """A client that does not know `queue` must not make the edges hold what was write-only."""
+    if after.queue and not {*before.write_only} <= {*after.write_only}:
+        raise RequestError(
+            "bad_request",
+            f"the site {name} would keep its right to queue writes, and its edges might then hold "
+            "namespaces that are write-only now; nothing was changed. Send `queue` too, with a "
+            "client of 0.2.0 or later",
+        )
+
+
 def _setting(
     name: str, rights: Rights, known: KnownSite | None, lineage: tuple[str, ...]
 ) -> tuple[Put | Delete, ...]:
@@ -162,5 +193,6 @@ def _describe(name: str, rights: Rights, directory: Directory) -> SiteSettings:
         read=list(rights.read),
         write=list(rights.write),
         write_only=list(rights.write_only),
+        queue=list(rights.queue),
         edges=len(directory.edges_of(name)),
     )

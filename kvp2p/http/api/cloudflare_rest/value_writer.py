@@ -38,7 +38,8 @@ from kvp2p.core.limits import (
 from kvp2p.http.api.guard import tokens_of
 from kvp2p.http.api.request_arrival import may_be_old
 from kvp2p.http.uploads import OVERLOADED, BodyMemory, LargeWriteQueue, Upload
-from kvp2p.runtime.ipc.node_client import NodeClient, OutcomeWaiter
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 
 # A write with this many operations is prepared and sent while the node stores the one before it.
 # Writes of larger values would gain little, and take a second core from readers. Guess.

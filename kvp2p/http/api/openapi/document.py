@@ -20,6 +20,7 @@ import msgspec
 from kvp2p.client import admin_documents as admin
 from kvp2p.client import admin_requests as bodies
 from kvp2p.client.documents import Arrival
+from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
 from kvp2p.http.api.admin.other_nodes import PROXIED
 from kvp2p.http.api.openapi import schemas
 from kvp2p.http.api.openapi.schemas import PARAMETERS, Fields
@@ -73,10 +74,10 @@ _NATIVE: Final = {
     f"HEAD {_KEY}": _VALUE._replace(summary="Check value", returns=None),
     f"PUT {_KEY}": RequestForm("Put value", schemas.WRITTEN, _ANY_BYTES, **_WRITE)._replace(
         parameters="KV-Metadata KV-Expires-In KV-Expires-At If-Match If-None-Match.put "
-        "KV-Acknowledge Content-Encoding Cache-Control"
+        "KV-Acknowledge Content-Encoding Cache-Control Prefer"
     ),
     f"DELETE {_KEY}": RequestForm("Delete key", **_WRITE)._replace(
-        parameters="If-Match KV-Acknowledge"
+        parameters="If-Match KV-Acknowledge Prefer"
     ),
     "GET /v1/{namespace}": RequestForm(
         "List keys",
@@ -102,7 +103,7 @@ _NATIVE: Final = {
     ),
     "POST /v1/{namespace}": RequestForm(
         "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_WRITE
-    ),
+    )._replace(parameters="KV-Acknowledge Prefer"),
     "POST /v1/{namespace}?batch": RequestForm(
         "Put and delete keys, each with its own outcome. 207 means that some have an error",
         schemas.POSTED,
@@ -126,6 +127,12 @@ _NATIVE: Final = {
     "GET /wait": RequestForm(
         "Wait for arrival", Arrival, None, "namespace.wait version.wait site.wait timeout"
     ),
+    "GET /outbox": RequestForm("List outbox", OutboxPage, None, "state cursor"),
+    "GET /outbox/{write_id}": RequestForm("Get queued write", QueuedWrite),
+    "POST /outbox/{write_id}/retry": RequestForm(
+        "Retry queued write", Queued, headers="Location", statuses=(202,)
+    ),
+    "DELETE /outbox/{write_id}": RequestForm("Drop queued write"),
     "GET /metrics": RequestForm("Get metrics", "text/plain"),
 }
 # The paths are below /admin/v1/.
@@ -299,6 +306,12 @@ class _DocumentWriter:
             }
             | {status: {"$ref": "#/components/responses/Failure"} for status in ("4XX", "5XX")},
         }
+        if "Prefer" in names:
+            # For a delete, a described body would change the result type of generated functions.
+            queued = RequestForm(
+                "", plain.returns and Queued, headers="Location Preference-Applied"
+            )
+            operation["responses"]["202"] = self.response([queued], "Queued at this edge")
         if len(forms) > 1:
             operation["description"] = "\n".join(
                 f"* {f'With `{selector}`' if selector else 'By default'}: {form.summary}. "

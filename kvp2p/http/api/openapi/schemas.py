@@ -14,6 +14,7 @@ from msgspec import UNSET, Meta, defstruct
 
 from kvp2p.client import admin_documents as admin
 from kvp2p.core import limits
+from kvp2p.core.data.outbox import WRITE_ID_BYTES
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.errors import Applied
 from kvp2p.http.error_statuses import ERROR_STATUSES
@@ -70,6 +71,8 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "key.path": (_KEY, "It may contain slashes."),
     **dict.fromkeys(("account_id", "namespace_id", "node_id"), (ID, "")),
     "at_node": (ID, "The id of the member that shall answer."),
+    "write_id": (_with(str, pattern=f"^[0-9a-f]{{{2 * WRITE_ID_BYTES}}}$"), "That of a 202."),
+    "state": (Literal["waiting", "rejected", "unknown"], "Only the writes in this state."),
     "token_id": (_TOKEN_ID, ""),
     **dict.fromkeys(("edge", "site.path"), (_with(str, min_length=1), "Its name.")),
     **dict.fromkeys(
@@ -119,6 +122,15 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "KV-Min-Version": (VERSION, "Wait until the node has this version."),
     "KV-Wait": (_number(1, limits.KEY_WAIT_SECONDS_MAX), "Seconds to wait for a change."),
     "KV-Acknowledge": (_Acknowledge, "Which voters must have the write."),
+    "Prefer": (
+        str,
+        (
+            "With `respond-async`, an edge queues the write, and answers 202. Generated clients "
+            "can read that answer only for `write_keys`."
+        ),
+    ),
+    "Preference-Applied": (Literal["respond-async"], ""),
+    "Location": (str, "The path at this edge that tells the state of the write."),
     "KV-Metadata": (str, f"JSON of up to {limits.METADATA_BYTES_MAX} bytes."),
     "KV-Expires-In": (_EXPIRES_IN, "Seconds until the key expires."),
     "KV-Expires-At": (_EXPIRES_AT, "When the key expires, in unix seconds."),
@@ -216,9 +228,10 @@ POSTED: Final = record(
     "WrittenOrUrlToken",
     {},
     {"version": VERSION, "values": dict[str, int], "results": _list(_RESULT)}
-    | {"token": str, "expires_at": int},
+    | {"id": str, "edge": str, "token": str, "expires_at": int},
     doc="An atomic write returns `version`, and the `values` of counters. `batch` returns "
-    "`results`, in the order of the operations. `url_token` returns the others.",
+    "`results`, in the order of the operations. A queued write returns `id` and `edge`. "
+    "`url_token` returns the others.",
 )
 _OPERATION: Final = _closed(
     "KeyOperation",

@@ -50,7 +50,7 @@ from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import error_fields, json_response, version_lines
 from kvp2p.http.gateway.submitter import Submitter
 from kvp2p.http.json_text import ascii_json
-from kvp2p.runtime.ipc.node_client import MS
+from kvp2p.runtime.ipc.pending_requests import MS
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, require_keys

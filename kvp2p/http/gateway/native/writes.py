@@ -254,7 +254,7 @@ def _atomic_operations(namespace: NamespaceId, body: bytes) -> tuple[Put | Delet
             message = f"the operation at index {index}: {error.message}"
             raise RequestError(error.code, message, error.limit) from error
         operations[operation.key] = operation
-    size = sum(map(_size, operations.values()))
+    size = sum(map(stored_bytes, operations.values()))
     if size > ATOMIC_BYTES_MAX:
         raise _too_large(f"the keys, values and metadata are {size} bytes")
     return tuple(operations.values())
@@ -270,7 +270,8 @@ def _too_large(what: str) -> RequestError:
     )
 
 
-def _size(operation: Put | Delete) -> int:
+def stored_bytes(operation: Put | Delete) -> int:
+    """Return what an operation counts for the limit of an atomic write."""
     if isinstance(operation, Delete):
         return len(operation.key)
     return len(operation.key) + len(operation.value) + len(operation.metadata or b"")

@@ -16,6 +16,7 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import (
     ATOMIC_BODY_BYTES_MAX,
+    ATOMIC_BYTES_MAX,
     BATCH_BODY_BYTES_MAX,
     BULK_BODY_BYTES_MAX,
     BULK_GET_BODY_BYTES_MAX,
@@ -43,6 +44,11 @@ _REST_VALUE: Final = Route.REST_VALUE  # its body may be a form
 _FORWARDED_BYTES_MAX: Final = BULK_BODY_BYTES_MAX + HTTP_DISCARDED_BODY_BYTES_MAX
 
 
+def is_for_outbox(view: CurrentView, exchange: Exchange) -> bool:
+    """Return whether a write that prefers `respond-async` is queued. All others are just done."""
+    return view.replica.is_edge and exchange.route in (Route.KEY, Route.NAMESPACE)
+
+
 class RequestQueue(Protocol):
     """Receives the parsed requests: the `Pipeline`, which documents these methods."""
 
@@ -68,7 +74,8 @@ class BodyRules:
         """Return how much of a body may be kept in memory, or 0 if it must be dropped."""
         permission = WRITE
         if exchange.method == b"PUT" and exchange.key:
-            bytes_max = INLINE_VALUE_BYTES_MAX
+            is_queued = exchange.fields.prefers_async and is_for_outbox(self.view, exchange)
+            bytes_max = ATOMIC_BYTES_MAX if is_queued else INLINE_VALUE_BYTES_MAX
         elif exchange.route in EVALUATIONS:
             bytes_max = FLAG_CONTEXT_BYTES_MAX
             permission = Permission.EVALUATE
@@ -138,7 +145,7 @@ class RequestBody:
             self._form = form_of(fields.values.get(b"content-type", b""))
         if self._is_forwarded:
             self._queue.add_large(exchange)
-        elif length > INLINE_VALUE_BYTES_MAX and self._form is None:
+        elif length > max(INLINE_VALUE_BYTES_MAX, self._kept_bytes_max) and self._form is None:
             if length > VALUE_BYTES_MAX and fields.expects_continue:
                 raise value_too_large(length)
             if length > VALUE_BYTES_MAX:

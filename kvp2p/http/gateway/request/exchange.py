@@ -65,6 +65,7 @@ class Route(Enum):
     FLAG_EVENTS = auto()
     ADMIN = auto()  # also the console and the metrics
     WAIT = auto()
+    OUTBOX = auto()
     NONE = auto()
 
     __hash__ = object.__hash__  # faster than the hash of Enum; every request uses it
@@ -75,7 +76,8 @@ REST: Final = frozenset({Route.REST_VALUE, Route.REST_METADATA, Route.REST_KEYS,
 EVALUATIONS: Final = frozenset({Route.FLAG, Route.ALL_FLAGS})
 EVENT_STREAMS: Final = frozenset({Route.WATCH, Route.FLAG_EVENTS})
 NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE, Route.BATCH})
-FORWARDED: Final = frozenset({Route.REST_OTHER, Route.ADMIN, Route.WAIT})  # to the api process
+FORWARDED_WITH_CORS: Final = frozenset({Route.WAIT, Route.OUTBOX})
+FORWARDED: Final = FORWARDED_WITH_CORS | {Route.REST_OTHER, Route.ADMIN}  # to the api process
 
 
 class BodySink(Protocol):

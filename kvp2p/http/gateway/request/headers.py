@@ -74,7 +74,7 @@ _KNOWN: Final = (
     | _CONDITIONS
     | _RANGES
     | _OPTIONS
-    | {b"transfer-encoding", b"expect", b"origin", *_UNSUPPORTED}
+    | {b"transfer-encoding", b"expect", b"origin", b"prefer", *_UNSUPPORTED}
 )
 # Any other header that begins with `KV-` is rejected: in a later release it may restrict a request.
 # Clients that pass a response on may send these, which only responses or gateways have.
@@ -91,10 +91,11 @@ KNOWN_NAME: Final = b"(?:%b|[kK][vV]-[^:]*+)" % b"|".join(
     for first, names in groupby(sorted(_KNOWN), itemgetter(0))
 )
 # These headers are lists (RFC 9110), or are then rejected or ignored. Repeated values are joined.
-_LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", *_UNSUPPORTED}
+_LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", b"prefer", *_UNSUPPORTED}
 
 # Numbers with more digits are rejected. They are out of range, unless they have many leading zeros.
 _SECONDS_DIGITS_MAX: Final = 32
+_QUOTED: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?')
 _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 
 
@@ -102,6 +103,13 @@ _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 def _value_headers(*texts: bytes | None) -> bytes:
     pairs = zip(VALUE_HEADERS, texts, strict=True)
     return encode_headers({name: text.decode("latin-1") for name, text in pairs if text})
+
+
+@lru_cache(16)
+def _prefers_async(text: bytes) -> bool:
+    """Return whether a Prefer header has `respond-async` (RFC 7240, 2014, section 2)."""
+    preferences = _QUOTED.sub(b"", text.lower()).split(b",")
+    return b"respond-async" in [part.partition(b";")[0].strip(b" \t=") for part in preferences]
 
 
 def _unknown_header(name: bytes) -> RequestError:
@@ -120,6 +128,7 @@ class HeaderFields:
     """The known headers of one request. Raises RequestError if they are ambiguous."""
 
     origin: bytes | None = None
+    prefers_async = False
     is_chunked = expects_continue = has_conditions = has_options = has_range = False
 
     def __init__(self, lines: list[bytes]) -> None:
@@ -159,6 +168,7 @@ class HeaderFields:
         self.has_conditions = not _CONDITIONS.isdisjoint(values)
         self.has_options = not _OPTIONS.isdisjoint(values)
         self.has_range = b"range" in values
+        self.prefers_async = b"prefer" in values and _prefers_async(values[b"prefer"])
         self.keeps_alive &= b"close" not in values.get(b"connection", b"").lower()
         if self.is_chunked and values[b"transfer-encoding"].lower() != b"chunked":
             raise RequestError("not_implemented", "the only supported transfer coding is chunked")

@@ -33,6 +33,7 @@ _FIXED: Final = {
     b"/readyz": Route.READINESS,
     b"/v1": Route.NAMESPACES,
     b"/wait": Route.WAIT,
+    b"/outbox": Route.OUTBOX,
     **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics", b"/openapi.json"), Route.ADMIN),
 }
 # Query parameters that select another route. Of several, the first in its table counts.
@@ -98,6 +99,8 @@ def resolve(method: bytes, target: bytes, fields: HeaderFields) -> Exchange:
         return _unwrap(method, path, fields)
     if path.startswith(b"/client/v4/"):
         return Exchange(method, Route.REST_OTHER, fields)
+    if path.startswith(b"/outbox/"):
+        return Exchange(method, Route.OUTBOX, fields)
     if path.startswith((b"/admin/", b"/console/")):
         return Exchange(method, Route.ADMIN, fields)
     exchange = Exchange(method, _FIXED.get(path, Route.NONE), fields, query=query)

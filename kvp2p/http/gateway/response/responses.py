@@ -32,7 +32,7 @@ from kvp2p.store.reads.listing import Page, metadata_of
 _STATUS_LINES: Final = {
     status: b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode("ascii"))
     for status in sorted(
-        {200, 201, 204, 206, 207, 304} | {error.status for error in ERROR_STATUSES.values()}
+        {200, 201, 202, 204, 206, 207, 304} | {error.status for error in ERROR_STATUSES.values()}
     )
 }
 _RETRY_AFTER: Final = b"Retry-After: %d\r\n"

@@ -279,7 +279,7 @@ class EdgeClients:
         if token and token.unknown != _CRITICAL and token.allows(Permission.WRITE, namespace, None):
             for state in states:
                 rights = state.rights_of(write.edge.name, write.edge.public_key) or NO_RIGHTS
-                writable = state.matching(rights.write + rights.write_only)
+                writable = state.matching(rights.write + rights.write_only + rights.queue)
                 if write.operations[0].condition != Condition.ALWAYS:
                     writable &= state.held(grant_of(rights))
                 row = state.rows.get((SYSTEM_NAMESPACE, token_key(token.token_hash)))

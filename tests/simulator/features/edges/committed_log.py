@@ -8,6 +8,7 @@ In and out: the batches of members in; states and rights out.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -39,7 +40,8 @@ class Grant(NamedTuple):
 
 def grant_of(rights: Rights) -> Grant:
     """Return what some rights let an edge get."""
-    return Grant(tuple(sorted(rights.read + rights.write)), rights.write_only)
+    held = {*rights.read, *rights.write} | {*rights.queue} - {*rights.write_only}
+    return Grant(tuple(sorted(held)), rights.write_only)
 
 
 @dataclass(slots=True)
@@ -87,6 +89,7 @@ class CommittedLog:
         self.granted: dict[bytes, dict[Grant, Version]] = {}
         self.matched: dict[tuple[Grant, NamespaceId, bool], Version] = {}
         self.all_grants = all_grants
+        self.on_commit: Callable[[Version], None] = lambda _position: None
         self._ends: set[Version] = set()  # the positions that no other one follows
         self._proposed: dict[Version, tuple[Version, KeyedRow | None, int]] = {}
         self.on_applied(first, None)
@@ -112,6 +115,7 @@ class CommittedLog:
             position = self._proposed[position][0]
         for position in reversed(new):
             self._commit(position, host.world.schedule.now_ns)
+            self.on_commit(position)
         # An epoch may begin with namespaces, tokens and edges from beyond its fork.
         for key, row in first_rows if new else ():
             self.states[position].rows[SYSTEM_NAMESPACE, key] = row

@@ -13,6 +13,11 @@ from typing import Final
 
 from msgspec import structs
 
+from kvp2p.core.data.cluster_version import (
+    CLUSTER_VERSION_KEY,
+    cluster_version_put,
+    decode_cluster_version,
+)
 from kvp2p.core.data.edges import (
     REWIND_KEY,
     SIGNING_KEY,
@@ -20,8 +25,10 @@ from kvp2p.core.data.edges import (
     decode_row_value,
     edge_change,
     edge_key,
+    sessions_removal,
 )
 from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.data.outbox import OutboxTable
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_key
 from kvp2p.core.data.system_rows import encode_value
@@ -30,17 +37,23 @@ from kvp2p.core.edges.connection import NEVER
 from kvp2p.core.edges.events import MemberClock, PublisherEffect, PublisherEvent
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
+from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.features.edges.committed_log import Grant, grant_of
 from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
 from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.lies import LIES, Liar, Loot
 from tests.simulator.features.edges.network import End, uplink_of
+from tests.simulator.features.edges.outbox_clients import OutboxClients
+from tests.simulator.features.edges.outbox_promises import REMEMBERED
 from tests.simulator.features.edges.thin_lines import RATES, ROUND_TRIP_MS
 from tests.simulator.observers.commit_ledger import Problem
+from tests.simulator.world.memory_store import MemoryStore
 from tests.simulator.world.virtual_time import MS, SECOND
 
 YEAR_MS: Final = 365 * 86_400_000
 CACHED: Final = ((), (), ("*",), ("kept", "title 1"))  # settings of edges
+_MANY_SESSIONS: Final = REMEMBERED + 8  # a session without a queued write does not count
+_SYNCED_MS: Final = 160  # two syncs of the slowest disk
 _EVERY_S: Final = 8.0  # each kind strikes about this often
 
 
@@ -73,8 +86,11 @@ class RemovedMember(PublisherHost):
 class EdgeNemesis:
     """Strikes with some kinds of faults and lies. `fired` counts them."""
 
-    def __init__(self, inspector: Inspector, kinds: Sequence[str], random: Random) -> None:
+    def __init__(
+        self, inspector: Inspector, callers: OutboxClients, kinds: Sequence[str], random: Random
+    ) -> None:
         self.inspector = inspector
+        self.callers = callers
         self.mesh = inspector.mesh
         self.cluster = inspector.mesh.cluster
         self.random = random
@@ -158,6 +174,10 @@ class EdgeNemesis:
         seconds = self.random.choice((1.0, 4.0, 25.0)) * (0.5 + self.random.random())
         self.cluster.schedule.after(seconds * SECOND, end)
 
+    def after_sync(self, edge: EdgeHost, action: Callable[[], None]) -> None:
+        """Go on when an edge has stored its requests, unless it or the faults have ended."""
+        edge.later(_SYNCED_MS * MS, lambda: None if self._is_stopped else action())
+
     def crash(self, edge: EdgeHost) -> None:
         """End the process of an edge, with or without a sign to its peers."""
         edge.crash(self.mesh.edges, is_silent=self.random.random() < 0.5)
@@ -172,7 +192,23 @@ class EdgeNemesis:
         row = self.mesh.system_row(edge_key(edge.name))
         present = decode_row_value(row, EdgeRow)
         if row is not None and present is not None:
-            self.write(*edge_change(edge.name, change(present), row_version(row)))
+            changed = change(present)
+            sessions = [sessions_removal(edge.name)] if changed is None else []
+            self.write(*edge_change(edge.name, changed, row_version(row)), *sessions)
+
+    def change_rights(self, site: str, change: Callable[[Rights], Rights]) -> None:
+        """Change the row of a site."""
+        row = self.mesh.system_row(site_key(site))
+        present = decode_row_value(row, SiteRow)
+        if row is not None and present is not None:
+            self.write(*site_change(site, SiteRow(change(present.rights)), row_version(row)))
+
+    def keep_finalized(self) -> None:
+        """Raise the cluster version, and again whenever a new epoch has lost that write."""
+        self.cluster.schedule.after(3 * SECOND, self.keep_finalized)
+        row = self.mesh.system_row(CLUSTER_VERSION_KEY)
+        if decode_cluster_version(row) < CLUSTER_VERSIONS.newest:
+            self.write(cluster_version_put(CLUSTER_VERSIONS.newest, row))
 
     def _allow_rewind(self) -> None:
         self.cluster.schedule.after(10 * SECOND, self._allow_rewind)
@@ -259,7 +295,7 @@ def fill_edge_disk(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 def set_edge_clock(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Set the clock of an edge a year off, while it runs or while it is down."""
     edge.clock_offset_ms = nemesis.random.choice((-YEAR_MS, 0, YEAR_MS))
-    nemesis.inspector.blind |= {(edge, life) for life in range(edge.life + 1, edge.life + 50)}
+    nemesis.inspector.blind.setdefault(edge, edge.life + 1)
     if nemesis.random.random() < 0.5:
         crash_edge(nemesis, edge)
 
@@ -269,7 +305,7 @@ def damage_edge_store(_nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     edge.deliver(events.Resync())
 
 
-def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost, tables: Sequence[str] = ()) -> None:
     """Flip some bits in the store of an edge. It restarts when it or a scrub has met them."""
     store = edge.store
     random = nemesis.random
@@ -281,11 +317,11 @@ def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
         lambda text: nemesis.inspector.alarm(edge.name, [Problem("I12", text)]),
         is_encrypted=random.random() < 0.3,
     )
-    for flip in file.flip_some_bits(random):
+    for flip in file.flip_some_bits(random, tables):
         edge.note(f"flipped: {flip}")
 
     def poll() -> None:
-        if store.file is file and edge in nemesis.mesh.edges:
+        if edge.store.file is file and edge in nemesis.mesh.edges:
             if file.is_reported and edge.is_alive:
                 nemesis.crash(edge)
                 edge.start()
@@ -293,6 +329,18 @@ def flip_edge_bits(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
     schedule.after(0.1 * SECOND, poll)
     nemesis.repair_later(file.scrub)
+
+
+def damage_outbox(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Flip some bits in an outbox in which writes wait."""
+
+    def flip() -> None:
+        if edge.summary().outbox.waiting:
+            flip_edge_bits(nemesis, edge, [table.value for table in OutboxTable])
+
+    cut_edge(nemesis, edge)
+    nemesis.callers.queue(edge, 4)
+    nemesis.after_sync(edge, flip)
 
 
 def change_caching(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
@@ -317,15 +365,14 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     random = Random(nemesis.random.random())
     if _has_twin(nemesis, edge):
         return
-    twin = type(edge)(
-        edge.around, edge.name, edge.lan, edge.place, edge.store.copy(), edge.secret, random
-    )
+    store = nemesis.callers.promises.copy_directory(edge)
+    twin = type(edge)(edge.around, edge.name, edge.lan, edge.place, store, edge.secret, random)
     twin.url = edge.url.replace("//", "//copy.")
     twin.tls_key = edge.tls_key
     twin.has_uplink = edge.has_uplink
     twin.clock_offset_ms = edge.clock_offset_ms
-    if (edge, edge.life + 1) in nemesis.inspector.blind:
-        nemesis.inspector.blind |= {(twin, life) for life in range(50)}
+    if edge in nemesis.inspector.blind:
+        nemesis.inspector.blind[twin] = 0
     nemesis.inspector.unreliable.add(edge.name)
     edges.append(twin)
     twin.start()
@@ -337,12 +384,56 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     nemesis.repair_later(remove)
 
 
+def _begin_sessions(nemesis: EdgeNemesis, edge: EdgeHost, count: int) -> None:
+    nemesis.crash(edge)
+    edge.start()
+    nemesis.callers.queue(edge, 1)
+    if count > 1:
+        nemesis.after_sync(edge, lambda: _begin_sessions(nemesis, edge, count - 1))
+
+
+def restart_offline(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Let an edge that is cut off queue writes in more sessions than the cluster remembers."""
+    cut_edge(nemesis, edge)
+    _begin_sessions(nemesis, edge, nemesis.random.choice((3, _MANY_SESSIONS)))
+
+
+def put_edge_back(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Copy a directory in which writes wait, and later start the edge from that copy."""
+
+    def take_copy() -> None:
+        copy = nemesis.callers.promises.copy_directory(edge)
+        nemesis.callers.queue(edge, 1)
+        if nemesis.random.random() < 0.5:
+            nemesis.repair_later(lambda: put_back(copy))
+        else:  # the cluster drops the session of the copy
+            _begin_sessions(nemesis, edge, _MANY_SESSIONS)
+            nemesis.repair_at_end(lambda: put_back(copy))
+
+    def put_back(copy: MemoryStore) -> None:
+        if edge.is_alive:
+            edge.note("its directory is put back")
+            nemesis.crash(edge)
+            edge.store = copy
+            nemesis.inspector.on_put_back(edge)
+            edge.start()
+            nemesis.callers.queue(edge, 2)
+
+    network, url = nemesis.mesh.network, edge.url
+    network.cut(url)
+    nemesis.cluster.schedule.after(_SYNCED_MS * MS, lambda: network.heal(url))
+    nemesis.callers.queue(edge, 3)
+    nemesis.after_sync(edge, take_copy)
+
+
 def draw_rights(grant: Grant, random: Random) -> Rights:
-    """Return rights that let edges get this, and write most of it."""
+    """Return rights that let edges get this, and write and queue most of it."""
     share = random.choice((0.0, 0.5, 1.0, 1.0, 1.0))
     write = tuple(pattern for pattern in grant.held if random.random() < share)
-    read = tuple(pattern for pattern in grant.held if pattern not in write)
-    return Rights(read, write, grant.write_only)
+    share = random.choice((0.5, 1.0, 1.0, 1.0))
+    queue = tuple(pattern for pattern in grant.held + grant.write_only if random.random() < share)
+    read = tuple(pattern for pattern in grant.held if pattern not in write + queue)
+    return Rights(read, write, grant.write_only, queue)
 
 
 def sites_in(lan: str) -> tuple[str, str]:
@@ -354,12 +445,24 @@ def change_site(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Give a site other namespaces, or only other rights to write."""
     random = nemesis.random
     name = random.choices(sites_in(edge.lan), (3, 1))[0]
-    row = nemesis.mesh.system_row(site_key(name))
-    present = decode_row_value(row, SiteRow)
-    if row is not None and present is not None:
-        other = random.choice(nemesis.inspector.log.all_grants)
-        changed = SiteRow(draw_rights(random.choice((grant_of(present.rights), other)), random))
-        nemesis.write(*site_change(name, changed, row_version(row)))
+    other = random.choice(nemesis.inspector.log.all_grants)
+    nemesis.change_rights(
+        name, lambda rights: draw_rights(random.choice((grant_of(rights), other)), random)
+    )
+
+
+def withdraw_queue(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Take the right to queue from a site while writes are on their way, and give it again."""
+
+    def withdrawn(rights: Rights) -> Rights:
+        return Rights((), *grant_of(rights))
+
+    def given(rights: Rights) -> Rights:
+        return structs.replace(rights, queue=grant_of(rights).held + rights.write_only)
+
+    nemesis.callers.queue(edge, 3)
+    nemesis.change_rights(edge.lan, withdrawn)
+    nemesis.repair_later(lambda: nemesis.change_rights(edge.lan, given))
 
 
 def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
@@ -437,5 +540,9 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
         replace_signing_key,
         change_caching,
         break_bucket,
+        restart_offline,
+        put_edge_back,
+        withdraw_queue,
+        damage_outbox,
     )
 }

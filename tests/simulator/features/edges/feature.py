@@ -3,8 +3,8 @@
 Decides: which sites and edges a seed gets, and what must become true after the faults.
 Keeps true: it reports a violation of L unless, in this order,
 1. the edges of a site that is cut off become equal, after all of them have restarted,
-2. all honest edges become current while the liars go on lying, and can read the values that
-   their caches miss,
+2. all honest edges send their queued writes and become current while the liars go on lying, and
+   can read the values that their caches miss,
 3. a wait gets the confirmation of each edge,
 4. each site ends with one uplink, and each edge with the rows of the members,
 5. transfers over a thin uplink end (`thin_lines.py`).
@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import CreateNamespace, Put
@@ -34,6 +34,7 @@ from kvp2p.core.edges.events import Awaited
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.features.edges.clients import EdgeClients
 from tests.simulator.features.edges.committed_log import CommittedLog, Grant, State, grant_of
 from tests.simulator.features.edges.faults import (
@@ -50,10 +51,12 @@ from tests.simulator.features.edges.later_release import LaterPublisher
 from tests.simulator.features.edges.lies import LIES
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
+from tests.simulator.features.edges.outbox_clients import OutboxClients
 from tests.simulator.features.edges.thin_lines import ThinTransfer
 from tests.simulator.features.edges.value_readers import ValueReaders
 from tests.simulator.features.edges.waiters import Waiters
 from tests.simulator.features.feature import Feature, Stage
+from tests.simulator.history import Record
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.clocks import DRIFT_PPM_MAX, Oscillator
 from tests.simulator.world.cluster import NotReached
@@ -65,6 +68,9 @@ CONFIRMED_S_MAX: Final = 20.0  # less than the time between two regular reports
 CUT_OFF_S_MAX: Final = 60.0
 DEAD_LINK_S_MAX: Final = 90.0  # an unused link to a member is closed or tested after a minute
 _LATER_RELEASE_CHANCE: Final = 0.3
+_LATE_FINALIZE_CHANCE: Final = 0.25
+_SMALL_OUTBOX_CHANCE: Final = 0.15
+_SMALL_OUTBOX_BYTES: Final = 2_000
 _KEPT: Final = NamespaceId(b"never is deleted")
 _GRANTS: Final = [
     Grant(("is moved *", "kept", "title *")),
@@ -96,7 +102,10 @@ class Edges(Feature):
         self.inspector = Inspector(self.mesh, self.log)
         # The lag is a difference of two readings of the cluster's clock, so that must not jump.
         self.inspector.checks_lag = all("clock" not in name for name in stage.drawn)
-        self.edge_nemesis = EdgeNemesis(self.inspector, self.kinds, seeds.random("faults"))
+        self.callers = OutboxClients(self.inspector, seeds.random("queued writes"))
+        self.edge_nemesis = EdgeNemesis(
+            self.inspector, self.callers, self.kinds, seeds.random("faults")
+        )
         self.clients = EdgeClients(self.inspector, stage.namespaces, seeds.random("clients"))
         self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
         self.waiters = Waiters(self.inspector, seeds.random("waiters"))
@@ -112,6 +121,9 @@ class Edges(Feature):
         cluster = self.cluster
         random = self._random
         mesh.create_signing_key()
+        if self._releases.random() >= _LATE_FINALIZE_CHANCE:
+            version = encode_cluster_version(CLUSTER_VERSIONS.newest)
+            cluster.commit(Put(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, version))
         cluster.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
         for number, size in enumerate(random.choice(_SITES)):
             lan = f"site{number}"
@@ -128,6 +140,8 @@ class Edges(Feature):
             edge.clock_offset_ms = random.choice((0, 0, 0, -YEAR_MS, YEAR_MS))
             edge.sync_ms = random.choice((0.5, 5.0, 50.0))
             edge.cached = random.choice(CACHED)
+            if random.random() < _SMALL_OUTBOX_CHANCE:
+                edge.outbox_bytes_max = _SMALL_OUTBOX_BYTES
             edge.is_later_release = self._has_later_release and self._releases.random() < 0.5
             edge.start()
         self.counts["edges"] = len(mesh.edges)
@@ -143,11 +157,15 @@ class Edges(Feature):
         self.clients.start()
         self.readers.start()
         self.waiters.start()
+        self.callers.start()
         self.edge_nemesis.start()
+        finalize_ns = self._releases.uniform(1, 15) * SECOND
+        self.cluster.schedule.after(finalize_ns, self.edge_nemesis.keep_finalized)
 
     def stop(self) -> None:
         self.clients.is_stopped = self.readers.is_stopped = self.waiters.is_stopped = True
         self.edge_nemesis.stop()
+        self.callers.is_stopped = True
         self.counts["writes"] = self.clients.acked
         self.counts["waits"] = self.waiters.completed
 
@@ -155,10 +173,12 @@ class Edges(Feature):
         return not self.clients.waiting
 
     def recover(self) -> None:
+        self._reach_none("no write waits although relays lie", self._current_s_max(), self._queues)
         self.cluster.commit(Put(_KEPT, b"after the faults", b"all edges get this"))
         self.reach_current("although relays lie")
         self._read_values()
         self.edge_nemesis.stop_lies()
+        self._reach_none("no write waits", CURRENT_S_MAX, self._queues)
         self.reach_current("without lies")
         if {"stall", "thin_uplink"} <= set(self.kinds):
             self._renew_links()
@@ -172,6 +192,15 @@ class Edges(Feature):
 
     def finish(self) -> None:
         self.reach_current("at the end")
+
+    def last_records(self) -> Iterator[Record]:
+        promises = self.callers.promises
+        for edge in self.mesh.edges:
+            promises.look(edge)
+        self.counts.update(self.callers.answers)
+        self.counts.update(x for write in promises.writes.values() for x in sorted(write.states))
+        with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as txn:
+            return promises.endings(txn.position)
 
     def effects(self) -> dict[str, int]:
         fed = sum(edge.summary().state.position != VERSION_ZERO for edge in self.mesh.edges)
@@ -262,6 +291,12 @@ class Edges(Feature):
                     why = edge.machine.unready_reason() or edge.machine.link_problem()
                     keys = [key[:24] for _, key in different[:3]]
                     yield f"{edge.name} lags by {edge.lag_ms()} ms and differs in {keys} ({why})"
+
+    def _queues(self) -> Iterator[str]:
+        for edge in self._served():
+            if waiting := edge.summary().outbox.waiting:
+                why = edge.machine.outbox.sender.obstacle or edge.machine.link_problem()
+                yield f"{edge.name} has {waiting} waiting writes ({why})"
 
     def _groups(self) -> list[list[EdgeHost]]:
         """Return the edges of each site."""

@@ -27,7 +27,7 @@ from kvp2p.core.edges.edge.store import (
 from kvp2p.core.edges.messages import Delta, EdgeMessage, Push, decode_signed
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.state.batches import Batch
-from tests.simulator.features.edges.hosts import EdgeHost
+from tests.simulator.features.edges.hosts import AnyBatch, EdgeHost
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import End, delay_ms
 from tests.simulator.seeds import Seeds
@@ -72,7 +72,7 @@ class _SharingEdge(EdgeHost):
     """
 
     sync_ms = 1.0
-    results: ClassVar[dict[tuple[MemoryStore, EdgeBatch], tuple[MemoryStore, EdgeResult]]] = {}
+    results: ClassVar[dict[tuple[MemoryStore, AnyBatch], tuple[MemoryStore, EdgeResult]]] = {}
     stores: ClassVar[dict[EdgeStoreState, MemoryStore]] = {}
     _enrolment: Enrolment | None = None
 
@@ -82,7 +82,7 @@ class _SharingEdge(EdgeHost):
         self._state = summary.state
         return summary._replace(identity=identity, enrolment=self._enrolment or summary.enrolment)
 
-    def apply(self, batch: EdgeBatch) -> EdgeResult:
+    def apply(self, batch: AnyBatch) -> EdgeResult:
         if isinstance(batch, EnrolmentBatch):
             self._enrolment = batch.enrolment
             return EdgeResult(self._state)
@@ -90,6 +90,7 @@ class _SharingEdge(EdgeHost):
         if key not in self.results:
             self.store = self.store.copy()
             result = super().apply(batch)
+            assert isinstance(result, EdgeResult), "these edges queue no writes"
             self.results[key] = (self.stores.setdefault(result.state, self.store), result)
         self.store, result = self.results[key]
         self._state = result.state

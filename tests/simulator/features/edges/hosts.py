@@ -24,16 +24,18 @@ from kvp2p.core.edges.edge.store import (
     EdgeBatch,
     EdgeResult,
     EdgeSummary,
-    apply_edge_batch,
+    apply_store_batch,
     summarize_edge,
 )
 from kvp2p.core.edges.events import EdgeEffect, EdgeEvent, MemberClock, PublisherEffect, Wake
 from kvp2p.core.edges.messages import EdgeMessage
+from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult
 from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
+from kvp2p.core.limits import OUTBOX_BYTES_DEFAULT
 from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
 from kvp2p.core.member.machine import MemberMachine
 from tests.simulator.features.edges.caches import SLICE_WAIT_MS, Cache
@@ -51,18 +53,21 @@ _WAKES_MAX: Final = 10_000  # at one time
 _UPLOADS_FROM: Final = 1 << 32  # the clients of a member number their uploads from 1 on
 _WAKE: Final = Wake()
 
+AnyBatch = EdgeBatch | OutboxBatch
+AnyResult = EdgeResult | OutboxResult
 OnOutcome = Callable[[Outcome | None], None]
 
 
 @dataclass(slots=True)
 class Surroundings:
-    """What all processes of a mesh share. `on_stored` is called after each batch of an edge."""
+    """What all processes of a mesh share. One of two callbacks follows each batch of an edge."""
 
     cluster: Cluster
     network: EdgeNetwork
     is_traced: bool = True
     publisher_type: type[PublisherMachine] = PublisherMachine
     on_stored: Callable[[EdgeHost, EdgeBatch], None] = lambda _edge, _batch: None
+    on_outbox_stored: Callable[[EdgeHost, OutboxBatch], None] = lambda _edge, _batch: None
     on_notice: Callable[[Endpoint, Notice], None] = lambda _node, _notice: None
     bucket: dict[ChunkId, bytes] = field(default_factory=dict)  # the chunks of all objects
     bucket_faults: list[str] = field(default_factory=list)  # "fails" or "hangs"
@@ -86,7 +91,7 @@ def _show(item: object) -> str:
 
 
 def _show_message(message: EdgeMessage) -> str:
-    names = ("code", "reason", "root", "hops")
+    names = ("code", "reason", "root", "hops", "first")
     details = [str(getattr(message, name)) for name in names if hasattr(message, name)]
     return " ".join((type(message).__name__, *details))
 
@@ -174,6 +179,7 @@ class EdgeHost(_Process):
     machine: EdgeMachine
     cache: Cache
     cached: tuple[str, ...] = ()  # its setting `cached_namespaces`
+    outbox_bytes_max = OUTBOX_BYTES_DEFAULT
     sync_ms = 2.0
     is_later_release = False
 
@@ -217,6 +223,7 @@ class EdgeHost(_Process):
             random=self.random,
             now=self.now(),
             cached=self.cached,
+            outbox_bytes_max=self.outbox_bytes_max,
         )
         self.cache = Cache(self.deliver, self.later)
         self.deliver(_WAKE)
@@ -309,7 +316,7 @@ class EdgeHost(_Process):
             failure = PersistFailed(persist.ticket, "the simulated disk is full")
             self.deliver(failure if result is None else events.Stored(persist.ticket, result))
 
-    def _store(self, batch: EdgeBatch) -> EdgeResult | None:
+    def _store(self, batch: AnyBatch) -> AnyResult | None:
         if self._has_met_damage or (self.is_full and not batch.may_use_reserve):
             return None
         try:
@@ -317,13 +324,16 @@ class EdgeHost(_Process):
         except StoreCorrupt:
             self._has_met_damage = True
             return None
-        self.around.on_stored(self, batch)
+        if isinstance(batch, OutboxBatch):
+            self.around.on_outbox_stored(self, batch)
+        else:
+            self.around.on_stored(self, batch)
         return result
 
-    def apply(self, batch: EdgeBatch) -> EdgeResult:
+    def apply(self, batch: AnyBatch) -> AnyResult:
         """Apply a batch in one transaction."""
         with self.store.write() as txn:
-            return apply_edge_batch(txn, batch, is_full=self.is_full)
+            return apply_store_batch(txn, batch, is_full=self.is_full)
 
 
 class PublisherHost(_Process):

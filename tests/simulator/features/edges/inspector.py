@@ -104,13 +104,13 @@ def visible_namespaces(txn: ReadTransaction) -> set[NamespaceId]:
 
 class Inspector:
     """Watches a mesh. `blind` has the edges that cannot know the time, with the number of the
-    process: their clock was set back while they were down.
+    first such process: their clock was set back while they were down.
     """
 
     def __init__(self, mesh: Mesh, log: CommittedLog) -> None:
         self.mesh = mesh
         self.log = log
-        self.blind: set[tuple[EdgeHost, int]] = set()
+        self.blind: dict[EdgeHost, int] = {}
         self.liars: set[str] = set()  # the names of the edges that have ever lied
         self.unreliable: set[str] = set()  # those that were ever copied or damaged
         self.checks_lag = True
@@ -134,6 +134,11 @@ class Inspector:
                 cluster.history.append(Alarm(cluster.schedule.now_ns, name, claim, text))
 
     # --- stores
+
+    def on_put_back(self, edge: EdgeHost) -> None:
+        """Note that an edge has an older copy of its directory. Its readers go back with it."""
+        self.unreliable.add(edge.name)
+        self._seen.pop(edge, None)
 
     def _on_stored(self, edge: EdgeHost, batch: EdgeBatch) -> None:
         if isinstance(batch, RewindBatch):
@@ -316,7 +321,7 @@ class Inspector:
         """The lag counts from when all members had a write. Their own lag is not judged here."""
         lag_ms = edge.lag_ms()
         state = edge.machine.state
-        if (edge, edge.life) in self.blind and not state.clock.is_known:
+        if edge in self.blind and edge.life >= self.blind[edge] and not state.clock.is_known:
             return
         with edge.store.read() as txn:
             visible = visible_namespaces(txn)

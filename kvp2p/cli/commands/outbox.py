@@ -1,0 +1,215 @@
+"""`kvp2p outbox`: list, export, retry and drop the queued writes of an edge.
+
+Keeps true: a command says so if its token does not see all writes. `retry` queues the writes in
+their old order, and stops at the first failure. `retry` and `drop` check all ids before they begin.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+from kvp2p.cli.failures import Failure, refused, usage
+from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
+from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.client import OutboxPage, QueuedWrite
+from kvp2p.client.status.edges import shown_outbox
+from kvp2p.client.status.wording import counted, shown_time
+from kvp2p.extras import require_extra
+
+_RETRY_S: Final = 2  # guess. With it, a command also waits for the rate of its token
+_State = Annotated[
+    Literal["waiting", "rejected", "unknown"] | None, Option(help="Only the writes in this state.")
+]
+_Ids = Annotated[
+    list[str] | None, Argument(metavar="ID", help="Id of a write, from `kvp2p outbox list`.")
+]
+_Rejected = Annotated[bool, Option("--rejected", help="All rejected writes, in place of ID.")]
+
+
+@with_session
+def list_writes(session: Session, state: _State = None) -> None:
+    """List the queued writes of an edge that are not applied, oldest first.
+
+    STATE  waiting: the edge sends it when it can
+           rejected: the leader has refused it for good; REASON says why
+           unknown: it may have been applied
+
+    A token sees the writes that it has queued, and those whose keys it may read and write.
+
+    Example:
+      kvp2p outbox list --state rejected
+    """
+    found = _fetch(session, state)
+    if session.as_json:
+        print_json({"edge": found.edge, "summary": found.summary, "writes": found.writes})
+        return
+    columns = ("ID", "STATE", "QUEUED", "NAMESPACE", "WRITE", "REASON")
+    print_table(columns, map(_row, found.writes), folds="REASON")
+    say(f"The outbox of {found.edge}: {shown_outbox(found.summary) or 'empty'}.")
+
+
+@with_session
+def export(
+    session: Session,
+    state: _State = None,
+    directory: Annotated[
+        Path | None,
+        Option("--dir", "-d", parser=path_only, metavar="DIR", help="Read this data directory."),
+    ] = None,
+) -> None:
+    """Print the queued writes that are not applied, as JSON. They stay in the outbox.
+
+    The `operations` of a write are the body of an atomic write. Check its keys before you send it:
+    the leader may have applied a waiting or an unknown write already.
+
+    With --dir, the command needs no token, and gets all writes. The edge may be running or not.
+
+    Examples:
+      kvp2p outbox export > outbox.json
+      kvp2p outbox export --dir ./till-1 > outbox.json
+    """
+    if directory is None:
+        found = _fetch(session, state)
+        edge, writes = found.edge, found.writes
+    else:
+        edge, writes = _read_store(directory, state)
+    print_json({"edge": edge, "writes": writes})
+    if not session.as_json:
+        say(f"Exported {counted(len(writes), 'write')} of {edge}.")
+
+
+@with_session
+def retry(session: Session, ids: _Ids = None, rejected: _Rejected = False) -> None:
+    """Queue rejected or unknown writes again, in their old order, and print their new ids.
+
+    They keep their conditions, and follow the waiting writes. Check the keys of an unknown write
+    first: its retry may apply it a second time.
+
+    Example:
+      kvp2p outbox retry --rejected
+    """
+    chosen = _choose(session, ids, rejected=rejected)
+    done: list[object] = []
+    with (
+        _counted_on_failure("retried", done, chosen),
+        session.client(_RETRY_S) as client,
+        count_progress("retrying", len(chosen)) as advance,
+    ):
+        new_ids = []
+        for write_id in chosen:
+            new_ids.append(client.retry_queued(write_id).id)
+            done.append({"id": write_id, "new_id": new_ids[-1]})
+            advance()
+    if not session.as_json:
+        sys.stdout.write("".join(f"{shown(new_id)}\n" for new_id in new_ids))
+    report(session, {"retried": done}, f"Queued {counted(len(done), 'write')} again.")
+
+
+@with_session
+def drop(session: Session, ids: _Ids = None, rejected: _Rejected = False, yes: Yes = False) -> None:
+    """Remove rejected or unknown writes for good. `kvp2p outbox export` can save them first.
+
+    Example:
+      kvp2p outbox drop --rejected
+    """
+    chosen = _choose(session, ids, rejected=rejected)
+    if chosen and not yes:
+        confirm(f"Drop {counted(len(chosen), 'write')} for good?", "nothing was dropped")
+    done: list[object] = []
+    with (
+        _counted_on_failure("dropped", done, chosen),
+        session.client(_RETRY_S) as client,
+        count_progress("dropping", len(chosen)) as advance,
+    ):
+        for write_id in chosen:
+            client.drop_queued(write_id)
+            done.append(write_id)
+            advance()
+    report(session, {"dropped": done}, f"Dropped {counted(len(done), 'write')}.")
+
+
+def _fetch(session: Session, state: str | None) -> OutboxPage:
+    """Return the writes in a state as one page.
+
+    This reads all states, because the summary does not count the rejected writes by themselves.
+    """
+    with session.client(_RETRY_S) as client:
+        pages = list(client.outbox())
+    found = pages[-1]
+    writes = [write for page in pages for write in page.writes]
+    # Writes come and go between the pages, so only the lowest count must have been seen.
+    total = min(page.summary.waiting + page.summary.failed for page in pages)
+    if len(writes) < total:
+        say(
+            f"Warning: this token sees only {len(writes)} of {counted(total, 'write')}. For all, "
+            f"run `kvp2p outbox export --dir DIR` on the machine of {found.edge}."
+        )
+    if len(session.urls) > 1:
+        say(f"This concerns only {found.edge}. For another edge, name it with --url.")
+    found.writes = [write for write in writes if state in (None, write.state)]
+    return found
+
+
+def _read_store(directory: Path, state: str | None) -> tuple[str, list[QueuedWrite]]:
+    """Return the name of an edge, and its writes in a state."""
+    require_extra("server", "an export from a data directory")
+    from kvp2p.runtime.outbox_listing import rescue_writes
+    from kvp2p.store.reads.replica import Replica
+
+    with Replica(directory) as replica, replica.store.read() as txn:
+        if not replica.is_edge:
+            usage(f"{directory} is the directory of a member, and only edges have an outbox")
+        writes, damaged = rescue_writes(txn)
+        if damaged:
+            say(f"Warning: the export lacks {counted(damaged, 'write')} that damage has destroyed.")
+        return txn.identity.name, [write for write in writes if state in (None, write.state)]
+
+
+def _row(write: QueuedWrite) -> tuple[str, ...]:
+    first = "".join(f"{operation['op']} {operation['key']}" for operation in write.operations[:1])
+    more = len(write.operations[1:])
+    return (
+        write.id,
+        write.state,
+        shown_time(write.queued_at_ms) if write.queued_at_ms else "-",
+        write.namespace or "-",
+        f"{first} and {more} more" if more else first or "-",
+        f"{write.code}: {write.message}" if write.code else "-",
+    )
+
+
+def _choose(session: Session, ids: list[str] | None, *, rejected: bool) -> list[str]:
+    """Return the ids of the failed writes that the arguments name, oldest first."""
+    if bool(ids) == rejected:
+        usage("either name some ids, or use --rejected")
+    if not ids:
+        return [write.id for write in _fetch(session, "rejected").writes]
+    with session.client(_RETRY_S) as client:
+        for write in map(client.queued_write, ids):
+            if write.state in ("waiting", "applied"):
+                message = f"the write {write.id} is {write.state}, not rejected or unknown"
+                raise refused("write_not_failed", f"{message}; nothing was changed")
+    return sorted(set(ids))
+
+
+@contextmanager
+def _counted_on_failure(verb: str, done: list[object], chosen: list[str]) -> Iterator[None]:
+    """Let a Failure say how far the command has got."""
+    try:
+        yield
+    except Failure as failure:
+        if len(done) == len(chosen):
+            raise
+        failure.message += f". Before that, {len(done)} of {len(chosen)} writes were {verb}"
+        failure.advice = (
+            f"It stopped at the write {chosen[len(done)]}. If that fails again, export and drop "
+            "it. `kvp2p outbox list` shows the others."
+        )
+        failure.document[verb] = done
+        raise

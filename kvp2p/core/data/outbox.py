@@ -1,0 +1,120 @@
+"""What an edge stores in its outbox, and the ids of queued writes.
+
+Decides: the keys and values of the three tables of an outbox.
+Keeps true: the order of the ids is the order in which one directory has queued its writes.
+In and out: a stored value is 0x00, followed by a Struct in MessagePack.
+
+    session id   milliseconds 6 ‖ random 10. The time only orders the sessions of an edge
+    write id     session id 16 ‖ number 8. The numbers of a session begin at 1
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated, Final, NewType
+
+import msgspec
+
+from kvp2p.core.data.operations import Delete, Put, write_bytes
+from kvp2p.core.formats import AccountField, ArrayStruct, Count, VersionField, exact_length, length
+from kvp2p.core.ids import ID_BYTES
+from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
+
+OUTBOX_CLUSTER_VERSION: Final = 2
+OUTBOX_EDGE_PROTOCOL: Final = 2
+SESSION_RANDOM_BYTES: Final = 10
+WRITE_ID_BYTES: Final = ID_BYTES + 8
+UNKNOWN_CODE: Final = "outcome_unknown"
+_TIME_BYTES: Final = ID_BYTES - SESSION_RANDOM_BYTES
+
+WriteId = NewType("WriteId", bytes)
+WriteIdField = Annotated[WriteId, exact_length(WRITE_ID_BYTES)]
+NO_WRITE_ID: Final = WriteId(bytes(WRITE_ID_BYTES))
+TokenIdField = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,16}\Z")]
+
+
+class OutboxTable(StrEnum):
+    """The tables of an outbox. Each key is a write id."""
+
+    WAITING = "outbox"  # an `OutboxEntry`
+    FAILED = "outbox_failed"  # an `OutboxEntry` with a `code`
+    APPLIED = "outbox_applied"  # the `AppliedRun` that ends with this write
+
+
+class OutboxEntry(ArrayStruct, frozen=True):
+    """One queued write.
+
+    operations  an atomic write to one namespace. It is empty if damage has destroyed them
+    account     that of the namespace. The edge may no longer have its row when a caller asks
+    token_id    the public id of the caller's token
+    queued_ms   by the cluster's clock, as far as the edge knew it
+    code        why the write was rejected, or UNKNOWN_CODE. It is "" while the write waits
+    """
+
+    operations: Annotated[tuple[Put | Delete, ...], length(0, ATOMIC_OPERATIONS_MAX)]
+    account: AccountField
+    token_id: TokenIdField
+    queued_ms: Count = 0
+    code: str = ""
+    message: str = ""
+
+    @property
+    def size(self) -> int:
+        """The bytes that count for the limit of the outbox."""
+        return write_bytes(self.operations)
+
+
+class AppliedRun(ArrayStruct, frozen=True):
+    """Successive writes of a session from the number `first` on, all committed by `version`."""
+
+    first: Count
+    version: VersionField
+
+
+class OutboxTotals(ArrayStruct, frozen=True):
+    """The size of all waiting and failed writes, and the last id that was given."""
+
+    size: Count = 0
+    last: WriteIdField = NO_WRITE_ID
+
+
+class OutboxReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
+    """How many writes wait, how many are rejected or unknown, and how long the first has waited."""
+
+    waiting: Count = 0
+    failed: Count = 0
+    age_ms: Count = 0
+
+
+def session_after(earlier: bytes, clock_ms: int, random: bytes) -> bytes:
+    """Return a new session id. It is greater than `earlier`, even if the clock is behind."""
+    time_ms = max(clock_ms, int.from_bytes(earlier[:_TIME_BYTES], "big") + 1)
+    return min(time_ms, (1 << 8 * _TIME_BYTES) - 1).to_bytes(_TIME_BYTES, "big") + random
+
+
+def write_id(session: bytes, number: int) -> WriteId:
+    """Return the id of a write."""
+    return WriteId(session + number.to_bytes(8, "big"))
+
+
+def split_write_id(queued: WriteId) -> tuple[bytes, int]:
+    """Return the session and the number of a write."""
+    return queued[:ID_BYTES], int.from_bytes(queued[ID_BYTES:], "big")
+
+
+_decode_entry: Final = msgspec.msgpack.Decoder(OutboxEntry).decode
+
+
+def encode_stored(record: OutboxEntry | AppliedRun) -> bytes:
+    """Return the stored value of an entry or a run."""
+    return b"\0" + msgspec.msgpack.encode(record)
+
+
+def decode_entry(stored: bytes) -> OutboxEntry:
+    """Decode a waiting or a failed write."""
+    return _decode_entry(stored[1:])
+
+
+def decode_run(stored: bytes) -> AppliedRun:
+    """Decode a run of applied writes."""
+    return msgspec.msgpack.decode(stored[1:], type=AppliedRun)

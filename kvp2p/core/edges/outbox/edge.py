@@ -1,0 +1,250 @@
+"""The outbox in the edge machine: it stores the writes of callers, and sends them to a member.
+
+Decides: the session, when a batch is sent, and its size. Batches begin small, and grow while the
+answers are quick. So a thin line that often fails still carries some of them.
+Keeps true
+* O1: a caller hears *queued* only after the sync of the disk.
+* O2: one batch is open at a time, and it begins with the first waiting write.
+* The batches of the outbox bypass `EdgeState.persist`. So a steady flow of them causes no lag, and
+  a disk that is too full for one does not stop the deltas.
+In and out: `core/edges/outbox/DESIGN.md` has the whole way of a write.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import structs
+
+from kvp2p.core.data.operations import Outcome, not_applied
+from kvp2p.core.data.outbox import (
+    OUTBOX_EDGE_PROTOCOL,
+    SESSION_RANDOM_BYTES,
+    OutboxReport,
+    session_after,
+    split_write_id,
+)
+from kvp2p.core.data.outbox_sessions import OutboxReceipt
+from kvp2p.core.edges.connection import MS
+from kvp2p.core.edges.edge.caller_requests import CallerRequests
+from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.events import DropWrite, QueueWrite, StoreBatch
+from kvp2p.core.edges.messages import BEYOND_FORK, OutboxRequest, OutboxResponse
+from kvp2p.core.edges.outbox.store import (
+    DropBatch,
+    EnqueueBatch,
+    NewEntry,
+    OutboxBatch,
+    OutboxResult,
+    OutboxState,
+    SettleBatch,
+)
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.limits import EDGE_WRITES_MAX, OUTBOX_BATCH_BYTES_MAX
+from kvp2p.core.member.events import Reply
+
+# All of these are guesses.
+_FIRST_BATCH_BYTES: Final = 8 * 1024  # 2 s at 32 kbit/s
+_QUICK_NS: Final = 2_000 * MS  # after such an answer, the next batch may be twice as large
+_GATHER_NS: Final = 100 * MS  # between two batches that each have all waiting writes
+_RETRY_NS: Final = 1_000 * MS
+_PATIENCE_NS: Final = 20_000 * MS  # then the edge tries another member
+_NEARLY_FULL: Final = 0.8
+_OVERLOADED: Final = not_applied(
+    "overloaded", f"{EDGE_WRITES_MAX} requests already wait for the disk of this edge"
+)
+
+
+class Outbox:
+    """Stores the requests of callers. The tickets of its batches are negative."""
+
+    def __init__(
+        self, state: EdgeState, callers: CallerRequests, stored: OutboxState, bytes_max: int
+    ) -> None:
+        self.state = state
+        self.stored = stored
+        self.sender = OutboxSender(self, callers)
+        self.bytes_max = bytes_max
+        self._session = b""  # it begins with the first write of this process
+        self._greatest_session, _ = split_write_id(stored.totals.last)
+        self._unstored: list[QueueWrite] = []
+        self._open_requests = 0
+        self._tickets = 0
+        self._storing: dict[int, list[int]] = {}  # the requests of each batch
+
+    def report(self) -> OutboxReport:
+        """Return the length and the age of the queue."""
+        stored = self.stored
+        age_ms = max(0, self.state.clock_ms() - stored.oldest_ms) if stored.waiting else 0
+        return OutboxReport(stored.waiting, stored.failed, age_ms)
+
+    def problems(self) -> list[str]:
+        """Return why the waiting writes were not taken, and whether new ones may find no room."""
+        obstacle, size = self.sender.obstacle, self.stored.totals.size
+        problems = [f"its queued writes have to wait: {obstacle}"] if obstacle else []
+        if size > _NEARLY_FULL * self.bytes_max:
+            problems.append(f"its outbox has {size} bytes, and is full at {self.bytes_max}")
+        return problems
+
+    def on_request(self, event: QueueWrite | DropWrite) -> None:
+        self._open_requests += 1
+        if self._open_requests > EDGE_WRITES_MAX:
+            self._reply(event.request, _OVERLOADED)
+        elif isinstance(event, DropWrite):
+            self.store(DropBatch(event.write), [event.request])
+        elif (refusal := self._refusal(event)) is not None:
+            self._reply(event.request, refusal)
+        else:
+            self._unstored.append(event)
+            self._enqueue()
+
+    def _refusal(self, event: QueueWrite) -> Outcome | None:
+        state = self.state
+        # An edge that waits for its rewind will send its writes afterwards.
+        if state.enrolment.refusal and not state.enrolment.refusal.startswith(BEYOND_FORK):
+            return not_applied("member_required", state.enrolment.refusal)
+        if state.unsupported:
+            return not_applied("upgrade_required", state.unsupported)
+        if event.deadline_ns <= state.now_ns:
+            return not_applied("deadline_passed", "the write waited at this edge")
+        return None
+
+    def _enqueue(self) -> None:
+        """Store the new writes. Those that arrive during a sync share the next batch."""
+        state = self.state
+        if not self._unstored or any(self._storing.values()):
+            return
+        clock_ms = max(0, state.clock_ms())
+        if not self._session:
+            random = state.random.randbytes(SESSION_RANDOM_BYTES)
+            self._session = session_after(self._greatest_session, clock_ms, random)
+            self._greatest_session = self._session
+        events, self._unstored = self._unstored, []
+        entries = tuple(
+            NewEntry(structs.replace(event.entry, queued_ms=clock_ms), event.replaces)
+            for event in events
+        )
+        batch = EnqueueBatch(self._session, entries, state.rights, self.bytes_max)
+        self.store(batch, [event.request for event in events])
+
+    def on_sessions_dropped(self, upto: bytes) -> None:
+        """Begin a session that the leader cannot take for a dropped one."""
+        if self._greatest_session <= upto:
+            self._greatest_session, self._session = upto, b""
+
+    def store(self, batch: OutboxBatch, requests: list[int]) -> None:
+        """Store a batch. Only those of the sender have no requests."""
+        self._tickets -= 1
+        self._storing[self._tickets] = requests
+        self.state.effects.append(StoreBatch(self._tickets, batch))
+
+    def on_stored(self, ticket: int, result: OutboxResult) -> None:
+        if (more := result.state.failed - self.stored.failed) > 0:
+            self.state.notice("queued_writes_failed", "warning", writes=more)
+        self.stored = result.state
+        requests = self._storing.pop(ticket)
+        for request, outcome in zip(requests, result.outcomes, strict=True):
+            self._reply(request, outcome)
+        if not requests:
+            self.sender.on_settled(result)
+        self._enqueue()
+
+    def on_disk_full(self, ticket: int) -> None:
+        reason = "the disk of this edge is full; free some space"
+        requests = self._storing.pop(ticket)
+        for request in requests:
+            self._reply(request, not_applied("disk_full", reason))
+        if not requests:
+            self.sender.on_failure(reason)
+        self._enqueue()
+
+    def _reply(self, request: int, outcome: Outcome) -> None:
+        self._open_requests -= 1
+        self.state.effects.append(Reply(request, outcome))
+
+
+class OutboxSender:
+    """Reads a batch, sends it, and stores its receipt. `obstacle` is why the last one failed."""
+
+    def __init__(self, outbox: Outbox, callers: CallerRequests) -> None:
+        self.state = outbox.state
+        self.obstacle = ""
+        self._outbox = outbox
+        self._callers = callers
+        self._link: EdgeLink | None = None
+        self._served_ns = 0  # when this link was chosen, or has last been of use
+        self._is_settling = False
+        self._sent: OutboxRequest | None = None  # it has no response yet
+        self._sent_ns = self._send_at_ns = 0
+        self._batch_bytes = _FIRST_BATCH_BYTES
+
+    def advance(self) -> None:
+        state = self.state
+        state.has_queued_writes = self._outbox.stored.waiting > 0
+        if not state.has_queued_writes:
+            self._link = None
+            return
+        self._callers.links.keep_member()
+        if self._link is None or self._link.number not in state.links:
+            self._use(state.member_link())
+        link = self._link
+        if link is None:
+            return
+        moving = link if self._sent else None  # the bytes of refused batches are no progress
+        if state.is_due(state.patience_ends(moving, self._served_ns, _PATIENCE_NS)):
+            self._callers.leave(link, "it takes no queued writes")
+        elif link.protocol < OUTBOX_EDGE_PROTOCOL:
+            self.obstacle = f"the release of the member {link.name} has no outbox; upgrade it"
+        elif not (self._sent or self._is_settling) and state.is_due(self._send_at_ns):
+            self._settle(None)
+
+    def _use(self, link: EdgeLink | None) -> None:
+        self._link = link
+        self._served_ns = self.state.now_ns
+        self._sent = None
+        self._batch_bytes = _FIRST_BATCH_BYTES
+
+    def _settle(self, receipt: OutboxReceipt | None) -> None:
+        self._is_settling = True
+        self._outbox.store(SettleBatch(receipt, self._batch_bytes), [])
+
+    def on_settled(self, result: OutboxResult) -> None:
+        state, link, writes = self.state, self._link, result.next_writes
+        self._is_settling = False
+        if link is None or link.protocol < OUTBOX_EDGE_PROTOCOL or link.number not in state.links:
+            return
+        if writes and state.is_due(self._send_at_ns):
+            session, first = split_write_id(writes[0][0])
+            sent = tuple((entry.token_id, entry.operations) for _, entry in writes)
+            self._sent, self._sent_ns = OutboxRequest(session, first, sent), state.now_ns
+            state.send(link, self._sent)
+            if len(writes) == result.state.waiting:
+                self._send_at_ns = state.now_ns + _GATHER_NS
+
+    def on_response(self, link: EdgeLink, response: OutboxResponse) -> None:
+        now_ns, sent, receipt = self.state.now_ns, self._sent, response.receipt
+        if sent is None or link is not self._link:
+            raise RemoteProtocolError("it answers queued writes that were not sent")
+        self._sent = None
+        if receipt is None:
+            if response.code == "overloaded":  # more handshakes would only add to the load
+                self._served_ns = now_ns
+            self.on_failure(f"the member {link.name} says: {response.message}")
+            return
+        self.obstacle = ""
+        self._served_ns = now_ns
+        # If the leader has stopped early, the rest of a large batch would cross the line again.
+        is_whole = receipt.settles(sent.first + len(sent.writes) - 1)
+        may_grow = is_whole and now_ns < self._sent_ns + _QUICK_NS
+        size = 2 * self._batch_bytes if may_grow else self._batch_bytes // 2
+        self._batch_bytes = min(max(size, _FIRST_BATCH_BYTES), OUTBOX_BATCH_BYTES_MAX)
+        if receipt.dropped_upto is not None:
+            self._outbox.on_sessions_dropped(receipt.dropped_upto)
+        self._settle(receipt)
+
+    def on_failure(self, reason: str) -> None:
+        """Try again after a pause, with one write: the obstacle may last."""
+        self.obstacle = reason
+        self._is_settling = False
+        self._batch_bytes = 0
+        self._send_at_ns = self.state.now_ns + self.state.jitter(_RETRY_NS)

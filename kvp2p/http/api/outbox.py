@@ -1,0 +1,195 @@
+"""The routes under /outbox: the state of queued writes, and the retry or the drop of failed ones.
+
+Decides: who may see and change a write. That is the token that has queued it, and each token that
+may read and write its keys. An edge is not trusted, so no route needs an admin token.
+Keeps true: O1. A retry leaves the failed writes and joins the waiting ones in one transaction. It
+is checked like a new write, and its title is looked up again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+from urllib.parse import quote
+
+from msgspec import structs
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.outbox_documents import OutboxPage, OutboxSummary, Queued, QueuedWrite
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId
+from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.edges.outbox.store import FAILED, WAITING, find_entry, find_run, outbox_state
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.json_responses import begin_write, json_response, require_acked
+from kvp2p.runtime.ipc.messages import LocalDropWrite
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
+from kvp2p.runtime.outbox_listing import (
+    TABLE_OF_STATE,
+    describe_entry,
+    entries_in,
+    named_namespace,
+    state_of_entry,
+)
+from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.store.reads.replica import View
+
+_ID: Final = re.compile(f"[0-9a-f]{{{2 * WRITE_ID_BYTES}}}")
+_PAGE_BYTES: Final = 256 * 1024  # a page ends when it has read so much; guess
+_NOT_FOUND: Final = (
+    "this edge has no such write for this token. It was queued at another edge, was retried or "
+    "dropped, was applied long ago, or damage has destroyed its id; see `kvp2p outbox list`"
+)
+
+
+class OutboxRoutes:
+    """The routes under /outbox."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._replica = permissions.replica
+        self._node = node
+
+    @contextmanager
+    def _view(self, request: Request) -> Iterator[tuple[View, Token]]:
+        with self._permissions.view_for_any_token(request) as (view, token):
+            if not token.has(Permission.WRITE):
+                message = f"the token {token.name!r} needs the permission write for the outbox"
+                raise RequestError("forbidden", message)
+            if not view.is_edge:
+                raise RequestError(
+                    "edge_required",
+                    f"{self._replica.node_name} is a member, and only edges have an outbox; ask "
+                    "the edge. `kvp2p edge list` shows at which edges writes wait",
+                )
+            yield view, token
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return a page of the writes that are not applied."""
+        with self._view(request) as (view, token):
+            states, start = _parse_query(request)
+            page = self._empty_page(view.transaction)
+            tables = [TABLE_OF_STATE[state] for state in states]
+            size = 0
+            for write, entry in entries_in(view.transaction, tables, start):
+                if size >= _PAGE_BYTES:
+                    page.cursor = write.hex()
+                    break
+                size += entry.size + len(entry.message)
+                if state_of_entry(entry) in states and _may_see(token, entry):
+                    page.writes.append(describe_entry(write, entry))
+        return json_response(page)
+
+    def _empty_page(self, txn: ReadTransaction) -> OutboxPage:
+        state = outbox_state(txn)
+        age_ms = max(0, int(self._replica.now() * 1_000) - state.oldest_ms) if state.waiting else 0
+        summary = OutboxSummary(waiting=state.waiting, failed=state.failed, age_ms=age_ms)
+        return OutboxPage(edge=self._replica.node_name, summary=summary, writes=[], cursor=None)
+
+    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the state of one write."""
+        with self._view(request) as (view, token):
+            txn = view.transaction
+            write = _write_in_path(request, txn)
+            run = find_run(txn, write)
+            if run is None:
+                return json_response(describe_entry(write, _entry(txn, token, write)))
+            if txn.epoch.has_dropped(run.version):
+                raise RequestError(
+                    "version_lost",
+                    "the write was applied, but a recovery of the cluster may have dropped it; "
+                    "check its keys",
+                )
+        version = run.version.hex()
+        return json_response(QueuedWrite(id=write.hex(), state="applied", min_version=version))
+
+    async def retry(self, request: Request) -> Response:
+        """Queue a rejected or unknown write again, with a new id, behind the waiting ones."""
+        with self._view(request) as (view, token):
+            write = _write_in_path(request, view.transaction)
+            entry = self._as_new(view, token, _failed_entry(view.transaction, token, write))
+        begin_write(request)
+        waiter = OutcomeWaiter()
+        self._node.queue_nowait(entry, waiter, replaces=write)
+        outcome = await waiter.wait()
+        require_acked(outcome)
+        queued = Queued(id=outcome.message, edge=self._replica.node_name)
+        return json_response(queued, 202, {"Location": f"/outbox/{queued.id}"})
+
+    def _as_new(self, view: View, token: Token, entry: OutboxEntry) -> OutboxEntry:
+        if not entry.operations:
+            raise RequestError("bad_request", "damage has destroyed this write; drop it")
+        segment = quote(named_namespace(entry), safe="").encode()
+        authorize = partial(self._permissions.namespace, view, token, segment)
+        found = authorize(Permission.WRITE, [operation.key for operation in entry.operations])
+        if any(isinstance(put, Put) and put.is_increment for put in entry.operations):
+            authorize(Permission.READ, KEYS_LATER)
+        operations = tuple(
+            structs.replace(operation, namespace=found.namespace) for operation in entry.operations
+        )
+        return OutboxEntry(operations, token.account, token.token_id)
+
+    async def drop(self, request: Request) -> Response:
+        """Remove a rejected or unknown write."""
+        with self._view(request) as (view, token):
+            write = _write_in_path(request, view.transaction)
+            _failed_entry(view.transaction, token, write)
+        begin_write(request)
+        command = partial(LocalDropWrite, write=write)
+        require_acked(await self._node.admin_command(command, WRITE_DEADLINE_MS))
+        return Response(status_code=204, headers={"Cache-Control": "no-store"})
+
+
+def _parse_query(request: Request) -> tuple[tuple[str, ...], bytes]:
+    """Return the states that a list asks for, and its first id."""
+    state = request.query_params.get("state")
+    cursor = request.query_params.get("cursor", "")
+    if state is not None and state not in TABLE_OF_STATE:
+        raise RequestError("bad_query", f"state must be one of {', '.join(TABLE_OF_STATE)}")
+    if cursor and not _ID.fullmatch(cursor):
+        raise RequestError("bad_cursor", "the cursor must be that of the page before")
+    return tuple(TABLE_OF_STATE) if state is None else (state,), bytes.fromhex(cursor)
+
+
+def _write_in_path(request: Request, txn: ReadTransaction) -> WriteId:
+    text = request.path_params["write_id"]
+    if not _ID.fullmatch(text):
+        message = f"the id of a queued write has {2 * WRITE_ID_BYTES} lower-case hex digits"
+        raise RequestError("bad_request", message)
+    if not txn.has_outbox:
+        raise RequestError("write_not_found", _NOT_FOUND)
+    return WriteId(bytes.fromhex(text))
+
+
+def _may_see(token: Token, entry: OutboxEntry) -> bool:
+    if entry.token_id == token.token_id or not entry.operations:
+        return True
+    keys = [operation.key for operation in entry.operations]
+    return all(
+        token.allows(permission, entry.operations[0].namespace, entry.account, keys)
+        for permission in (Permission.READ, Permission.WRITE)
+    )
+
+
+def _entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:
+    entry = find_entry(txn, WAITING, write) or find_entry(txn, FAILED, write)
+    if entry is None or not _may_see(token, entry):
+        raise RequestError("write_not_found", _NOT_FOUND)
+    return entry
+
+
+def _failed_entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:
+    entry = None if find_run(txn, write) else _entry(txn, token, write)
+    if entry is None or not entry.code:
+        state = "was applied" if entry is None else "waits, and may be on its way to the leader"
+        message = f"the write {state}; only a rejected or unknown one can be retried or dropped"
+        raise RequestError("write_not_failed", message)
+    return entry

@@ -1,0 +1,63 @@
+"""A write with `Prefer: respond-async` at an edge: its entry for the outbox, and its 202.
+
+Keeps true: E6. The entry has the id of the caller's token, and never its text.
+Source: RFC 7240 (2014), section 4.1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import structs
+
+from kvp2p.core.data.operations import Delete, Ending, Outcome, Put
+from kvp2p.core.data.outbox import OutboxEntry
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.errors import RequestError
+from kvp2p.core.limits import ATOMIC_BYTES_MAX
+from kvp2p.http.error_statuses import failure_of
+from kvp2p.http.gateway.native.writes import stored_bytes
+from kvp2p.http.gateway.request.exchange import Exchange
+from kvp2p.http.gateway.response.errors import error_response_for
+from kvp2p.http.gateway.response.responses import json_response
+from kvp2p.runtime.url_paths import title_in
+
+_LINES: Final = b"Location: /outbox/%b\r\nPreference-Applied: respond-async\r\n"
+_QUEUED: Final = b'{"id":"%b","edge":"%b"}'  # the name of an edge needs no escapes
+
+
+def outbox_entry(
+    exchange: Exchange, operations: Sequence[Put | Delete], token: Token
+) -> OutboxEntry:
+    """Return the entry for a request whose token was checked. Raises RequestError."""
+    if exchange.upload is not None or sum(map(stored_bytes, operations)) > ATOMIC_BYTES_MAX:
+        raise RequestError(
+            "value_too_large",
+            f"the write is too large to be queued; the limit is {ATOMIC_BYTES_MAX} bytes for its "
+            "key, value and metadata. Split the value, or do not queue it",
+            ATOMIC_BYTES_MAX,
+        )
+    if exchange.fields.acknowledge():
+        raise RequestError(
+            "bad_request",
+            "a queued write is answered before any voter has it; send KV-Acknowledge or "
+            "Prefer: respond-async, not both",
+        )
+    first = structs.replace(operations[0], is_atomic=True, by_title=title_in(exchange.namespace))
+    return OutboxEntry((first, *operations[1:]), token.account, token.token_id)
+
+
+def end_queued(exchange: Exchange, edge: str, outcome: Outcome) -> None:
+    """Set the response, when the node has stored or refused the entry."""
+    if outcome.ending is Ending.ACKED:
+        write = outcome.message.encode()
+        exchange.end(json_response(_QUEUED % (write, edge.encode()), 202, _LINES % write))
+        return
+    error = failure_of(outcome)
+    if outcome.ending is Ending.UNKNOWN:
+        advice = (
+            "The write may be queued. Look for it with `kvp2p outbox list`, and then at its key"
+        )
+        error = RequestError(error.code, f"{outcome.message}. {advice}")
+    exchange.end(error_response_for(exchange, error))

@@ -1,0 +1,97 @@
+"""Lists the outbox in the store of an edge, for its api process and for `kvp2p outbox export`.
+
+Keeps true: the operations of a listed write are the body of an atomic write that does the same.
+In and out: a read transaction in, documents out.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from kvp2p.client.outbox_documents import QueuedWrite
+from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxTable, WriteId, decode_entry
+from kvp2p.core.data.row import decode_headers, split_metadata
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.store.lmdb_tables import LmdbTables
+from kvp2p.store.read_transaction import StoreReadTransaction
+
+TABLE_OF_STATE = {
+    "waiting": OutboxTable.WAITING,
+    "rejected": OutboxTable.FAILED,
+    "unknown": OutboxTable.FAILED,
+}
+
+
+def entries_in(
+    txn: ReadTransaction, tables: Iterable[OutboxTable], start: bytes = b""
+) -> Iterator[tuple[WriteId, OutboxEntry]]:
+    """Iterate over the writes of some tables in the order of their ids, from `start` on."""
+    scans = [txn.outbox(table, start) for table in set(tables) if txn.has_outbox]
+    return ((write, decode_entry(stored)) for write, stored in heapq.merge(*scans))
+
+
+def rescue_writes(txn: StoreReadTransaction) -> tuple[list[QueuedWrite], int]:
+    """Return the waiting and failed writes that are intact, and the number of damaged ones."""
+    assert isinstance(txn.tables, LmdbTables), "this is a store on disk"
+    tables = (OutboxTable.WAITING, OutboxTable.FAILED) if txn.has_outbox else ()
+    records = sorted(record for table in tables for record in txn.tables.intact_records(table))
+    writes = [describe_entry(WriteId(write), decode_entry(stored)) for write, stored in records]
+    return writes, sum(map(txn.outbox_count, tables)) - len(writes)
+
+
+def state_of_entry(entry: OutboxEntry) -> str:
+    """Return `waiting`, `rejected` or `unknown`."""
+    return {"": "waiting", UNKNOWN_CODE: "unknown"}.get(entry.code, "rejected")
+
+
+def named_namespace(entry: OutboxEntry) -> str:
+    """Return the title or the id that the caller has named, or "" for a destroyed write."""
+    first = next(iter(entry.operations), None)
+    return "" if first is None else first.by_title or first.namespace.hex()
+
+
+def describe_entry(write: WriteId, entry: OutboxEntry) -> QueuedWrite:
+    """Return the document of a waiting or a failed write."""
+    return QueuedWrite(
+        id=write.hex(),
+        state=state_of_entry(entry),
+        namespace=named_namespace(entry),
+        operations=[*map(_describe_operation, entry.operations)],
+        queued_at_ms=entry.queued_ms,
+        token_id=entry.token_id,
+        code=entry.code,
+        message=entry.message,
+    )
+
+
+def _describe_operation(operation: Put | Delete) -> dict[str, Any]:
+    fields: dict[str, Any] = {"op": "delete", "key": operation.key.decode()}
+    if operation.if_version is not None:
+        fields["if_version"] = operation.if_version.hex()
+    elif operation.condition is not Condition.ALWAYS:
+        fields["if_exists"] = operation.condition is Condition.PRESENT
+    if isinstance(operation, Delete):
+        return fields
+    metadata, header_lines = split_metadata(operation.metadata or b"")
+    options = {
+        "metadata": json.loads(metadata) if metadata else None,
+        "headers": decode_headers(header_lines) or None,
+        "expires_in": operation.expires_in or None,
+        "expires_at": operation.expires_at or None,
+    }
+    given = {name: option for name, option in options.items() if option is not None}
+    return fields | _describe_value(operation) | given
+
+
+def _describe_value(put: Put) -> dict[str, Any]:
+    if put.is_increment:
+        return {"op": "increment", "by": int(put.value)}
+    try:
+        return {"op": "put", "value": put.value.decode()}
+    except UnicodeDecodeError:
+        return {"op": "put", "value": b64encode(put.value).decode(), "base64": True}

@@ -1,0 +1,54 @@
+// Queued writes of kvp2p.js. test_queued_writes.py runs the nodes.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client } from "../../kvp2p/client/js/kvp2p.js";
+
+const { member, first, second, loses, failing, nowhere } = JSON.parse(process.env.NODES);
+const client = (...url) => new Client({ url, token: process.env.KVP2P_TOKEN, retrySeconds: 0 });
+const increment = (kv, key) => kv.queue("menu", [{ op: "increment", key }]);
+
+async function settled(kv, { id }) {
+  for (let attempt = 0; attempt < 3_000; attempt++) {
+    const write = await kv.queuedWrite(id);
+    if (write.state !== "waiting") return write;
+    await sleep(20);
+  }
+  assert.fail("the write still waits");
+}
+
+test("queued writes stay at an edge that fails other calls", async () => {
+  const kv = client(failing, member);
+  assert.equal(await kv.get("menu", "absent"), null);
+  const { minVersion } = await settled(kv, await increment(kv, "js-stays"));
+  assert.match(minVersion, /^[0-9a-f]{40}$/);
+  assert.deepEqual((await increment(client(member), "js-stays")).values, { "js-stays": 2 });
+});
+
+test("a write without an answer is not queued again", async () => {
+  const kv = client(loses, second);
+  await assert.rejects(increment(kv, "js-once"), { applied: "unknown" });
+  for (const at of [kv, client(first)]) await settled(at, await increment(at, "js-once"));
+  assert.equal((await client(member).get("menu", "js-once")).text(), "3");
+});
+
+test("a write is found at the edge that has it", async () => {
+  const kv = client(first, second, member);
+  const ids = [];
+  for (const size of [140_000, 140_000, 1]) {
+    const put = { op: "put", key: "absent", value: new Uint8Array(size).fill(255), ifExists: true };
+    const write = await settled(kv, await client(second).queue("menu", [put]));
+    assert.deepEqual([write.state, write.operations], ["rejected", [put]]);
+    ids.push(write.id);
+  }
+  const pages = [];
+  for await (const { writes } of client(member, second).outbox({ state: "rejected" })) {
+    pages.push(writes.map(({ id }) => id));
+  }
+  assert.deepEqual(pages, [ids.slice(0, 2), ids.slice(2)]);
+  await assert.rejects(client(nowhere, first).queuedWrite(ids[0]), { retryable: true });
+  const again = await settled(kv, await kv.retryQueued(ids.pop()));
+  for (const id of [...ids, again.id]) await kv.dropQueued(id);
+  await assert.rejects(kv.queuedWrite(again.id), { code: "write_not_found" });
+});

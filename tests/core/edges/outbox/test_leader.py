@@ -1,0 +1,225 @@
+"""The leader judges each queued write once, and its row says what became of the write."""
+
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from kvp2p.core import limits
+from kvp2p.core.data.edges import EdgeRow, edge_put, sessions_key
+from kvp2p.core.data.operations import (
+    OPERATION_OVERHEAD_BYTES,
+    Condition,
+    Delete,
+    DeleteNamespace,
+    Operation,
+    OutboxHead,
+    Outcome,
+    Put,
+    check_write,
+    encode_amount,
+    refused,
+)
+from kvp2p.core.data.outbox import UNKNOWN_CODE
+from kvp2p.core.data.outbox_sessions import OpenSession, SessionProgress, SessionsRow, sessions_in
+from kvp2p.core.data.row import row_body, row_expires_at, row_version
+from kvp2p.core.data.sites import Rights
+from kvp2p.core.data.system_rows import StoredNamespace, encode_namespace, encode_value
+from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.core.limits import OUTBOX_REFUSALS_MAX, OUTBOX_SESSIONS_MAX
+from kvp2p.core.state.batches import JournalBatch
+from kvp2p.core.state.judge import Judgement, WriteGroup, judge
+from tests.core.edges.world import ACCOUNT, MENU, SECRETS, World
+
+KEY = b"k" * 32
+SALE = Put(MENU, b"sold", encode_amount(1), is_atomic=True, is_increment=True)
+FAILED = "precondition_failed"
+
+
+def doomed(number: int = 0) -> Delete:
+    """Return a write whose condition fails. Each number gives another message."""
+    return Delete(MENU, b"missing %d" % number, Condition.PRESENT, is_atomic=True)
+
+
+def session_id(number: int) -> bytes:
+    return number.to_bytes(16, "big")
+
+
+def batch(first: int, *writes: Put | Delete, session: int = 1) -> tuple[Operation, ...]:
+    return OutboxHead("till", KEY, session_id(session), first, (1,) * len(writes)), *writes
+
+
+class LeaderOfTill(World):
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.set_site("shop", Rights(write=("secrets",), queue=("menu",)))
+        self.write(edge_put("till", EdgeRow(KEY, "shop"), None))
+
+    def send(self, first: int, *writes: Put | Delete, session: int = 1) -> list[str]:
+        """Return the code of each write that is settled, or "" if it was applied."""
+        self.write(*batch(first, *writes, session=session))
+        row = self.system_row(sessions_key("till")) or b""
+        receipt = sessions_in(row, KEY).receipt(session_id(session), row_version(row))
+        settled = filter(receipt.settles, range(first, first + len(writes)))
+        return [(receipt.failure_of(number) or ("",))[0] for number in settled]
+
+    def sold(self) -> int:
+        with self.store.read() as txn:
+            return int(row_body(txn.row(MENU, b"sold") or b"") or 0)
+
+    def judge_group(self, *writes: tuple[Operation, ...], **options: Any) -> Judgement:
+        with self.store.read() as txn:
+            return judge(txn, WriteGroup(1, txn.tail, writes, self.now().wall_ms, **options))
+
+
+@pytest.fixture
+def leader() -> LeaderOfTill:
+    return LeaderOfTill()
+
+
+def test_repeated_and_late_batches_apply_each_write_once(leader: LeaderOfTill) -> None:
+    assert leader.send(1, SALE, doomed()) == ["", FAILED]
+    leader.put(doomed().key)  # the condition would hold now
+    assert leader.send(1, SALE, doomed(), SALE) == ["", FAILED, ""]
+    assert leader.send(1, SALE) == [""]
+    assert leader.sold() == 2
+
+
+def test_copy_of_a_batch_in_the_same_group_sees_the_progress(leader: LeaderOfTill) -> None:
+    outcomes = leader.judge_group(batch(1, SALE), batch(1, SALE)).outcomes
+    assert [outcome.sums for outcome in outcomes] == [(0, 1), (1, 1)]
+
+
+def test_writes_and_their_progress_share_one_entry(leader: LeaderOfTill) -> None:
+    large = Put(MENU, b"large", bytes(100_000), is_atomic=True)
+    _, entry = leader.judge_group((large,), batch(1, large, large)).entries
+    assert [key for _, key, _ in entry.rows] == [b"large", b"large", b"outbox/till"]
+
+
+def test_lost_answer_loses_no_refusal_and_a_copy_gets_unknown(leader: LeaderOfTill) -> None:
+    writes: list[Put | Delete] = [*map(doomed, range(OUTBOX_REFUSALS_MAX + 1)), SALE]
+    for _ in range(2):
+        assert leader.send(1, *writes) == [FAILED] * OUTBOX_REFUSALS_MAX
+    assert leader.send(OUTBOX_REFUSALS_MAX + 1, *writes[-2:]) == [FAILED, ""]
+    assert leader.send(1, *writes) == [UNKNOWN_CODE, *[FAILED] * OUTBOX_REFUSALS_MAX, ""]
+    assert leader.sold() == 1
+
+
+def test_withdrawn_right_rejects_a_long_queue_in_one_batch(leader: LeaderOfTill) -> None:
+    leader.set_site("shop", Rights(write=("menu",)))
+    assert leader.send(1, *[SALE] * 100) == ["forbidden"] * 100
+
+
+def test_write_of_a_dropped_session_is_unknown_and_not_applied_again(leader: LeaderOfTill) -> None:
+    for session in range(1, OUTBOX_SESSIONS_MAX + 2):
+        assert leader.send(1, SALE, doomed(), session=session) == ["", FAILED]
+    assert leader.send(1, SALE, session=1) == [UNKNOWN_CODE]
+    assert leader.send(1, SALE, session=2) == [""]
+    assert leader.sold() == OUTBOX_SESSIONS_MAX + 1
+
+
+def test_write_in_a_gap_is_never_called_applied(leader: LeaderOfTill) -> None:
+    assert leader.send(1, SALE) == leader.send(3, SALE) == [""]
+    assert leader.send(2, SALE, SALE) == [UNKNOWN_CODE, ""]
+    assert leader.sold() == 2
+
+
+def test_site_can_queue_nowhere_else_and_learns_no_write_only_value(leader: LeaderOfTill) -> None:
+    put = Put(MENU, b"k", b"v", is_atomic=True)
+    assert leader.send(1, structs.replace(put, namespace=SECRETS)) == ["forbidden"]
+    leader.set_site("shop", Rights(write_only=("menu",), queue=("*", SYSTEM_NAMESPACE.hex())))
+    system = structs.replace(put, namespace=SYSTEM_NAMESPACE)
+    assert leader.send(2, system, SALE, doomed(), put) == [*["forbidden"] * 3, ""]
+
+
+def test_replaced_machine_can_send_no_more(leader: LeaderOfTill) -> None:
+    leader.change_edge("till", public_key=b"n" * 32)
+    assert leader.judge(*batch(1, SALE)).code == "edge_not_found"
+
+
+def test_lifetime_counts_from_the_commit(leader: LeaderOfTill) -> None:
+    leader.run(1_000)
+    leader.send(1, Put(MENU, b"k", b"v", expires_in=60, is_atomic=True))
+    with leader.store.read() as txn:
+        assert row_expires_at(txn.row(MENU, b"k") or b"") == leader.now().wall_ms // 1_000 + 60
+
+
+def test_temporary_refusal_rejects_nothing_and_lets_no_write_pass(leader: LeaderOfTill) -> None:
+    full = refused("disk_full", "no room")
+    assert leader.judge_group(batch(1, SALE), no_room=full) == ((full,), ())
+    batches = batch(1, SALE, SALE, doomed()), batch(2, SALE, doomed())
+    first, second = leader.judge_group(*batches, key_interval_ms=1_000).outcomes
+    assert (first.sums, second.code) == ((0, 1), "too_many_writes")
+
+
+def test_write_with_more_flags_than_any_group_may_check_is_rejected(leader: LeaderOfTill) -> None:
+    flags = StoredNamespace(MENU, ACCOUNT, "menu", 0, has_flags=True)
+    leader.write(Put(SYSTEM_NAMESPACE, *encode_namespace(flags)))
+    half, whole = (Put(MENU, b"f", b"[" * size, is_atomic=True) for size in (20_000, 40_000))
+    assert leader.send(1, whole, half, half) == ["overloaded", "bad_flag"]
+
+
+def test_journal_has_the_queued_writes_but_not_their_sessions(leader: LeaderOfTill) -> None:
+    leader.send(1, SALE)
+    for _ in range(2):  # the first batch only trims the log
+        leader.apply(JournalBatch(VERSION_ZERO))
+    with leader.store.read() as txn:
+        assert {key for _, key, _ in txn.journal_rows()} & {b"sold", b"outbox/till"} == {b"sold"}
+
+
+def test_largest_row_fits_into_an_entry_beside_the_largest_write() -> None:
+    row, first = SessionsRow(KEY), limits.COUNTER_MAX - 1_000
+    refusal: Outcome = refused("c" * limits.CODE_CHARS_MAX, "")
+    for number in range(OUTBOX_SESSIONS_MAX + 1):
+        session = OpenSession(row, SessionProgress(session_id(number)), first)
+        while session.add_refusal(structs.replace(refusal, message=f"{session.upto}" * 60)):
+            pass
+        row = session.row()
+    name = "n" * limits.EDGE_NAME_CHARS_MAX
+    size = OPERATION_OVERHEAD_BYTES + len(sessions_key(name) + encode_value(row))
+    assert size <= limits.OUTBOX_ROW_BYTES_MAX
+
+    count = limits.ATOMIC_OPERATIONS_MAX
+    put = Put(MENU, b"k", bytes(limits.ATOMIC_BYTES_MAX // count - 1), is_atomic=True)
+    named = structs.replace(put, by_title="\U0001f600" * limits.NAMESPACE_TITLE_CHARS_MAX)
+    head = OutboxHead(name, KEY, session_id(1), 1, (count,))
+    check_write((head, named, *[put] * (count - 1)))
+    assert head.namespace == SYSTEM_NAMESPACE
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        batch(1, SALE)[::-1],
+        (*batch(1, SALE), SALE),
+        batch(1, Put(MENU, b"k", b"not atomic")),
+        (batch(1, SALE)[0], DeleteNamespace(MENU)),
+        (batch(1, SALE)[0],) * 2,
+        (
+            OutboxHead("till", KEY, session_id(1), 1, (2,)),
+            SALE,
+            Delete(SECRETS, b"k", is_atomic=True),
+        ),
+    ],
+)
+def test_batch_with_a_wrong_shape_is_invalid(operations: tuple[Operation, ...]) -> None:
+    with pytest.raises(RemoteProtocolError, match="queued write"):
+        check_write(operations)
+
+
+def test_site_with_a_restriction_of_a_later_release_has_to_wait(leader: LeaderOfTill) -> None:
+    leader.set_site("shop", Rights(queue=("menu",), unknown=(("only_by_day", "true"),)))
+    assert leader.judge(*batch(1, SALE)).code == "upgrade_required"
+
+
+def test_row_keeps_the_text_of_a_refusal_until_the_edge_has_stored_it(leader: LeaderOfTill) -> None:
+    def text() -> bytes:
+        return sessions_in(leader.system_row(sessions_key("till")), KEY).refusals[0].message
+
+    leader.send(1, SALE)
+    leader.send(1, doomed(), session=2)
+    leader.send(1, SALE)  # a late copy
+    assert b"missing" in text()
+    leader.send(2, SALE, session=2)
+    assert text() == b""

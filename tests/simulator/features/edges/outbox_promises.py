@@ -1,0 +1,259 @@
+"""The promises of `kvp2p/docs/guides/use/outbox.md`, judged by the committed log.
+
+Keeps true: it raises an alarm unless all of this holds.
+* O1. From its 202 on, a directory knows a write until a caller retries or drops it. A write is
+  rejected or unknown only for a reason that the guide names.
+* O2. A log has a write at most once, and the writes of a directory in the order of their 202s.
+  A counter is the sum of its increments.
+* O3. An applied write is committed by its `min_version`. A rejected or refused one never is.
+* E6. A write is committed only while the site of its edge may queue it.
+* I9. An outbox counts its bytes exactly, and stays within its limit.
+In and out: what callers send and hear in. The writes also enter the history, so the checkers of the
+members judge their values, conditions, titles and lifetimes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.operations import Condition, Delete, Ending, Outcome, Put
+from kvp2p.core.data.outbox import OutboxEntry, WriteId
+from kvp2p.core.data.row import decode_row
+from kvp2p.core.data.sites import NO_RIGHTS
+from kvp2p.core.edges.outbox.store import (
+    FAILED,
+    WAITING,
+    EnqueueBatch,
+    OutboxBatch,
+    SettleBatch,
+    find_run,
+)
+from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.runtime.outbox_listing import entries_in, state_of_entry
+from tests.simulator.features.edges.committed_log import State, grant_of
+from tests.simulator.features.edges.hosts import EdgeHost
+from tests.simulator.features.edges.inspector import Inspector
+from tests.simulator.history import NO_DEADLINE_MS, Ended, Invoked, Requested
+from tests.simulator.observers.commit_ledger import Problem
+from tests.simulator.observers.recorder import to_requested
+from tests.simulator.trace import show_version
+from tests.simulator.world.memory_store import MemoryStore
+
+REMEMBERED: Final = 16  # sessions and refusals of an edge, as the guide says
+_FINAL_CODES: Final = (
+    "forbidden",
+    "not_a_counter",  # its value has moved to the bucket
+    "precondition_failed",
+    "quota_exceeded",
+    "title_changed",
+)
+
+
+@dataclass(slots=True, eq=False)
+class Queued:
+    """A write that a caller wants to queue. No other write has the same first operation."""
+
+    number: int
+    edge: EdgeHost
+    operations: tuple[Put | Delete, ...]
+    sent_ns: int
+    id: WriteId | None = None
+    is_refused: bool = False  # the edge has answered with an error
+    removals: int = 0  # the retries and drops that were not refused
+    states: set[str] = field(default_factory=set)  # all that any directory has shown
+    followers: list[Queued] = field(default_factory=list)  # queued while it was waiting
+    commits: list[Version] = field(default_factory=list)  # on all branches
+    rejections: dict[Version, tuple[int, str]] = field(default_factory=dict)  # time and code
+
+    def __str__(self) -> str:
+        return f"the queued write {self.number}"
+
+
+class OutboxPromises:
+    """Knows each queued write. `directories` has the last state of those that a store must know."""
+
+    def __init__(self, inspector: Inspector) -> None:
+        self.writes: dict[Requested, Queued] = {}  # by their first operations
+        self.directories = defaultdict[MemoryStore, dict[Queued, str]](dict)
+        self._alarm = inspector.alarm
+        self._log = inspector.log
+        self._cluster = inspector.mesh.cluster
+        self._ledger = self._cluster.recorder.ledger
+        self._amounts = defaultdict[RowKey, dict[Version, int]](dict)
+        # The next two are by the key of an edge.
+        self._sessions = defaultdict[bytes, set[bytes]](set)
+        self._copies = defaultdict[bytes, list[MemoryStore]](list)
+        self._log.on_commit = self._on_commit
+        inspector.mesh.around.on_outbox_stored = self._on_stored
+
+    def on_sent(self, write: Queued) -> None:
+        """Note the request of a caller."""
+        requested = tuple(map(to_requested, write.operations))
+        self.writes[requested[0]] = write
+        self._cluster.history.append(
+            Invoked(write.sent_ns, write.number, 0, write.edge.name, requested, NO_DEADLINE_MS)
+        )
+
+    def on_answer(self, write: Queued, outcome: Outcome) -> None:
+        """Note a 202 or an error."""
+        write.is_refused = outcome.ending is not Ending.ACKED
+        if not write.is_refused:
+            write.id = WriteId(bytes.fromhex(outcome.message))
+            directory = self.directories[write.edge.store]
+            for earlier, state in directory.items():
+                if state == "waiting":
+                    earlier.followers.append(write)
+            directory[write] = "waiting"
+
+    def copy_directory(self, edge: EdgeHost) -> MemoryStore:
+        """Return a copy of the store of an edge, which must know the same writes."""
+        copy = edge.store.copy()
+        self.directories[copy] = dict(self.directories[edge.store])
+        self._copies[edge.public_key] += (edge.store, copy)
+        return copy
+
+    # --- the log
+
+    def _on_commit(self, version: Version) -> None:
+        for operation in self._cluster.recorder.from_outboxes.get(version, ()):
+            if (write := self.writes.get(operation)) is not None:
+                self._alarm(write.edge.name, self._check_commit(write, version))
+                self._alarm(write.edge.name, self._check_counters(write, version))
+                write.commits.append(version)
+
+    def _share_a_log(self, version: Version, other: Version) -> bool:
+        """An epoch may begin with rows of which its log knows nothing. It then counts by itself."""
+        is_known = self._ledger.is_exact or version_epoch(version) == version_epoch(other)
+        return is_known and self._ledger.is_on_branch(min(version, other), max(version, other))
+
+    def _check_commit(self, write: Queued, version: Version) -> Iterator[Problem]:
+        text = f"{write} is committed as {show_version(version)}"
+        if any(self._share_a_log(version, other) for other in write.commits):
+            yield Problem("O2", f"{text}, for the second time")
+        if write.is_refused or any(self._share_a_log(version, at) for at in write.rejections):
+            yield Problem("O3", f"{text}, but was refused or rejected")
+        # A copy may still send what damage or a new epoch has taken from the original.
+        for later in () if write.states else write.followers:
+            if any(self._share_a_log(version, other) for other in later.commits):
+                yield Problem("O2", f"{text}, behind {later}")
+        if self._ledger.is_exact and not _is_permitted(write, self._log.states[version]):
+            yield Problem("E6", f"{text}, but its site may not queue it")
+
+    def _check_counters(self, write: Queued, version: Version) -> Iterator[Problem]:
+        for put in write.operations:
+            if isinstance(put, Put) and put.is_increment and self._ledger.is_exact:
+                amounts = self._amounts[put.row_key]
+                amounts[version] = int(put.value)
+                total = sum(amounts.get(at, 0) for at in self._ledger.branch(version))
+                value = decode_row(*put.row_key, self._log.states[version].rows[put.row_key]).value
+                if value != b"%d" % total:
+                    yield Problem("O2", f"{write} counts to {value!r}, but the sum is {total}")
+
+    # --- the outboxes
+
+    def _on_stored(self, edge: EdgeHost, batch: OutboxBatch) -> None:
+        if isinstance(batch, EnqueueBatch):
+            self._sessions[edge.public_key].add(batch.session)
+        receipt = batch.receipt if isinstance(batch, SettleBatch) else None
+        self.look(edge, VERSION_ZERO if receipt is None else receipt.version)
+
+    def look(self, edge: EdgeHost, receipt: Version = VERSION_ZERO) -> None:
+        """Check an outbox. `receipt` is the version of the answer that it has just stored."""
+        with edge.store.read() as txn:
+            self._alarm(edge.name, self._check_outbox(edge, txn, receipt))
+
+    def _check_outbox(
+        self, edge: EdgeHost, txn: ReadTransaction, receipt: Version
+    ) -> Iterator[Problem]:
+        entries = dict(entries_in(txn, (WAITING, FAILED)))
+        size = sum(entry.size for entry in entries.values())
+        if size != txn.outbox_totals.size or size > edge.outbox_bytes_max:
+            yield Problem("I9", f"has {size} queued bytes, and counts {txn.outbox_totals.size}")
+        directory = self.directories[edge.store]
+        # If damage has hit the id of a write, an entry with another id stands for it.
+        stand_ins = {id_ for id_, entry in entries.items() if not entry.operations}
+        stand_ins -= {write.id for write in directory}
+        for write, before in list(directory.items()):
+            assert write.id is not None, "it has got a 202"
+            run, entry = find_run(txn, write.id), entries.get(write.id)
+            state = "applied" if run else state_of_entry(entry) if entry else "gone"
+            if state == before:
+                continue
+            directory[write] = state
+            write.states.add(state)
+            if run is not None:
+                yield from self._check_applied(write, run.version)
+            elif entry is not None:
+                yield from self._check_failed(edge, write, entry, receipt)
+            elif edge.store.has_had_damage if before == "applied" else write.removals:
+                pass
+            elif stand_ins:
+                stand_ins.pop()
+            else:
+                yield Problem("O1", f"has lost {write}, which was {before}")
+
+    def _check_applied(self, write: Queued, min_version: Version) -> Iterator[Problem]:
+        ledger = self._ledger
+        is_one_log = ledger.is_exact and not ledger.may_branch(version_epoch(min_version))
+        if not any(ledger.is_on_branch(at, min_version) or not is_one_log for at in write.commits):
+            yield Problem("O3", f"calls {write} applied, but {show_version(min_version)} lacks it")
+
+    def _check_failed(
+        self, edge: EdgeHost, write: Queued, entry: OutboxEntry, receipt: Version
+    ) -> Iterator[Problem]:
+        if state_of_entry(entry) == "unknown":
+            has_reason = self._may_forget(edge) if entry.operations else edge.store.has_had_damage
+        else:
+            write.rejections[receipt] = (self._cluster.schedule.now_ns, entry.code)
+            if any(self._share_a_log(receipt, at) for at in write.commits):
+                yield Problem("O3", f"calls {write} rejected, but it is committed")
+            has_reason = entry.code in _FINAL_CODES
+            if entry.code == "forbidden" and self._ledger.is_exact:
+                has_reason = any(
+                    state.committed_ns >= write.sent_ns and not _is_permitted(write, state)
+                    for _, state in reversed(self._log.between(VERSION_ZERO, receipt))
+                )
+        if not has_reason:
+            yield Problem("O1", f"gives up {write} without a reason: {entry.code}, {entry.message}")
+
+    def _may_forget(self, edge: EdgeHost) -> bool:
+        """Return whether a copy of a directory may ask for more than the cluster remembers."""
+        key = edge.public_key
+        refusals = sum(x.edge.public_key == key and not x.commits for x in self.writes.values())
+        has_gap = self._ledger.may_fork or any(x.has_had_damage for x in self._copies[key])
+        is_beyond = max(len(self._sessions[key]), refusals) > REMEMBERED
+        return bool(self._copies[key]) and (is_beyond or has_gap)
+
+    # --- the history
+
+    def endings(self, last: Version) -> Iterator[Ended]:
+        """Yield the true outcome of each write. The final log ends at `last`.
+
+        No earlier moment will do: after a fork, another log may judge the same write again.
+        """
+        final = set(self._ledger.branch(last))
+        for write in self.writes.values():
+            at_ns, code = min(
+                write.rejections.values(), default=(self._cluster.schedule.now_ns, "")
+            )
+            ending, versions = "refused", tuple[str, ...]()
+            if write.commits:
+                version = max(write.commits, key=lambda at: (at in final, at))
+                at_ns, code = self._log.states[version].committed_ns, ""
+                ending, versions = "acked", (version.hex(),) * len(write.operations)
+            yield Ended(at_ns, write.number, ending, code, versions, visible=False, covered=False)
+
+
+def _is_permitted(write: Queued, state: State) -> bool:
+    rights = state.rights_of(write.edge.name, write.edge.public_key) or NO_RIGHTS
+    permitted = state.matching(rights.queue)
+    for operation in write.operations:
+        is_increment = isinstance(operation, Put) and operation.is_increment
+        if is_increment or operation.condition is not Condition.ALWAYS:
+            permitted &= state.held(grant_of(rights))
+    return write.operations[0].namespace in permitted

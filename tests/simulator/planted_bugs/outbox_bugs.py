@@ -1,0 +1,84 @@
+"""Planted bugs of queued writes, at the edge and at the leader."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from msgspec import structs
+
+from kvp2p.core.data.edges import SESSIONS_PREFIX, decode_row_value
+from kvp2p.core.data.outbox import NO_WRITE_ID, split_write_id
+from kvp2p.core.data.outbox_sessions import SessionsRow
+from kvp2p.core.data.row import ROW_HEAD_BYTES
+from kvp2p.core.data.system_rows import encode_value
+from kvp2p.core.edges.messages import EdgeMessage, OutboxRequest
+from kvp2p.core.edges.outbox.store import WAITING, EnqueueBatch, SettleBatch, rebuild_outbox
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.state.judge import Judgement, WriteGroup
+from kvp2p.core.state.store_port import ReadTransaction
+from tests.simulator.features.edges.hosts import AnyBatch, AnyResult, EdgeHost
+from tests.simulator.planted_bugs.bucket_bugs import changed_view
+from tests.simulator.world.host import Host
+
+
+class RestartLosesWrite(EdgeHost):
+    """An edge that starts has lost the last of its waiting writes [O1]."""
+
+    def start(self) -> None:
+        if self.store.file is None:
+            with self.store.write() as txn:
+                txn.remove_from_outbox(WAITING, [write for write, _ in txn.outbox(WAITING)][-1:])
+                rebuild_outbox(txn, ())
+        super().start()
+
+
+class BatchReversed(EdgeHost):
+    """An edge sends the writes of a batch in reverse order [O2]."""
+
+    def transmit(self, links: tuple[int, ...], message: EdgeMessage) -> None:
+        if isinstance(message, OutboxRequest):
+            message = structs.replace(message, writes=message.writes[::-1])
+        super().transmit(links, message)
+
+
+class RefusalsIgnored(EdgeHost):
+    """An edge calls each write applied that the leader has judged [O3]."""
+
+    def apply(self, batch: AnyBatch) -> AnyResult:
+        if isinstance(batch, SettleBatch) and batch.receipt is not None:
+            batch = replace(batch, receipt=structs.replace(batch.receipt, refusals=()))
+        return super().apply(batch)
+
+
+class SessionReused(EdgeHost):
+    """An edge goes on with the session of its directory, even if that was put back [O3]."""
+
+    def apply(self, batch: AnyBatch) -> AnyResult:
+        last = self.machine.outbox.stored.totals.last
+        if isinstance(batch, EnqueueBatch) and last != NO_WRITE_ID:
+            batch = replace(batch, session=split_write_id(last)[0])
+        return super().apply(batch)
+
+
+class ProgressForgotten(Host):
+    """A leader applies a batch again when an edge repeats it [O2]."""
+
+    def misread(self, sessions: SessionsRow) -> SessionsRow:
+        return SessionsRow(sessions.public_key)
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        def read(namespace: NamespaceId, key: bytes) -> bytes | None:
+            row = txn.row(namespace, key)
+            sessions = key.startswith(SESSIONS_PREFIX) and decode_row_value(row, SessionsRow)
+            if row and sessions:
+                return row[:ROW_HEAD_BYTES] + encode_value(self.misread(sessions))
+            return row
+
+        return super().judge(changed_view(txn, row=read), group)
+
+
+class DroppedSessionIsNew(ProgressForgotten):
+    """A leader takes a session that it has dropped for a new one [O2]."""
+
+    def misread(self, sessions: SessionsRow) -> SessionsRow:
+        return structs.replace(sessions, dropped_upto=b"")

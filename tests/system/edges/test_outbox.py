@@ -1,0 +1,257 @@
+"""Queued writes over HTTP, at a real edge whose member stops and returns."""
+
+import json
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.request import Request, urlopen
+
+import pytest
+
+from kvp2p.core.limits import ATOMIC_BYTES_MAX
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+ASYNC = {"Prefer": "respond-async"}
+RIGHTS = {"read": ["secrets"], "queue": ["menu*", "sales"], "write_only": ["sales"]}
+LIMIT = 500_000
+
+
+class QueuingShop(NamedTuple):
+    cluster: EdgeCluster
+    till: Served
+
+    def queue(self, method: str, path: str, body: object = None, **headers: str) -> str:
+        """Queue a write, and return the address of its state."""
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        answer = self.till.ask(method, path, data, **ASYNC, **headers)
+        assert answer.status == 202, answer.body
+        assert answer.document["edge"] == "till"
+        return f"/outbox/{answer.document['id']}"
+
+    def increment(self, key: str) -> str:
+        return self.queue("POST", "/v1/menu", [{"op": "increment", "key": key}])
+
+    def settled(self, address: str) -> Any:
+        wait_until(lambda: self.till.ask("GET", address).document["state"] != "waiting")
+        return self.till.ask("GET", address).document
+
+    def value(self, path: str) -> bytes:
+        return self.cluster.member.ask("GET", f"/v1/{path}").body
+
+    def with_token(self, *permissions: str, **fields: object) -> "QueuingShop":
+        till = Served(self.till.directory, self.cluster.new_token(*permissions, **fields))
+        wait_until(lambda: till.ask("GET", "/outbox").status != 401)
+        return QueuingShop(self.cluster, till)
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueuingShop]:
+    audit = {"audit.keys": "writes"}
+    with edge_cluster(tmp_path_factory.mktemp("outbox"), audit) as cluster:
+        cluster.admin.create_namespace("sales")
+        cluster.admin.admin("PUT", "/sites/till", RIGHTS)
+        settings = {"store.outbox_bytes_max": LIMIT, **audit}
+        yield QueuingShop(cluster, cluster.add_edge("till", settings))
+
+
+def logged(node: Served, key: str = "audited-") -> list[Any]:
+    lines = (node.directory / "audit.log").read_text().splitlines()
+    return [json.loads(line) for line in lines if f'"key":"{key}' in line]
+
+
+def code_of(node: Served, method: str, path: str, body: bytes | None = None, **more: str) -> str:
+    return node.ask(method, path, body, **ASYNC, **more).code
+
+
+def test_offline_writes_survive_a_kill_and_count_once_after_a_copy_is_put_back(
+    shop: QueuingShop, tmp_path: Path
+) -> None:
+    till, member = shop.till, shop.cluster.member
+    member.stop()
+    first = shop.increment("sold")
+    os.kill(till.pids()["node"], signal.SIGKILL)
+    till.stop()
+    shutil.copytree(till.directory / "store", tmp_path / "store")
+    till.start()
+    second = shop.increment("sold")
+    assert till.ask("GET", first).document["state"] == "waiting"
+    assert till.ask("GET", "/v1/menu/sold").status == 404
+    assert till.status()["outbox"]["waiting"] == 2
+    assert code_of(till, "DELETE", first) == "write_not_failed"
+    assert till.token.encode() not in (till.directory / "store/data.mdb").read_bytes()
+
+    member.start()
+    shown = {"KV-Min-Version": shop.settled(second)["min_version"]}
+    assert till.ask("GET", "/v1/menu/sold", **shown).body == b"2"
+    till.stop()
+    shutil.copytree(tmp_path / "store", till.directory / "store", dirs_exist_ok=True)
+    till.start()
+    assert (
+        shop.settled(shop.increment("sold"))["state"] == shop.settled(first)["state"] == "applied"
+    )
+    assert shop.value("menu/sold") == b"3"
+    wait_until(lambda: len(logged(member, "sold")) == 4)
+    assert [line["outcome"] for line in logged(member, "sold")].count("done") == 3
+
+
+def test_rejected_write_keeps_its_operations_and_can_be_retried_once(shop: QueuingShop) -> None:
+    operations = [
+        {"op": "put", "key": "a", "value": "/w==", "base64": True, "metadata": 0, "expires_in": 99},
+        {"op": "put", "key": "b", "value": "é", "headers": {"content-type": "text/plain"}},
+        {"op": "increment", "key": "c", "by": -2, "if_exists": False},
+        {"op": "delete", "key": "gate", "if_exists": True},
+    ]
+    address = shop.queue("POST", "/v1/menu", operations)
+    assert shop.settled(shop.queue("PUT", "/v1/menu/gate", b"open"))["state"] == "applied"
+    write = shop.settled(address)
+    assert (write["state"], write["code"]) == ("rejected", "precondition_failed")
+    assert (write["namespace"], write["operations"]) == ("menu", operations)
+    assert write in shop.till.ask("GET", "/outbox?state=rejected").document["writes"]
+
+    again = shop.queue("POST", f"{address}/retry")
+    assert code_of(shop.till, "POST", f"{address}/retry") == "write_not_found"
+    assert shop.settled(again)["state"] == "applied"
+    assert code_of(shop.till, "POST", f"{again}/retry") == "write_not_failed"
+    assert (shop.value("menu/a"), shop.value("menu/c")) == (b"\xff", b"-2")
+
+
+def test_failed_writes_fill_the_outbox_until_they_are_dropped(shop: QueuingShop) -> None:
+    largest = bytes(ATOMIC_BYTES_MAX - len("big"))
+    addresses = [shop.queue("PUT", "/v1/menu/big", largest, **{"If-Match": "*"}) for _ in "ab"]
+    addresses.append(shop.queue("DELETE", "/v1/menu/big", **{"If-Match": "*"}))
+    shop.settled(addresses[-1])
+    full = shop.till.ask("PUT", "/v1/menu/big", largest, **ASYNC)
+    assert (full.status, full.document["error"]["code"]) == (507, "outbox_full")
+    cursor = shop.till.ask("GET", "/outbox").document["cursor"]
+    (last,) = shop.till.ask("GET", f"/outbox?cursor={cursor}").document["writes"]
+    assert addresses[-1].endswith(last["id"])
+    wait_until(
+        lambda: shop.cluster.admin.admin("GET", "/edges")["edges"][0]["outbox"]["failed"] == 3
+    )
+
+    assert [shop.till.ask("DELETE", address).status for address in addresses] == [204] * 3
+    shop.settled(shop.queue("PUT", "/v1/menu/big", largest))
+    assert shop.value("menu/big") == largest
+
+
+def test_edge_refuses_at_once_what_can_never_be_applied(shop: QueuingShop) -> None:
+    till = shop.till
+    for size in (ATOMIC_BYTES_MAX, 3_000_000):
+        assert code_of(till, "PUT", "/v1/menu/k", bytes(size)) == "value_too_large"
+    assert code_of(till, "PUT", "/v1/secrets/k", b"v") == "member_required"
+    assert code_of(till, "PUT", "/v1/sales/k", b"v", **{"If-Match": "*"}) == "member_required"
+    assert code_of(till, "PUT", "/v1/menu/k", b"v", **{"KV-Acknowledge": "all"}) == "bad_request"
+    assert code_of(shop.with_token("read").till, "PUT", "/v1/menu/k", b"v") == "forbidden"
+    assert code_of(till, "GET", "/outbox/12") == "bad_request"
+    assert code_of(till, "GET", "/outbox?state=applied") == "bad_query"
+    assert code_of(till, "GET", "/outbox?cursor=x") == "bad_cursor"
+
+
+@pytest.mark.parametrize(
+    ("prefer", "status"),
+    [("wait=5, Respond-Async; x", 202), ('a="b, respond-async, c"', 200), ("return=minimal", 200)],
+)
+def test_only_the_preference_respond_async_queues(
+    shop: QueuingShop, prefer: str, status: int
+) -> None:
+    assert shop.till.ask("PUT", "/v1/sales/k", b"v", Prefer=prefer).status == status
+
+
+def test_location_of_the_202_tells_the_state(shop: QueuingShop) -> None:
+    headers = {"Authorization": f"Bearer {shop.till.token}", **ASYNC}
+    put = Request(f"{shop.till.url}/v1/menu/k", b"v", headers, method="PUT")  # noqa: S310  loopback
+    with urlopen(put) as answer:  # noqa: S310  loopback
+        assert answer.headers["Preference-Applied"] == "respond-async"
+        assert shop.settled(answer.headers["Location"])["state"] == "applied"
+
+
+def test_member_just_does_the_write(shop: QueuingShop) -> None:
+    member = shop.cluster.member
+    assert member.ask("PUT", "/v1/menu/direct", bytes(300_000), **ASYNC).status == 200
+    assert code_of(member, "GET", "/outbox") == "edge_required"
+
+
+def test_token_sees_only_its_own_writes_and_those_that_it_may_read(shop: QueuingShop) -> None:
+    author = shop.with_token("write")
+    address = author.queue("PUT", "/v1/menu/own/1", b"private", **{"If-Match": "*"})
+    assert author.settled(address)["state"] == "rejected"
+    for other in (shop.with_token("write"), shop.with_token("read", "write", prefixes=["x"])):
+        assert other.till.ask("GET", "/outbox").document["writes"] == []
+        for method, path in (("GET", address), ("DELETE", address), ("POST", f"{address}/retry")):
+            assert code_of(other.till, method, path) == "write_not_found"
+    assert shop.till.ask("DELETE", address).status == 204
+
+
+def test_revoked_token_loses_no_write_and_the_audit_log_has_it_as_a_claim(
+    shop: QueuingShop,
+) -> None:
+    member, seller = shop.cluster.member, shop.with_token("write")
+    member.stop()
+    sales = [seller.queue("PUT", f"/v1/sales/audited-{number}", b"1") for number in range(2)]
+    token_id = shop.till.ask("GET", sales[0]).document["token_id"]
+    shop.till.stop()
+    member.start()
+    wait_until(lambda: member.ask("DELETE", f"/admin/v1/tokens/{token_id}").status == 204)
+    shop.till.start()
+    assert shop.settled(sales[1])["state"] == "applied"
+
+    wait_until(lambda: len(logged(member)) == 2)
+    for line in logged(member):
+        assert line["subject"] == f"edge till, queued; it claims the token {token_id}"
+        assert "token_id" not in line
+        stored = shop.cluster.admin.find("sales", line["key"])
+        assert stored is not None
+        assert line["version"] == stored.version
+    assert [line["outcome"] for line in logged(shop.till)] == ["queued"] * 2
+
+
+def test_retry_after_a_swap_goes_to_the_namespace_that_has_the_title_now(shop: QueuingShop) -> None:
+    admin, member = shop.cluster.admin, shop.cluster.member
+    old = admin.create_namespace("menu-day").id
+    wait_until(lambda: shop.till.ask("GET", "/v1/menu-day").status == 200)
+    member.stop()
+    address = shop.queue("PUT", "/v1/menu-day/soup", b"4")
+    shop.till.stop()
+    member.start()
+    wait_until(lambda: member.ask("GET", "/readyz?for=writes").status == 200)
+    path = f"/client/v4/accounts/{shop.cluster.account}/storage/kv/namespaces/{old}"
+    renamed = member.ask("PUT", path, b'{"title":"menu-old"}', Content_Type="application/json")
+    assert renamed.status == 200
+    admin.create_namespace("menu-day")
+    admin.put("menu-day", "new", b"1")
+    shop.till.start()
+    assert shop.settled(address)["code"] == "title_changed"
+    wait_until(lambda: shop.till.ask("GET", "/v1/menu-day/new").status == 200)
+    shop.settled(shop.queue("POST", f"{address}/retry"))
+    assert shop.value("menu-day/soup") == b"4"
+
+
+def test_request_of_an_older_client_keeps_the_right_to_queue(shop: QueuingShop) -> None:
+    older = {"read": ["secrets"], "write_only": ["sales"]}
+    assert shop.cluster.admin.admin("PUT", "/sites/till", older)["queue"] == RIGHTS["queue"]
+    exposing = shop.cluster.member.ask("PUT", "/admin/v1/sites/till", b'{"read": ["secrets"]}')
+    assert exposing.code == "bad_request"
+
+
+def test_encryption_covers_earlier_and_later_queued_writes(
+    shop: QueuingShop, tmp_path: Path
+) -> None:
+    till, secret = shop.till, b"the card of a customer"
+    file, key = till.directory / "store/data.mdb", tmp_path / "key"
+    key.touch(0o600)
+    key.write_text("5e" * 32)
+    shop.cluster.member.stop()
+    shop.queue("PUT", "/v1/sales/earlier", secret)
+    assert secret in file.read_bytes()
+    done = till.command("encrypt", "--dir", str(till.directory), "--master-key", f"file:{key}")
+    assert done.returncode == 0, done.stderr
+    later = shop.queue("PUT", "/v1/sales/later", secret)
+    assert secret not in file.read_bytes()
+    shop.cluster.member.start()
+    shop.settled(later)
+    assert shop.value("sales/earlier") == shop.value("sales/later") == secret
