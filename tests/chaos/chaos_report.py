@@ -15,6 +15,7 @@ from typing import Any
 from scripts.programs.cluster_trial import print_lines
 from tests.chaos.clients.bucket_clients import BUCKET_FIGURES
 from tests.chaos.clients.old_clients import OLD_CLIENTS
+from tests.chaos.clients.queuing_clients import OUTBOX
 from tests.chaos.clients.steady_load import load_lines
 from tests.chaos.faults.fault_injection import NO_EFFECT, RECOVERED
 from tests.chaos.faults.fault_plan import ALL_KINDS
@@ -92,6 +93,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "bucket": {
             record.what: record.value for record in measured if record.what in BUCKET_FIGURES
         },
+        "outbox": _with_prefix(measured, OUTBOX),
         "upgrade": _with_prefix(measured, UPGRADE),
         "old_clients": _with_prefix(measured, OLD_CLIENTS),
         "violations": [str(violation) for violation in violations],
@@ -204,7 +206,7 @@ def print_table(document: Mapping[str, Any]) -> None:
         *([("at edges", _show(document["edges"]))] if document["edges"] else []),
         *(
             (name.replace("_", " "), _show(document[name]))
-            for name in ("archive", "bucket", "upgrade", "old_clients", "availability")
+            for name in ("outbox", "archive", "bucket", "upgrade", "old_clients", "availability")
             if document[name]
         ),
         *load_lines(document.get("load")),

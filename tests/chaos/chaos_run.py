@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from tests.chaos.clients.client_sessions import CLIENT, Probes, Session
 from tests.chaos.clients.contending_sessions import ContendingSession
 from tests.chaos.clients.final_reads import read_everything
 from tests.chaos.clients.old_clients import OldClients
+from tests.chaos.clients.queuing_clients import QueuingClients
 from tests.chaos.clients.steady_load import (
     PREFIX,
     SteadyLoad,
@@ -140,6 +141,7 @@ async def _run(
             await target.add_edges(preset.edges, old)
             objects = await BucketClients.start(target, stack, seed) if preset.has_bucket else None
             target.objects = objects
+            tills = QueuingClients(target, seed)
 
             async def make_session(number: int, names: Sequence[str]) -> Session:
                 nodes = [target.node(name) for name in names]
@@ -160,19 +162,27 @@ async def _run(
                 strikes.append(last_partition(target.names, seconds, seed))
 
             async def inject() -> None:
-                async with trio.open_nursery() as nursery:
+                async with (
+                    objects.working() if objects else nullcontext(),
+                    tills.working(),
+                    OldClients(target, old, namespace, seed).working() if old else nullcontext(),
+                    trio.open_nursery() as nursery,
+                ):
+                    if old:
+                        upgrade = Upgrade(target, tills, old, seed)
+                        await upgrade.prepare(has_archive=preset.has_archive)
+                        nursery.start_soon(upgrade.run, seconds)
+                    else:
+                        await tills.permit(target.edges)
                     if preset.has_archive:
                         randomness = random.Random(f"{seed}/bucket")
                         nursery.start_soon(disturb_bucket, target, seconds, randomness)
-                    async with (
-                        objects.working() if objects else nullcontext(),
-                        _upgrading(target, old, namespace, seed, seconds) if old else nullcontext(),
-                    ):
-                        await inject_faults(target, strikes, probes.write_through)
+                    await inject_faults(target, strikes, probes.write_through)
 
             async def finish() -> int:
                 """Record the final state. Return a time before the stores were read, in ns."""
                 shown.begin(lambda: f"waiting until all nodes are equal, {show_counts(journal)}")
+                await tills.finish()
                 if preset.has_archive:
                     await export_objects(target)
                 if objects:
@@ -202,16 +212,6 @@ async def _run(
             await lose_all_machines(target)
         shown.begin(lambda: f"judging {show_counts(journal)}")
         return {**figures, **describe(journal.records, check(journal.records))}
-
-
-@asynccontextmanager
-async def _upgrading(
-    target: TargetCluster, old: str, namespace: str, seed: int, seconds: float
-) -> AsyncIterator[None]:
-    """Upgrade the cluster during the block, while old clients use it. Then wait for the end."""
-    async with OldClients(target, old, namespace, seed).working(), trio.open_nursery() as nursery:
-        nursery.start_soon(Upgrade(target, old, seed).run, seconds)
-        yield
 
 
 async def _run_sessions(

@@ -21,10 +21,11 @@ With --upgrade-from, each cluster is created by that commit. Amid the faults, it
 upgraded to the working tree one by one, go back, and are upgraded again. Edges change their release
 while they are cut off, and follow an edge of the other release. One stays old. Then the cluster is
 finalized. The client, the command and the `Replica` of that commit work all the time. The run fails
-unless the upgrade is completed.
+unless the upgrade is completed, and a backup and the archive of that commit can be restored.
 
 features:
-    edges             a site of writable edges
+    edges             a site of writable edges. A till at each queues sales, of which none may be
+                      lost, doubled or reordered
     archive           in a directory, which is taken away now and then. At the end, all members are
                       deleted, and the cluster is restored from the archive
     bucket            has the values of a second namespace, and the caches hold a fraction of them.

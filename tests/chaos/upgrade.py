@@ -4,9 +4,13 @@ Decides: the steps. Members are upgraded one by one. Some go back, also a leader
 again. Meanwhile edges change their release while they are cut off, and then get their data only
 from an edge of the other release. The first edge stays old. `finalize` follows, and after it one
 more edge is upgraded.
-Keeps true: the journal gets an alarm unless the upgrade is completed. If the working tree has a
-newer cluster version, `finalize` must fail while a member is old. Afterwards an old member must
-refuse to start, and change nothing.
+Keeps true: the journal gets an alarm unless the upgrade is completed, and
+* the working tree restores a backup and an archive that only the old release has written;
+* a client with the addresses of all members, or of all edges, can read whenever no fault strikes;
+* with a newer cluster version, `finalize` fails while a member is old. Afterwards an old member
+  refuses to start, and changes nothing;
+* if the outbox is new, members and edges refuse it until `finalize`, and say why. The edge that is
+  upgraded last queues before it has any link, and gets the sales of others through the old edge.
 """
 
 from __future__ import annotations
@@ -15,14 +19,17 @@ import hashlib
 import random
 import re
 import signal
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
 import trio
 
+from kvp2p import AsyncClient
+from kvp2p.client import RequestFailed
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
+from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
@@ -36,8 +43,26 @@ from scripts.programs.cluster.signals import signal_node, stop_node
 from scripts.programs.cluster.start_nodes import launch, set_checkout
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.programs.cluster_trial import first_error
+from scripts.programs.outcome_client import Refused
+from tests.chaos.clients.client_sessions import LASTING, PAUSE_SECONDS_MAX
+from tests.chaos.clients.patient_client import PatientClient
+from tests.chaos.clients.queuing_clients import (
+    RESPOND_ASYNC,
+    RIGHTS,
+    SALES,
+    SITE_PATH,
+    QueuingClients,
+)
 from tests.chaos.faults.fault_plan import LEADER, Strike
-from tests.chaos.target_cluster import POLL_SECONDS, READY_SECONDS, TargetCluster, in_thread
+from tests.chaos.faults.lost_machines import rehearse_restore
+from tests.chaos.faults.store_commands import backup
+from tests.chaos.target_cluster import (
+    NAMESPACE,
+    POLL_SECONDS,
+    READY_SECONDS,
+    TargetCluster,
+    in_thread,
+)
 from tests.simulator.history import Measured
 
 UPGRADE: Final = "upgrade: "  # the names of `Measured` records begin with this
@@ -53,18 +78,38 @@ Step = Callable[[], Awaitable[None]]
 class Upgrade:
     """The upgrade of a cluster whose nodes all run the checkout `old`."""
 
-    def __init__(self, target: TargetCluster, old: str, seed: int) -> None:
+    def __init__(self, target: TargetCluster, tills: QueuingClients, old: str, seed: int) -> None:
+        self._tills = tills
         self._target = target
         self._old = old
         self._random = random.Random(f"{seed}/upgrade")
         self._counts: Counter[str] = Counter()
         self._old_version = 0
 
+    async def prepare(self, *, has_archive: bool) -> None:
+        """Do the steps before the first fault, while all nodes are old. Raises CannotError."""
+        target = self._target
+        node = target.node(target.names[0])
+        self._old_version = await in_thread(perform, node, "newest_cluster_version")
+        self._counts["from cluster version"] = self._old_version
+        if not self._adds_outbox:
+            await self._tills.permit(target.edges)
+        if not (await backup(target, _strike(node.name))).text:
+            raise CannotError(f"the old release makes no backup of {node.name}")
+        self._counts["old backups restored"] += 1
+        if has_archive:
+            self._counts["rows restored from the old archive"] = await rehearse_restore(target)
+
     async def run(self, seconds: float) -> None:
         """Do all steps. They are spread over `seconds`, but faults may delay them."""
         journal = self._target.journal
         try:
-            await self._run(seconds)
+            async with trio.open_nursery() as nursery:
+                for names in (self._target.names, self._target.edges):
+                    if len(names) > 1:
+                        nursery.start_soon(self._keep_reading, names)
+                await self._run(seconds)
+                nursery.cancel_scope.cancel()
         except* (CannotError, KvError, OSError) as errors:
             self._alarm("the cluster", f"the upgrade was not completed: {first_error(errors)}")
         for what, count in self._counts.items():
@@ -72,17 +117,25 @@ class Upgrade:
 
     async def _run(self, seconds: float) -> None:
         target = self._target
-        node = target.node(target.names[0])
-        self._old_version = await in_thread(perform, node, "newest_cluster_version")
-        self._counts["from cluster version"] = self._old_version
         async with trio.open_nursery() as nursery:
             for steps in (self._steps_of_members(), self._steps_of_edges()):
                 nursery.start_soon(_spread, steps, _FINALIZE_AT_SHARE * seconds)
+        new_edges = [name for name in target.edges if target.node(name).checkout is None]
+        if self._adds_outbox:
+            await self._queue_too_early(new_edges)
         await self._finalize()
+        if self._adds_outbox:
+            await self._tills.permit(new_edges)
         if self._raises_version:
             await self._check_that_old_member_refuses(self._random.choice(target.names))
         if len(target.edges) > 1:
-            await self._switch_edge(target.edges[1], None, behind=target.edges[0])
+            old, last = target.edges[:2]
+            await self._wait_until(f"{last} does not get {SALES}", partial(self._shows, last, ""))
+            await self._switch_edge(last, None, behind=old, sells=True)
+
+    @property
+    def _adds_outbox(self) -> bool:
+        return self._old_version < OUTBOX_CLUSTER_VERSION
 
     @property
     def _raises_version(self) -> bool:
@@ -90,6 +143,25 @@ class Upgrade:
 
     def _alarm(self, who: str, text: str) -> None:
         self._target.journal.add_alarm(who, "upgrade", text)
+
+    async def _keep_reading(self, names: Sequence[str]) -> None:
+        """Read until cancelled. Each read tries these nodes in a new order, and each only once."""
+        target = self._target
+        state = read_state(target.directory)
+        urls = deque(state.node(name).data_url for name in names)
+        self._counts["failed reads"] = 0
+        while True:
+            urls.rotate()
+            began = trio.current_time()
+            self._counts["reads with several addresses"] += 1
+            try:
+                async with AsyncClient(list(urls), state.admin_token, retry_s=0) as client:
+                    await client.get(NAMESPACE, LASTING[0])
+            except RequestFailed as error:
+                self._counts["failed reads"] += 1
+                if all(past.kind == "upgrade" or past.ended_at < began for past in target.outages):
+                    self._alarm(", ".join(names), f"a read has failed without a fault: {error}")
+            await trio.sleep(PAUSE_SECONDS_MAX)
 
     # --- members
 
@@ -141,9 +213,11 @@ class Upgrade:
         ]
         return [*steps, partial(self._switch_edge, second, self._old, [old, *others][-1])]
 
-    async def _switch_edge(self, name: str, checkout: str | None, behind: str) -> None:
+    async def _switch_edge(
+        self, name: str, checkout: str | None, behind: str, *, sells: bool = False
+    ) -> None:
         """Cut an edge off, and start it with another release. Then mend only its link to `behind`,
-        until it has caught up from there.
+        until it has caught up from there. With `sells`, it must queue a sale before that.
         """
         target = self._target
         async with target.locks[name], target.locks["cut_site"], target.outage(_strike(name)):
@@ -154,10 +228,18 @@ class Upgrade:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._start, name, checkout)
                     await self._wait_until(f"{name} does not start", partial(self._answers, name))
+                    if sells:
+                        self._tills.edges.add(name)
+                        await self._next_sale(name)
+                        self._counts["edges that queued before their first link"] += 1
                     await self._cut(name, [behind], is_cut=False)
                 position = (await target.leader())[1]["position"]
                 follows = partial(self._follows, name, behind, position)
                 await self._wait_until(f"{name} does not catch up behind {behind}", follows)
+                for other in target.edges[2:] if sells else ():
+                    shows = partial(self._shows, name, f"/{await self._next_sale(other)}")
+                    await self._wait_until(f"{behind} does not pass a sale to {name}", shows)
+                    self._counts["sales passed on by the old edge"] += 1
             finally:
                 with trio.CancelScope(shield=True):
                     await self._cut(name, peers, is_cut=False)
@@ -182,6 +264,40 @@ class Upgrade:
                 await trio.sleep(POLL_SECONDS)
             return
         raise CannotError(f"{failure} within {2 * READY_SECONDS:.0f} s")
+
+    # --- the outbox
+
+    async def _queue_too_early(self, new_edges: Sequence[str]) -> None:
+        requests: list[tuple[str, str, object]] = [(self._target.names[0], SITE_PATH, RIGHTS)]
+        requests += [(name, f"/v1/{NAMESPACE}/too-early", b"") for name in new_edges]
+        for name, path, body in requests:
+            refuses = partial(self._asks_for_finalize, name, path, body)
+            await self._wait_until(f"{name} does not say that queuing needs `finalize`", refuses)
+            self._counts[
+                f"early queue refused by {'edges' if name in new_edges else 'members'}"
+            ] += 1
+
+    async def _asks_for_finalize(self, name: str, path: str, body: object) -> bool:
+        client = PatientClient(self._target, _strike(name))
+        reply = await client.send("PUT", path, body, node=name, headers=RESPOND_ASYNC)
+        if reply.is_done:
+            raise CannotError(f"{name} has accepted PUT {path} before `finalize`")
+        return isinstance(reply.outcome, Refused) and "cluster finalize" in reply.outcome.message
+
+    async def _next_sale(self, name: str) -> str:
+        """Wait until an edge has queued one more sale, and return its key."""
+        queued = partial(self._tills.queued_at, name)
+        before = len(queued())
+        if not await self._target.until(lambda: len(queued()) > before, READY_SECONDS):
+            raise CannotError(f"{name} queues no sale within {READY_SECONDS:.0f} s")
+        return queued()[before]
+
+    async def _shows(self, name: str, path: str) -> bool:
+        """Return whether a node has the namespace of the sales, or a path in it."""
+        state = read_state(self._target.directory)
+        node, token = state.node(name), state.admin_token
+        answer = await in_thread(http_request, node, f"/v1/{SALES}{path}", token)
+        return answer is not None and answer[0] == 200
 
     # --- finalize
 

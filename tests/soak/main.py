@@ -18,8 +18,10 @@ The bounds are in tests/soak/samples.py. For memory and disks it is 64 bytes for
 DIR/samples.jsonl has all samples. The first half of a run is a warm-up, which is not judged. A run
 of half an hour shows what leaks with each write; slower leaks take hours.
 
-Exit status: 0 nothing grows, all members are equal at the end, and the archive can be restored;
-1 otherwise, or when nothing could be judged; 2 wrong usage.
+Each edge also queues increments of a counter.
+
+Exit status: 0 nothing grows, all members are equal at the end, the counters are exact, and the
+archive can be restored; 1 otherwise, or when nothing could be judged; 2 wrong usage.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ NAMESPACE: Final = "soak"
 OBJECTS: Final = "objects"  # the namespace whose values are in the bucket
 BRIEF_PREFIX: Final = "brief-"  # of the titles of namespaces that are deleted at once
 ARCHIVE, BUCKET = "archive", "bucket"  # folders in the directory of the cluster
+_SITE: Final = "shop"
 _AUDIT_FILE: Final = "audit.log"
 _SETTINGS: Final = {
     "replication.purge_after_ms": 20_000,
@@ -52,11 +53,12 @@ def start_with_short_retentions(directory: Path, members: int, edges: int) -> No
         }
         client.admin("PUT", "/archive", archive)
         client.create_namespace(NAMESPACE)
+        client.admin("PUT", f"/sites/{_SITE}", {"queue": [NAMESPACE]})
         objects = client.create_namespace(OBJECTS)
     set_bucket(directory, (directory / BUCKET).as_uri(), "--keep", f"{BUCKET_KEEP_SECONDS_MIN}s")
     set_storage(directory, objects.id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
     patterns = (NAMESPACE, OBJECTS, f"{BRIEF_PREFIX}*")
-    add_edges(directory, edges, patterns, site="shop", is_writable=True)
+    add_edges(directory, edges, patterns, site=_SITE, is_writable=True)
 
 
 def rotate_audit_logs(directory: Path) -> None:

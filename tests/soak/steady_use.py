@@ -1,5 +1,5 @@
-"""The steady use of a cluster during a soak. Clients write, delete, read, watch and disconnect.
-The last member and the last edge, called the *guests*, stop and start again and again.
+"""The steady use of a cluster during a soak. Clients write, queue, delete, read, watch and
+disconnect. The last member and the last edge, called the *guests*, stop and start again and again.
 
 Keeps true: everything that is added is removed at the same pace, so nothing may grow. Values expire
 or are deleted, namespaces are deleted, and connections are closed. All nodes except the guests run
@@ -8,6 +8,7 @@ without a restart, so a slow leak in their processes can show.
 
 from __future__ import annotations
 
+import json
 import random
 import signal
 from collections import Counter
@@ -22,13 +23,22 @@ import trio
 
 from kvp2p import AsyncClient
 from kvp2p.client import Namespace, RequestFailed
+from kvp2p.client.steps import Response
 from scripts.programs.cluster.members import remove_node
 from scripts.programs.cluster.signals import signal_node, stop_node
 from scripts.programs.cluster.start_nodes import add_node, restart_node
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.programs.cluster_clients import config_for, create_namespace, open_clients
 from scripts.programs.load_generator import run_open_loop
-from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
+from scripts.programs.outcome_client import (
+    ClientConfig,
+    OutcomeClient,
+    Refused,
+    open_client,
+    written,
+)
+from tests.chaos.clients.contending_sessions import ask_api
+from tests.chaos.clients.queuing_clients import RESPOND_ASYNC
 from tests.soak.short_retentions import BRIEF_PREFIX, NAMESPACE, OBJECTS, rotate_audit_logs
 
 KEYS: Final = 500  # these keys are written and deleted again and again
@@ -43,6 +53,8 @@ EXPIRES_IN_S_MIN, EXPIRES_IN_S_MAX = 60, 75  # nodes accept 60 s or more
 VISIT_EVERY: Final = 25  # writes for each visit, in which a client connects, reads and disconnects
 NAMESPACE_EVERY: Final = 400  # writes for each namespace that is created and deleted
 PAGE_KEYS: Final = 100
+QUEUE_EVERY: Final = 10  # writes for each increment that each edge queues
+DRAIN_SECONDS_MAX: Final = 90.0
 WATCH_SECONDS: Final = 5.0
 ROTATE_SECONDS: Final = 10.0
 # A write of an object, or a read that misses the cache, holds up its connection.
@@ -83,6 +95,8 @@ class SteadyUse:
                 nursery.start_soon(self._come_and_go, guest_edge, until)
                 nursery.start_soon(self._keep_watching, staying, until)
                 nursery.start_soon(self._keep_rotating, until)
+                for edge in state.edges:
+                    nursery.start_soon(self._keep_queuing, edge.name, until)
                 summary = await run_open_loop(self._write, rate_per_s=self.rate, duration_s=seconds)
             self.counts.update(summary.outcomes)
 
@@ -131,6 +145,36 @@ class SteadyUse:
             self.counts["objects"] += outcome.outcome == "acked"
         await other.get(OBJECTS, read)
         return outcome.outcome
+
+    async def _keep_queuing(self, edge: str, until: float) -> None:
+        """Queue increments at an edge. Then check that its counter has each of them once."""
+        key, path = f"sold/{edge}", f"/v1/{NAMESPACE}"
+        ask = partial(ask_api, read_state(self.directory), edge)
+        body = json.dumps([{"op": "increment", "key": key}]).encode()
+        queued = possible = 0
+        while trio.current_time() < until:
+            answer = await ask(b"POST", path, body, headers=RESPOND_ASYNC)
+            queued += isinstance(answer, Response) and answer.status == 202
+            possible += not isinstance(written(answer), Refused)
+            await trio.sleep_until(min(until, trio.current_time() + QUEUE_EVERY / self.rate))
+        self.counts["queued"] += queued
+        with trio.move_on_after(DRAIN_SECONDS_MAX):
+            while (total := await self._count_if_drained(edge, key)) is None:  # noqa: ASYNC110  no event
+                await trio.sleep(0.2)
+            if not queued <= total <= possible:
+                self.failures.append(f"O1, O2: {key} is {total}, not {queued} to {possible}")
+            return
+        self.failures.append(f"the outbox of {edge} does not drain in {DRAIN_SECONDS_MAX:g} s")
+
+    async def _count_if_drained(self, edge: str, key: str) -> int | None:
+        page = await ask_api(read_state(self.directory), edge, b"GET", "/outbox")
+        if not isinstance(page, Response) or page.status != 200 or json.loads(page.body)["writes"]:
+            return None
+        try:
+            found = await self._clients[0].get(NAMESPACE, key, linearizable=True)
+        except RequestFailed:
+            return None
+        return 0 if found is None else int(found.value)
 
     async def _keep_watching(self, nodes: Sequence[Node], until: float) -> None:
         """Watch at one node after the other."""

@@ -16,10 +16,13 @@ from pathlib import Path
 import trio
 
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, TOKEN_PREFIX
+from kvp2p.core.ids import Version, version_ms
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster import archive
+from scripts.programs.cluster.node_status import ask_status
 from scripts.programs.cluster.signals import signal_node
 from scripts.programs.cluster.state_file import CannotError, Node, read_state
+from tests.chaos.faults.store_commands import differences_from_history
 from tests.chaos.final_state import compare_edges
 from tests.chaos.target_cluster import TargetCluster, in_thread
 from tests.simulator.checkers.violations import SYSTEM
@@ -71,6 +74,31 @@ async def export_objects(target: TargetCluster) -> None:
             await in_thread(archive.wait_until_archived, target.directory)
         options = ("--from-archive", url, "--key", f"file:{key}")
         await target.objects.check_export("the archive", *options)
+
+
+async def rehearse_restore(target: TargetCluster) -> int:
+    """Restore the archive while clients write, and check that it has all their earlier writes.
+
+    Return the number of its rows. Raises CannotError.
+    """
+    directory, history = target.directory, list(target.journal.records)
+    leader, status = await target.leader()
+    written_ms = version_ms(Version(bytes.fromhex(status["position"])))
+
+    def is_archived() -> bool:
+        status = ask_status(read_state(directory), target.node(leader))
+        return status is not None and status["archive"]["latest_ms"] > written_ms
+
+    if not await target.until(is_archived, archive.ARCHIVED_SECONDS_MAX):
+        raise CannotError(f"the archive is behind after {archive.ARCHIVED_SECONDS_MAX:g} s")
+    url, restored = bucket_of(directory).as_uri(), directory / "rehearsal"
+    options = ("--key", f"file:{directory / archive.KEY_FILE}", "--no-archive")
+    await in_thread(archive.run_kvp2p, directory, "restore", url, str(restored), *options)
+    with Replica(restored) as replica, replica.store.read() as txn:
+        state = state_of(txn, restored.name, 0)
+    for text in differences_from_history(state, history):
+        target.journal.add_alarm("the restored archive", "A7", text)
+    return len(state.rows)
 
 
 async def lose_all_machines(target: TargetCluster) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.version import CLUSTER_VERSIONS
 from scripts.programs import ROOT
 from scripts.programs.cluster.signals import stop_cluster
 from scripts.programs.other_commits import has_history, read_releases
@@ -84,24 +85,49 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
     assert document["violations"] == []
     assert document["faults"] == dict.fromkeys(kinds, 1)
     assert min(document["edges"].values()) > 0
+    assert document["outbox"]["queued"] >= 2
 
 
 @pytest.mark.long
 @pytest.mark.deadline_s(600)
-async def test_cluster_is_upgraded_from_the_newest_release_with_old_edges_and_clients(
-    directory: Path,
+@pytest.mark.parametrize("release", dict.fromkeys(["0.1.0", [*read_releases()][-1]]))
+async def test_cluster_is_upgraded_under_load_from_the_first_and_the_newest_release(
+    directory: Path, release: str
 ) -> None:
     # A copy without the history can only rehearse the steps, with its own code on both sides.
-    old = ["HEAD", *read_releases()][-1] if has_history() else str(ROOT)
+    old = release if has_history() else str(ROOT)
     kinds = {"kill_gateway": KINDS["kill_gateway"]}
-    document = await run(replace(SMALL, kinds=kinds, edges=2, upgrade_from=old), 1, directory)
+    preset = replace(SMALL, kinds=kinds, edges=3, has_archive=True, has_bucket=True)
+    document = await run(replace(preset, upgrade_from=old), 1, directory)
     assert document["violations"] == []
+    expected = {
+        "old backups restored": 1,
+        "upgrades of members": 5,
+        "roll-backs of members": 2,
+        "new edge behind old edge": 3,
+        "old edge behind new edge": 1,
+        "finalized at cluster version": CLUSTER_VERSIONS.newest,
+        "edges that queued before their first link": 1,
+        "sales passed on by the old edge": 1,
+        "failed reads": 0,
+    }
+    if old == "0.1.0":
+        expected |= {
+            "from cluster version": 1,
+            "early finalize refused": 1,
+            "early queue refused by members": 1,
+            "early queue refused by edges": 1,
+            "old member refused to start": 1,
+        }
     steps = document["upgrade"]
-    assert (steps["upgrades of members"], steps["roll-backs of members"]) == (5, 2)
-    assert (steps["new edge behind old edge"], steps["roll-backs of edges"]) == (2, 1)
-    assert steps["finalized at cluster version"] >= steps["from cluster version"]
+    assert {step: steps.get(step) for step in expected} == expected
+    assert steps["reads with several addresses"] > 10
+    assert steps["rows restored from the old archive"] > 10
+    assert document["archive"]["rows restored"] > 10
+    assert document["outbox"]["applied"] >= 2
     done = document["old_clients"]
     assert min(done["Client writes"], done["command writes"], done["Replica reads"]) >= 5
+    assert "stores too new for the Replica" not in done
 
 
 @pytest.mark.long

@@ -47,6 +47,7 @@ async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
     assert series["cluster", "bucket"]["last"] > 0
     assert {row["verdict"] for row in document["series"]} == {"too short"}
     assert document["counts"]["joins"] == 1
+    assert document["counts"]["queued"] > 0
 
 
 def test_memory_bound_grows_with_the_rate_of_writes() -> None:
