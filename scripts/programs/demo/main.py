@@ -4,7 +4,7 @@ The demo starts three nodes and writes the translations of the pycountry package
 does not lead. It reads every key at every node, and kills the leader for good. Then it shows how
 soon writes go on, and compares everything again. All traffic is encrypted, and so are the disks.
 The demo looks for clear text there. At the end, a shop with three edges is cut off, keeps
-answering, and catches up. Then a bad change of a file stops at the first of two shops.
+answering and selling, and catches up. Then a bad change of a file stops at the first of two shops.
 
 Exit status: 0 everything worked; 1 a step failed or a value differed; 130 interrupted. No process
 keeps running, except with --keep.

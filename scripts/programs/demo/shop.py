@@ -1,4 +1,4 @@
-"""The steps of the demo in which a site of edges is cut off, keeps answering, and catches up.
+"""The steps of the demo in which a site of edges is cut off, keeps selling, and catches up.
 
 They have a cluster of their own, because only links through the fault proxy can be cut. That proxy
 would slow down the earlier steps.
@@ -14,12 +14,13 @@ from typing import Any
 
 import trio
 
-from kvp2p.client import RequestFailed
+from kvp2p import AsyncClient
+from kvp2p.client import KeyIncrement, KeyPut, Queued, RequestFailed
 from scripts.programs.cluster.node_status import POLL_SECONDS, ask_status
 from scripts.programs.cluster.partition import heal, partition
 from scripts.programs.cluster.signals import stop_cluster
 from scripts.programs.cluster.start_nodes import add_edges, start_cluster
-from scripts.programs.cluster.state_file import STATE_FILE, State, read_state
+from scripts.programs.cluster.state_file import STATE_FILE, Node, State, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.demo.output import Summary, console, heading
 from scripts.programs.demo.rollout import show_rollout
@@ -27,7 +28,8 @@ from scripts.programs.demo.steps import CLIENT, WAIT_SECONDS_MAX, StepFailed, in
 from scripts.programs.outcome_client import Acked, OutcomeClient
 
 EDGES = 3
-PRICES, PAYROLL = "prices", "payroll"
+PRICES, PAYROLL, ORDERS = "prices", "payroll", "orders"
+SALES, CENTS = 50, 420  # at each edge, and for each sale
 KEYS = [f"item/{number}" for number in range(100)]
 OLD_PRICE, NEW_PRICE = b"4.20", b"4.50"
 
@@ -63,15 +65,24 @@ class _Shop:
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
             (member,) = (await open_clients(stack, self._state, self._state.nodes, CLIENT)).values()
-            for title in (PRICES, PAYROLL):
+            for title in (PRICES, PAYROLL, ORDERS):
                 await create_namespace(title, [member])
             await _set_prices(member, OLD_PRICE)
+            admin = await stack.enter_async_context(self._client(self._state.nodes[0]))
+            await admin.set_site("shop", read=[PRICES], queue=[ORDERS])
+            seller = {"name": "till", "permissions": ["read", "write"]}
+            token = (await admin.admin("POST", "/tokens", seller))["token"]
             add = partial(add_edges, self._directory, EDGES, [PRICES], site="shop")
             edges = await trio.to_thread.run_sync(add)
             self._edges = await open_clients(stack, self._state, edges, CLIENT)
             await self._show_tree()
             await self._cut_off(member)
+            await in_parallel([partial(self._sell, edge, token) for edge in edges])
             await self._catch_up()
+            await self._check_totals(admin)
+
+    def _client(self, node: Node, token: str | None = None) -> AsyncClient:
+        return AsyncClient(node.data_url, token or self._state.admin_token, ca_file=node.ca_file)
 
     async def _show_tree(self) -> None:
         def has_one_root(statuses: _Statuses) -> bool:
@@ -105,6 +116,30 @@ class _Shop:
         asked = EDGES * len(KEYS)
         self._summary.add(
             "reads at edges that are cut off", f"{answered} of {asked}", good=answered == asked
+        )
+
+    async def _sell(self, edge: Node, token: str) -> None:
+        async with self._client(edge, token) as till:
+            for number in range(SALES):
+                receipt = KeyPut(f"receipt/{edge.name}/{number}", str(CENTS))
+                sale = await till.queue(ORDERS, [receipt, KeyIncrement("cents", CENTS)])
+                if not isinstance(sale, Queued):
+                    raise StepFailed(f"{edge.name} has not queued a sale")
+        console.print(f"  {edge.name} queues {SALES} sales: each is a receipt, and adds to a total")
+
+    async def _check_totals(self, member: AsyncClient) -> None:
+        await self._wait_for(
+            "sent their sales",
+            lambda found: not any(status["outbox"]["waiting"] for status in found.values()),
+        )
+        receipts = len((await member.list_page(ORDERS, "receipt/")).keys)
+        cents = int(await member.get(ORDERS, "cents") or 0)
+        sold = EDGES * SALES
+        console.print(f"  The member has {receipts} receipts, and a total of {cents} cents.")
+        self._summary.add(
+            "sales while the shop was cut off",
+            f"{receipts} of {sold}; {cents} of {sold * CENTS} cents",
+            good=(receipts, cents) == (sold, sold * CENTS),
         )
 
     async def _catch_up(self) -> None:
