@@ -15,6 +15,7 @@ figures:
     flags           evaluations against GETs; from a write until a page in Chromium shows it
     delivery        from a write to the files of `sync`; the undo of a rollout to 200 machines
     edges           1000 edges or sites at one member; waits; thin lines; what an edge costs
+    outbox          a queued write against a PUT; 100 000 of them drain; 200 edges return at once
     history         overwrites with the history of keys, against a node that keeps none
     archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
     bucket          in SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
@@ -69,6 +70,7 @@ from scripts.programs.bench.figures import (
     large_values,
     memory,
     other_checkout,
+    outbox,
     peers,
     propagation,
     repair_bytes,
@@ -93,6 +95,7 @@ FIGURES: dict[str, Measure] = {
     "flags": flags.measure,
     "delivery": delivery.measure,
     "edges": edges.measure,
+    "outbox": outbox.measure,
     "history": history.measure,
     "archive": archive.measure,
     "bucket": bucket.measure,
@@ -113,6 +116,7 @@ FIGURE_OF_PART = (
     dict.fromkeys(bucket.PARTS, "bucket")
     | dict.fromkeys(clients.PARTS, "clients")
     | dict.fromkeys(edges.PARTS, "edges")
+    | dict.fromkeys(outbox.PARTS, "outbox")
 )
 
 
@@ -166,7 +170,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--part",
         action="append",
         choices=FIGURE_OF_PART,
-        help="measure only this part of `bucket`, `clients` or `edges`; may be repeated",
+        help="measure only this part of `bucket`, `clients`, `edges` or `outbox`; may be repeated",
     )
     parser.add_argument(
         "--plot", type=Path, metavar="FILE", help="write the figure `peers` as an SVG image"
@@ -223,6 +227,7 @@ def main() -> int:
             "bucket": partial(bucket.measure, parts=arguments.part),
             "clients": partial(clients.measure, parts=arguments.part),
             "edges": partial(edges.measure, parts=arguments.part),
+            "outbox": partial(outbox.measure, parts=arguments.part),
         }
     document = run(arguments.figures or list(figures), effort, figures)
     print(json.dumps(document, indent=1) if arguments.json else text_of(document))

@@ -118,7 +118,7 @@ def _client(namespace: Namespace) -> Client:
     return Client(f"http://{namespace.address.host}", namespace.address.token)
 
 
-def _with_token(namespace: Namespace, *permissions: str, **limits: object) -> Namespace:
+def with_token(namespace: Namespace, *permissions: str, **limits: object) -> Namespace:
     """Return the namespace with a new token, which may use no other one."""
     address = namespace.address
     wanted = {"name": "bench", "permissions": permissions, "namespaces": [address.namespace]}
@@ -127,7 +127,7 @@ def _with_token(namespace: Namespace, *permissions: str, **limits: object) -> Na
     return namespace._replace(address=address._replace(token=token))
 
 
-def _run(*words: str | Path, at: Namespace | None = None) -> bytes:
+def output_of(*words: str | Path, at: Namespace | None = None) -> bytes:
     """Run a program, and return its output. `at` has the node and the token for a command."""
     env = dict(os.environ)
     if at is not None:
@@ -156,7 +156,7 @@ def _measure_gets(effort: Effort) -> list[Row]:
     ):
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(keys)
-        reader = _with_token(namespace, "read", prefixes=[PREFIX])
+        reader = with_token(namespace, "read", prefixes=[PREFIX])
         job = Job("blocking", f"http://{reader.address.host}", keys, seconds, "bench")
         theirs = Job("redis", f"redis://{servers.HOST}:{redis.port}", keys, seconds)
         timers = {
@@ -179,7 +179,9 @@ def _redis_server() -> str:
 
 
 def _get_us(job: Job, at: Namespace | None = None, python: str | Path = sys.executable) -> float:
-    return float(_run(python, "-m", "scripts.programs.bench.timed_gets", json.dumps(job), at=at))
+    return float(
+        output_of(python, "-m", "scripts.programs.bench.timed_gets", json.dumps(job), at=at)
+    )
 
 
 # --- one command
@@ -190,7 +192,7 @@ def _measure_command(effort: Effort) -> list[Row]:
     with cluster(1) as running:
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(keys)
-        reader = _with_token(namespace, "read", prefixes=[PREFIX])
+        reader = with_token(namespace, "read", prefixes=[PREFIX])
 
         def get_ms() -> float:
             return _processor_ms(*_KVP2P, "get", "bench", KEY % random.randrange(keys), at=reader)
@@ -209,7 +211,7 @@ def _processor_ms(*words: str, at: Namespace | None = None) -> float:
     runs = 3
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     for _ in range(runs):
-        _run(*words, at=at)
+        output_of(*words, at=at)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / runs * 1e3
 
@@ -226,7 +228,7 @@ def _measure_batches(effort: Effort) -> list[Row]:
             effort.show(f"clients: batches, repetition {number + 1}")
             status = status_of(running)
             for_bulk, for_commands = (
-                _with_token(Namespace.create(status, title), "read", "write", prefixes=[PREFIX])
+                with_token(Namespace.create(status, title), "read", "write", prefixes=[PREFIX])
                 for title in (f"bulk-{number}", f"commands-{number}")
             )
             numbers = random.sample(range(1_000_000_000), _keys(effort))
@@ -251,7 +253,7 @@ def _time_commands(namespace: Namespace, numbers: Sequence[int], file: Path) -> 
 
     def seconds_for(command: str, *words: str | Path, keys_after: int) -> float:
         began = time.perf_counter()
-        _run(*_KVP2P, command, name, "--prefix", PREFIX, *words, at=namespace)
+        output_of(*_KVP2P, command, name, "--prefix", PREFIX, *words, at=namespace)
         took_s = time.perf_counter() - began
         _require_keys(command, sum(1 for _ in client.list(name, PREFIX)), keys_after)
         return took_s
@@ -301,9 +303,9 @@ def _measure_gateway(effort: Effort) -> list[Row]:
         for namespace in (first, second):
             namespace.fill(keys, PLAIN_KEY)
         present = _versions(first)
-        prefixed, other = (_with_token(first, "read", prefixes=[PREFIX]) for _ in range(2))
-        rated = _with_token(first, "read", **_RATES)
-        limited = [_with_token(first, "read", prefixes=[PREFIX], **_RATES) for _ in range(2)]
+        prefixed, other = (with_token(first, "read", prefixes=[PREFIX]) for _ in range(2))
+        rated = with_token(first, "read", **_RATES)
+        limited = [with_token(first, "read", prefixes=[PREFIX], **_RATES) for _ in range(2)]
 
         def gets(*at: Namespace, template: Template = templates.PLAIN_GET) -> Iterator[bytes]:
             each = [template.requests(place.address, random_numbers(keys)) for place in at]

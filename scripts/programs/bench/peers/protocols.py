@@ -58,8 +58,9 @@ def _delimited(start: bytes, end: bytes) -> Callable[[bytes], bool]:
 _CONTENT_LENGTH = re.compile(rb"ontent-[Ll]ength: (\d+)\r")
 
 
-def http(requests: Iterator[bytes], body_bytes_min: int = 0) -> Conversation:
-    """Requests whose responses must have the status 200, and at least `body_bytes_min`."""
+def http(requests: Iterator[bytes], body_bytes_min: int = 0, status: int = 200) -> Conversation:
+    """Requests whose responses must have this status, and at least `body_bytes_min`."""
+    start = b"HTTP/1.1 %d" % status
 
     def is_complete(data: bytes) -> bool:
         head_bytes = data.find(b"\r\n\r\n") + 4
@@ -67,7 +68,7 @@ def http(requests: Iterator[bytes], body_bytes_min: int = 0) -> Conversation:
             return False
         length = _CONTENT_LENGTH.search(data, 0, head_bytes)
         body_bytes = int(length[1]) if length else -1
-        if body_bytes < body_bytes_min or not data.startswith(b"HTTP/1.1 200"):
+        if body_bytes < body_bytes_min or not data.startswith(start):
             raise WrongResponseError(data[:600].decode("utf-8", "replace"))
         return len(data) >= head_bytes + body_bytes
 
