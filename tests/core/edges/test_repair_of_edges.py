@@ -10,7 +10,7 @@ from kvp2p.core.data.operations import Delete, RenameNamespace
 from kvp2p.core.data.row import row_chunks
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.events import Resync
-from kvp2p.core.edges.messages import Part, PartRequest, RangeDelta, decode_signed
+from kvp2p.core.edges.messages import Part, PartRequest, RangeDelta, Slice, decode_signed
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.member.events import PersistFailed
 from kvp2p.store.checks.consistency import StoreCheck
@@ -112,6 +112,19 @@ def test_damaged_chunk_of_a_replaced_value_is_not_awaited() -> None:
     world.put(b"large", b"small now")
     edge.machine.state.damaged_chunks[row_chunks(edge_row(edge))[0]] = (MENU, b"large")
     assert_gets_repaired(world, edge)
+
+
+def test_finished_repair_of_a_chunk_does_not_begin_again_at_the_next_start() -> None:
+    world, edge = damaged_edge(damage_chunk)
+    world.member.filter = lambda _, message: None if isinstance(message, Slice) else message
+    edge.handle(Resync())
+    world.run(3)  # the recount still lacks the chunk
+    world.member.filter = lambda _, message: message
+    assert_gets_repaired(world, edge)
+    world.run(5)
+    edge.stop()
+    edge.start()
+    assert not edge.machine.repair.is_running
 
 
 def edge_row(edge: EdgeNode) -> bytes:

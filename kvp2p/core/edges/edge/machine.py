@@ -98,7 +98,7 @@ class EdgeMachine:
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state, self.links)
         self.values = MissFetcher(state, self.links)
-        self.repair = EdgeRepair(state, self.tree, is_due=summary.is_recounting)
+        self.repair = EdgeRepair(state, self.tree, is_due=summary.state.is_recounting)
         self.callers = CallerRequests(state, self.links, self.tree.kept)
         self.outbox = Outbox(state, self.callers, summary.outbox, outbox_bytes_max)
         self.uplink = SlowUplink(state, self.links)

@@ -8,6 +8,9 @@ Decides: when a different state hash starts a repair, and its steps. They are th
 3. *Recount*, to check the chunks of the rows that have come back.
 4. *Fetch* the chunks that the recount has found damaged.
 
+Only a count that misses no chunk removes the mark that begins a repair at each start. So the edge
+may count once more, when it has all its large values.
+
 Keeps true: a repair goes on after a restart, or when a full disk has room again.
 """
 
@@ -34,7 +37,7 @@ _DIFFERS: Final = "its state hash differs from that of a member"
 class _RepairStep(Enum):
     NONE = auto()
     DUE = auto()
-    STORING = auto()  # one of the two counts
+    STORING = auto()  # one of the counts
     COPYING = auto()
     FETCHING = auto()
 
@@ -48,6 +51,7 @@ class EdgeRepair:
         self.rows = 0
         self._step = _RepairStep.DUE if is_due else _RepairStep.NONE
         self._snapshots = self._part_rows = 0  # the counters when the copy began
+        self._is_still_marked = False
         self._expected: Delta | None = None  # the last one with a digest, until it is stored
         self._repair_at_ns = self._patience_ns = 0  # 0 while the state hash is the member's
 
@@ -115,6 +119,11 @@ class EdgeRepair:
         elif step is _RepairStep.FETCHING and not state.damaged_chunks:
             self._step = _RepairStep.NONE
             state.notice("repaired", "warning", rows=state.counters.part_rows - self._part_rows)
+            self._is_still_marked = state.store.is_recounting
+        elif step is _RepairStep.NONE and self._is_still_marked and not state.store.pending.since:
+            self._step = _RepairStep.STORING
+            self._is_still_marked = False
+            state.persist(RecountBatch(), self._end)
 
     def _copy(self, _: EdgeResult) -> None:
         counters = self.state.counters
@@ -125,3 +134,6 @@ class EdgeRepair:
 
     def _fetch(self, _: EdgeResult) -> None:
         self._step = _RepairStep.FETCHING
+
+    def _end(self, _: EdgeResult) -> None:
+        self._step = _RepairStep.NONE

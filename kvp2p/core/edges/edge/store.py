@@ -174,6 +174,7 @@ class EdgeStoreState(NamedTuple):
     awaits_chunks: bool
     first_garbage: Purge
     has_lost_rows: bool
+    is_recounting: bool
     held_back: HeldBack
     fetching: Fetching
 
@@ -200,7 +201,6 @@ class EdgeSummary(NamedTuple):
     state: EdgeStoreState
     clock_offset_ms: int
     revocations: tuple[KeyedRow, ...]
-    is_recounting: bool
     deltas: tuple[KeptDelta, ...]
     outbox: OutboxState
 
@@ -215,7 +215,6 @@ def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
         state=_state(txn.ignoring_losses()),
         clock_offset_ms=txn.clock_offset_ms,
         revocations=(*revoked,),
-        is_recounting=txn.recount is not None,
         deltas=tuple(txn.kept_deltas()),
         outbox=outbox_state(txn),
     )
@@ -334,6 +333,7 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
             next((index_key for index_key, _ in txn.expiring()), b"\xff" * EXPIRY_KEY_BYTES),
         ),
         has_lost_rows=bool(txn.lost_ranges),
+        is_recounting=txn.recount is not None,
         held_back=held_back_in(txn),
         fetching=fetching_in(txn),
     )
