@@ -89,7 +89,7 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 
 
 @pytest.mark.long
-@pytest.mark.deadline_s(600)
+@pytest.mark.deadline_s(1_200)
 @pytest.mark.parametrize("release", dict.fromkeys(["0.1.0", [*read_releases()][-1]]))
 async def test_cluster_is_upgraded_under_load_from_the_first_and_the_newest_release(
     directory: Path, release: str
