@@ -129,7 +129,7 @@ class Nodes:
         return response
 
     def ask_outbox(self, method: str, rest: str) -> Plan[Response]:
-        """Send a request to /outbox plus `rest`. Members, and edges without the write, pass."""
+        """Send a request to /outbox plus `rest`. Skip members, and edges without the write."""
         rounds = Rounds(self, self.retry_s, self.queuing)
         return self.ask(method, f"/outbox{rest}", is_write=method != "GET", rounds=rounds)
 

@@ -159,7 +159,7 @@ class SteadyUse:
             await trio.sleep_until(min(until, trio.current_time() + QUEUE_EVERY / self.rate))
         self.counts["queued"] += queued
         with trio.move_on_after(DRAIN_SECONDS_MAX):
-            while (total := await self._count_if_drained(edge, key)) is None:  # noqa: ASYNC110  no event
+            while (total := await self._count_if_drained(edge, key)) is None:  # noqa: ASYNC110  it polls another process
                 await trio.sleep(0.2)
             if not queued <= total <= possible:
                 self.failures.append(f"O1, O2: {key} is {total}, not {queued} to {possible}")

@@ -270,7 +270,7 @@ class LocalQueueWrite(ArrayStruct, frozen=True, tag=18):
     replaces: WriteIdField | None = None
 
     def check(self) -> None:
-        """Check all that a member would check. Such a write would block the queue."""
+        """Refuse a write that no member would take, because it would block the queue."""
         check_write(self.entry.operations)
         check_queued(self.entry.operations)
         if not 0 < self.entry.size <= WRITE_BYTES_MAX - OUTBOX_ROW_BYTES_MAX:

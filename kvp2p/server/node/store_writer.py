@@ -46,7 +46,7 @@ class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
     All batches that are queued while one transaction runs share the next transaction, so that they
     need only one sync of the disk (group commit). `on_results` gets the tickets and results of one
     transaction. It runs on the trio thread, as `submit` does. `apply` is `apply_batch` on a member,
-    and `apply_edge_batch` on an edge.
+    and `apply_store_batch` on an edge.
 
     * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
     * If the batches of a transaction do not fit into the store, each batch gets a transaction of

@@ -272,7 +272,7 @@ class Links:
         # An edge with neighbours waits longer: it is enough that one of them gets through.
         longest_ns = _BACKOFF_NS_MAX * (1 + len(state.open_links(to_members=False)))
         if state.has_queued_writes and state.upstream is not None:
-            longest_ns = _BACKOFF_NS_MAX  # one has got through, but these need a link of their own
+            longest_ns = _BACKOFF_NS_MAX  # a neighbour's link cannot carry the queued writes
         doublings = min(max(0, self._attempts - 3), 10)
         wait_ns = min(_NEXT_DIAL_NS << doublings, longest_ns)
         wait_ns = state.jitter(wait_ns) if doublings else wait_ns

@@ -87,6 +87,7 @@ class Outbox:
         return problems
 
     def on_request(self, event: QueueWrite | DropWrite) -> None:
+        """Take a caller's request. Its Reply follows the sync, unless it is refused at once."""
         self._open_requests += 1
         if self._open_requests > EDGE_WRITES_MAX:
             self._reply(event.request, _OVERLOADED)

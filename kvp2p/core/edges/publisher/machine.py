@@ -3,7 +3,8 @@
 Decides: who may have a link, what it gets, and in which order requests are served.
 Keeps true
 * E3: an edge gets only the stream of its site. Its link closes when its rights change.
-* E7: nothing that an edge sends changes the store, except its address and its callers' writes.
+* E7: nothing that an edge sends changes the store, except its address, its callers' writes, and the
+  progress of its outbox.
 * Each delta of a stream is signed once, however many edges get it. New deltas are sent before each
   request that reads much, and such requests take turns.
 In and out: `handle(event, now, txn) -> effects`. It only reads the store, as a gateway does. So it

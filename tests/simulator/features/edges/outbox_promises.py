@@ -175,7 +175,7 @@ class OutboxPromises:
         if size != txn.outbox_totals.size or size > edge.outbox_bytes_max:
             yield Problem("I9", f"has {size} queued bytes, and counts {txn.outbox_totals.size}")
         directory = self.directories[edge.store]
-        # If damage has hit the id of a write, an entry with another id stands for it.
+        # A salvage replaces a write whose id is damaged by an empty entry with a new id.
         stand_ins = {id_ for id_, entry in entries.items() if not entry.operations}
         stand_ins -= {write.id for write in directory}
         for write, before in list(directory.items()):
