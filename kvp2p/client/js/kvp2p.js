@@ -283,7 +283,7 @@ export class Client {
     await this.#askOutbox({ method: "DELETE", path: writePath(id), isWrite: true }, signal);
   }
 
-  // Members, and edges without the write, pass. The answer of an edge says more than a member's.
+  // Skip members, and edges without the write. If all fail, prefer the error of an edge.
   async #askOutbox(request, signal) {
     let notFound = null;
     const attempt = (node) =>

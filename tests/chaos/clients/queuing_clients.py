@@ -174,7 +174,7 @@ class QueuingClients:
         with trio.move_on_after(READY_SECONDS):
             while await self._sell(edge) != QUEUED:  # noqa: ASYNC110  it retries
                 await trio.sleep(RETRY_SECONDS)
-            while (page := await self._page(edge))["summary"]["waiting"]:  # noqa: ASYNC110  no event
+            while (page := await self._page(edge))["summary"]["waiting"]:  # noqa: ASYNC110  it polls another process
                 await trio.sleep(RETRY_SECONDS)
             writes = page["writes"]
             while page["cursor"]:
