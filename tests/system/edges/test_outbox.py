@@ -11,7 +11,11 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from kvp2p.core.data.edges import sessions_key
+from kvp2p.core.data.row import is_value
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX
+from kvp2p.store.reads.replica import Replica
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
 from tests.waiting import wait_until
 
@@ -229,6 +233,44 @@ def test_retry_after_a_swap_goes_to_the_namespace_that_has_the_title_now(shop: Q
     wait_until(lambda: shop.till.ask("GET", "/v1/menu-day/new").status == 200)
     shop.settled(shop.queue("POST", f"{address}/retry"))
     assert shop.value("menu-day/soup") == b"4"
+
+
+def test_undone_write_is_not_applied_again_from_a_copy_that_is_put_back(
+    shop: QueuingShop, tmp_path: Path
+) -> None:
+    till, member = shop.till, shop.cluster.member
+    before = str(shop.cluster.admin.put("menu", "undone", b"10"))
+    member.stop()
+    undone = shop.increment("undone")
+    till.stop()
+    shutil.copytree(till.directory / "store", tmp_path / "store")
+    member.start()
+    till.start()
+    shop.settled(undone)
+    assert shop.value("menu/undone") == b"11"
+    till.stop()
+
+    done = member.command("undo", "menu", "--prefix", "undone", "--to", before, "--yes")
+    assert done.returncode == 0, done.stderr
+    shutil.copytree(tmp_path / "store", till.directory / "store", dirs_exist_ok=True)
+    till.start()
+    shop.settled(shop.queue("POST", "/v1/menu", [{"op": "increment", "key": "undone", "by": 5}]))
+    assert shop.settled(undone)["state"] == "applied"
+    assert shop.value("menu/undone") == b"15"
+
+
+def test_cluster_drops_the_sessions_of_a_removed_edge(shop: QueuingShop) -> None:
+    def has_sessions() -> bool:
+        with Replica(shop.cluster.member.directory) as replica, replica.store.read() as txn:
+            row = txn.row(SYSTEM_NAMESPACE, sessions_key("kiosk"))
+            return row is not None and is_value(row)
+
+    kiosk = shop.cluster.add_edge("kiosk", site="till")
+    assert kiosk.ask("PUT", "/v1/menu/kiosk", b"open", **ASYNC).status == 202
+    wait_until(has_sessions)
+    kiosk.stop()
+    shop.cluster.admin.admin("DELETE", "/edges/kiosk")
+    assert not has_sessions()
 
 
 def test_request_of_an_older_client_keeps_the_right_to_queue(shop: QueuingShop) -> None:
