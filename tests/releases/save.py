@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvp2p import Client, Replica
-from kvp2p.client import KeyInfo
+from kvp2p.client import KeyIncrement, KeyInfo, KeyPut, Queued
 from kvp2p.core.limits import CHUNK_BYTES, INLINE_VALUE_BYTES_MAX
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
@@ -71,6 +71,7 @@ class SavedCluster:
             "keys": self.keys,
             "held_by_edges": ["menu", "pictures", "features"],
             "requests": [],
+            "outboxes": {name: {} for name in EDGES},
         }
 
     def _start(self, name: str) -> Served:
@@ -82,7 +83,7 @@ class SavedCluster:
         return node
 
     def add_nodes(self) -> None:
-        self.admin.set_site("shop", read=["features", "pictures"], write=["menu"])
+        self.admin.set_site("shop", read=["features", "pictures"], write=["menu"], queue=["orders"])
         self.admin.set_site("sensors", write_only=["readings-*"])
         self.expected["sites"] = {
             "sensors": [[], [], ["readings-*"]],
@@ -114,7 +115,7 @@ class SavedCluster:
         admin = self.admin
         ids = {
             title: admin.create_namespace(title).id
-            for title in ("menu", "pictures", "features", "office")
+            for title in ("menu", "pictures", "features", "office", "orders")
         }
         admin.admin("PUT", "/bucket", {"url": OBJECT_URLS["bucket"]})
         for title in ("pictures", "office"):
@@ -207,6 +208,47 @@ class SavedCluster:
         for name in MEMBERS:
             make_backup(self.folder / name, self.folder / f"{name}.backup")
 
+    def queue(self, state: str, *operations: KeyPut | KeyIncrement) -> None:
+        """Queue a write at each edge, and note the state in which it must end."""
+        for name in EDGES:
+            with self.nodes[name].client() as client:
+                queued = client.queue("orders", operations)
+            assert isinstance(queued, Queued)
+            self.expected["outboxes"][name][queued.id] = state
+
+    def wait_for_outboxes(self) -> None:
+        wait_until(
+            lambda: not any(self.nodes[name].status()["outbox"]["waiting"] for name in EDGES)
+        )
+
+    def fill_outboxes(self) -> None:
+        """Leave a write of each kind at the edges. Each has its own digit of one counter."""
+        self.queue("applied", KeyIncrement("cents", 1))
+        self.queue("rejected", KeyPut("absent", "", if_exists=True), KeyIncrement("cents", 10))
+        self.wait_for_outboxes()
+
+        # The leader applies this one, but the saved edges have lost the answer.
+        self._run_only(*EDGES)
+        self.queue("applied", KeyIncrement("cents", 100))
+        self._run_only()
+        files = [self.folder / name / "store/data.mdb" for name in EDGES]
+        copies = {file: file.read_bytes() for file in files}
+        self._run_only(*MEMBERS, *EDGES)
+        self.wait_for_outboxes()
+        self._run_only()
+        for file, content in copies.items():
+            file.write_bytes(content)
+
+        self._run_only(*EDGES)
+        self.queue("applied", KeyIncrement("cents", 1_000))  # the leader has never seen this one
+        self.expected["queued_cents"] = 1_101 * len(EDGES)
+
+    def _run_only(self, *names: str) -> None:
+        for node in self.nodes.values():
+            node.stop()
+        for name in names:
+            self.nodes[name].start()
+
 
 def _settings(name: str) -> dict[str, object]:
     settings = {"host": HOST, **saved_files.new_ports(), "gateways": 1}
@@ -252,6 +294,7 @@ def _run_cluster() -> tuple[bytes, dict[str, Any]]:
             cluster.write_after_the_archive()
             cluster.add_tokens()
             cluster.make_copies()
+            cluster.fill_outboxes()
         for node in cluster.nodes.values():
             with Replica(node.directory) as replica:
                 assert replica.get("menu", "last") == b"write"

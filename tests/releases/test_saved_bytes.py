@@ -67,6 +67,12 @@ class Saved(NamedTuple):
             assert answer.status == asked["status"], (asked, answer)
             assert asked.get("has", "").encode() in answer.body, (asked, answer)
 
+    def assert_outbox_drains(self, edge: Served) -> None:
+        states = self.expected["outboxes"][edge.directory.name]
+        wait_until(lambda: not edge.status()["outbox"]["waiting"])
+        with edge.client() as client:
+            assert {write: client.queued_write(write).state for write in states} == states
+
 
 @pytest.fixture(params=RELEASES)
 def release(request: pytest.FixtureRequest) -> str:
@@ -160,6 +166,11 @@ def test_members_and_edges_start_from_their_stores_and_go_on(saved: Saved) -> No
         with edge.client() as client:
             client.delete("menu", "new")
             saved.assert_keys(client, saved.expected["held_by_edges"])
+    if "outboxes" in saved.expected:  # since 0.2.0
+        for edge in edges:
+            saved.assert_outbox_drains(edge)
+        total = members[0].ask("GET", "/v1/orders/cents", KV_Consistency="linearizable")
+        assert int(total.body) == saved.expected["queued_cents"]
 
 
 @pytest.mark.long
