@@ -150,12 +150,18 @@ class OutboxClients:
 
 
 def _marked(operations: tuple[Put | Delete, ...], number: int) -> tuple[Put | Delete, ...]:
-    """Put the number of a write into its metadata, or into the key of a leading delete."""
+    """Put the number of a write into its metadata and value, or into the key of a leading delete.
+
+    The checker of the bucket would take a long value that is written twice for a move.
+    """
     marked = list(operations)
     for index, operation in enumerate(operations):
-        if isinstance(operation, Put):
-            mark = INCREMENT_MARK if operation.is_increment else b'{"queued":'
-            marked[index] = structs.replace(operation, metadata=b"%s%d}" % (mark, number))
+        if isinstance(operation, Put) and operation.is_increment:
+            marked[index] = structs.replace(operation, metadata=b"%s%d}" % (INCREMENT_MARK, number))
+        elif isinstance(operation, Put):
+            value = b"q%05d%b" % (number - _WRITES_FROM, operation.value[6:])
+            metadata = b'{"queued":%d}' % number
+            marked[index] = structs.replace(operation, value=value, metadata=metadata)
         elif index == 0:
             marked[index] = structs.replace(operation, key=b"absent %d" % number)
     return tuple(marked)
