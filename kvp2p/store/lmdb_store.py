@@ -79,7 +79,7 @@ class LmdbStore:
         self.decoded: Decoded = {}  # all read transactions share this cache
         # The number of the last write transaction of this store, and its cache. Both are in one
         # attribute, so that a thread that has just committed cannot mix them with those of another.
-        self._cache: tuple[int, WriteCache] | None = None
+        self._cache: tuple[int, WriteCache] | None = None  # for the transaction with this number
         self._is_closed = False
         self._keys = DataKeys(environment.directory.parent)
 
@@ -289,7 +289,7 @@ class LmdbStore:
                 # leaves its number to the next one.
                 number = transaction.id()
                 last, self._cache = self._cache, None
-                cache = last[1] if last is not None and number - last[0] in (0, 1) else None
+                cache = last[1] if last is not None and last[0] == number else None
                 tables = self.tables(transaction)
                 if isinstance(tables, EncryptedTables):
                     tables.begin_writing()
@@ -303,7 +303,7 @@ class LmdbStore:
                 cache = writer.flush()
                 is_open = False  # a failed commit also ends the transaction
                 transaction.commit()
-                self._cache = number, cache
+                self._cache = (number + 1 if tables.has_changes else number), cache
             finally:
                 if is_open:
                     transaction.abort()

@@ -40,14 +40,18 @@ class DamagedRecord(NamedTuple):
 
 
 class LmdbTables:
-    """`WritableTables` on LMDB. Each method may raise StoreCorrupt."""
+    """`WritableTables` on LMDB. Each method may raise StoreCorrupt.
 
-    __slots__ = ("_environment", "_handles", "_transaction")
+    `has_changes` is True after a put or a delete has changed a table.
+    """
+
+    __slots__ = ("_environment", "_handles", "_transaction", "has_changes")
 
     def __init__(self, transaction: lmdb.Transaction[bytes], environment: Environment) -> None:
         self._transaction = transaction
         self._environment = environment
         self._handles = environment.tables
+        self.has_changes = False
 
     def _damage(self, table: str, what: str = "does not match its checksum") -> StoreCorrupt:
         directory = self._environment.directory
@@ -146,6 +150,7 @@ class LmdbTables:
         # were passed by name, this alone would take a third of the time of the call.
         stored = with_checksums(table, key, value)
         self._transaction.put(key, stored, True, True, False, self._handles[table])
+        self.has_changes = True
 
     def put_many(self, table: str, items: Sequence[tuple[bytes, bytes]]) -> None:
         cursor = self._cursor(table)
@@ -158,11 +163,13 @@ class LmdbTables:
             else:  # with `append`, LMDB needs no search and fills each page
                 cursor.put(key, with_checksums(table, key, value), True, True, True)
                 last = key
+                self.has_changes = True
 
     def delete(self, table: str, key: bytes) -> None:
         cursor = self._cursor(table)
         if self._seek(table, cursor, key):
             cursor.delete()
+            self.has_changes = True
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         for key in keys:

@@ -263,6 +263,16 @@ def test_writer_sees_a_commit_by_another_process(directory: Path) -> None:
             assert (writer.log_start, writer.tail.last) == (at(1), at(5))
 
 
+def test_writer_sees_another_commit_after_a_transaction_without_changes(directory: Path) -> None:
+    with LmdbStore.open(directory) as store, LmdbStore.open(directory) as other:
+        with store.write() as writer:
+            assert writer.clock_offset_ms == 0
+        with other.write() as writer:
+            writer.set_clock_offset_ms(5)
+        with store.write() as writer:
+            assert writer.clock_offset_ms == 5
+
+
 def test_store_that_a_process_opens_twice_is_shared(directory: Path, make_row: MakeRow) -> None:
     writing = LmdbStore.open(directory)
     reading = LmdbStore.open(directory, readonly=True)

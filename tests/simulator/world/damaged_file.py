@@ -63,9 +63,8 @@ class DamagedFile:
         if is_encrypted:
             encrypt_with_a_new_key(self.store)
         self._format = format_in(intact.tables).version
-        # `write` would keep a cache of the empty store, if this transaction changes nothing.
-        with self.store.begin(write=True) as transaction:
-            begin_upgrade(self.store.tables(transaction), self._format)
+        with self.store.write() as writer:
+            begin_upgrade(writer.tables, self._format)
         with self.store.begin(write=True) as transaction:
             tables = self.store.tables(transaction)
             for name in known_tables(self._format):
