@@ -438,6 +438,31 @@ def test_member_that_is_left_in_the_old_epoch_does_not_make_an_edge_unready(seed
     assert not edge.noticed("edge_refused")
 
 
+def test_batch_from_before_a_rewind_does_not_make_the_edge_ready(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    backup = world.store.copy()
+    world.put(b"lost")
+    world.run(3)
+    assert not edge.machine.unready_reason()
+    begin_epoch(world, backup)
+    world.run_until(edge.machine.unready_reason, 60)
+    handle = edge.handle
+
+    def handle_with_a_busy_disk(event: events.EdgeEvent) -> None:
+        if isinstance(event, events.Arrived) and isinstance(event.message, Renewal):
+            edge.machine.state.store_enrolment()
+        handle(event)
+        assert edge.machine.unready_reason() or edge.value(b"lost") is None
+
+    monkeypatch.setattr(edge, "handle", handle_with_a_busy_disk)
+    world.write(Put(SYSTEM_NAMESPACE, REWIND_KEY, NEW_EPOCH.hex().encode()))
+    world.run_until(edge.has_same_rows, 40)
+
+
 def test_member_of_an_earlier_epoch_cannot_rewind_an_edge_with_an_old_permission() -> None:
     world = World()
     world.write(Put(SYSTEM_NAMESPACE, REWIND_KEY, FIRST_EPOCH.hex().encode()))

@@ -22,7 +22,13 @@ from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.data.unknown_fields import needs_upgrade
 from kvp2p.core.edges.connection import MS, NEVER, Allowance
 from kvp2p.core.edges.edge.clock import EdgeClock
-from kvp2p.core.edges.edge.store import EdgeBatch, EdgeResult, EdgeSummary, EnrolmentBatch
+from kvp2p.core.edges.edge.store import (
+    EdgeBatch,
+    EdgeResult,
+    EdgeSummary,
+    EnrolmentBatch,
+    RewindBatch,
+)
 from kvp2p.core.edges.events import EdgeEffect, LinkId, StoreBatch, Transmit
 from kvp2p.core.edges.messages import EdgeCertificate, EdgeMessage, PartRequest, decode_signed
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
@@ -86,6 +92,7 @@ class EdgeLink:
 class _Storing:
     on_stored: Callable[[EdgeResult], None] | None
     size: int
+    is_rewind: bool
 
 
 @dataclass(slots=True)
@@ -187,7 +194,7 @@ class EdgeState:
     ) -> None:
         """Store a batch. `on_stored` is called after its last transaction, unless one fails."""
         self._tickets += 1
-        self.storing.append(_Storing(on_stored, size))
+        self.storing.append(_Storing(on_stored, size, isinstance(batch, RewindBatch)))
         self.storing_bytes += size
         self.effects.append(StoreBatch(self._tickets, batch))
 
@@ -206,7 +213,11 @@ class EdgeState:
         done = self.storing.popleft()
         self.storing_bytes -= done.size
         before_ms = self.store.progress.current_ms
-        self.store = result.state
+        # The result of an earlier batch must not bring back the data that a rewind will drop.
+        awaits_rewind = not self.store.bootstrapped and any(
+            later.is_rewind for later in self.storing
+        )
+        self.store = result.state._replace(bootstrapped=False) if awaits_rewind else result.state
         self.counters.part_rows += result.changed_rows
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:
             self.damaged_chunks[chunk] = row_key
