@@ -203,7 +203,7 @@ def import_file(
             counts["first"] = changes.first()
             if fails_on_difference and changes.kinds:
                 message = f"the import would change {counted(len(changes.kinds), 'key')}"
-                raise Failure(NOT_WELL, "differs", message, DRY_RUN_REMARK, counts)
+                raise Failure(NOT_WELL, "keys_differ", message, DRY_RUN_REMARK, counts)
             report(session, counts, DRY_RUN_REMARK)
             return
         if replaces and (gone := changes.keys_of("delete")):

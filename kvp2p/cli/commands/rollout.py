@@ -288,11 +288,11 @@ def _unfinished_on_errors(first: str) -> Iterator[None]:
         yield
     except StageLost as error:
         advice = "If that command was --continue or --undo, it now finishes the rollout."
-        raise Failure(UNFINISHED, "taken_over", str(error), advice) from error
+        raise Failure(UNFINISHED, "rollout_taken_over", str(error), advice) from error
     except (KeyboardInterrupt, Failure, RequestFailed, OutcomeUnknown) as error:
         message = f"the rollout is unfinished: {str(error) or 'interrupted'}"
         advice = (isinstance(error, Failure) and error.advice) or _take_over_advice(first)
-        raise Failure(UNFINISHED, "unfinished", message, advice) from error
+        raise Failure(UNFINISHED, "rollout_unfinished", message, advice) from error
     finally:
         signal.signal(signal.SIGTERM, before)
 
@@ -338,7 +338,9 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
     if files is None:
         return f"The rollout is {steps.undo(unreachable)}."
     if steps.has_phase(StagePhase.UNDOING, StagePhase.UNDONE):
-        return Failure(UNDONE, "undone", f"the rollout had failed before. It is {steps.undo()}")
+        return Failure(
+            UNDONE, "rollout_undone", f"the rollout had failed before. It is {steps.undo()}"
+        )
     try:
         steps.advance(files)
     except (StageFailed, Failure, RequestFailed, OutcomeUnknown) as error:
@@ -349,8 +351,12 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
         outcome = steps.undo()
         document: dict[str, object] = {"details": details}
         if all(result.state == "untouched" for result in steps.results.values()):
-            return Failure(REFUSED, "not_begun", f"no stage has changed. {error}", "", document)
+            return Failure(
+                REFUSED, "rollout_not_begun", f"no stage has changed. {error}", "", document
+            )
         first = "".join(details[:1]) + (f" (and {len(details) - 1} more)" if details[1:] else "")
-        return Failure(UNDONE, "undone", f"the rollout is {outcome}. {error}", first, document)
+        return Failure(
+            UNDONE, "rollout_undone", f"the rollout is {outcome}. {error}", first, document
+        )
     steps.finish()
     return "The rollout is complete."

@@ -111,9 +111,9 @@ class _Environment:
             while not self._update():
                 if time.monotonic() >= deadline:
                     message = f"gave up after {timeout_s} s: {self._waiting}"
-                    raise Failure(REFUSED, "no_state", message)
+                    raise Failure(REFUSED, "keys_unavailable", message)
         except StateRefused as error:
-            raise Failure(NOT_WELL, "state_refused", str(error)) from error
+            raise Failure(NOT_WELL, "keys_refused", str(error)) from error
 
     def follow(self) -> None:
         while True:
@@ -169,7 +169,9 @@ def _replace_process(program: list[str], variables: dict[str, str]) -> NoReturn:
 
 
 def _not_started(program: list[str], error: OSError) -> Failure:
-    return Failure(NOT_STARTED, "not_started", f"cannot start {program[0]}: {error.strerror}")
+    return Failure(
+        NOT_STARTED, "program_not_started", f"cannot start {program[0]}: {error.strerror}"
+    )
 
 
 class _RestartedProgram:

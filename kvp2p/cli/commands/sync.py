@@ -176,7 +176,7 @@ def _sync_once(syncer: Syncer, reporter: Reporter | None, timeout_s: int) -> Non
         reporter.send(report)
     if syncer.tried is None:
         why = report.waiting or "the keys change faster than they can be read"
-        raise Failure(REFUSED, "no_state", f"gave up after {timeout_s} s: {why}")
+        raise Failure(REFUSED, "keys_unavailable", f"gave up after {timeout_s} s: {why}")
     if report.refused:
         advice = "Correct the keys or the command, and run it again."
-        raise Failure(NOT_WELL, "state_refused", "the state of the keys was refused", advice)
+        raise Failure(NOT_WELL, "keys_refused", "the state of the keys was refused", advice)
