@@ -75,7 +75,13 @@ def _add_struct(facts: Facts, kind: inspect.StructType, subject: str) -> None:
     for at, field in enumerate(kind.fields):
         place = f"item {at}" if kind.array_like else field.encode_name
         if place:  # a field without a key is not stored
-            has_default = field.default not in (msgspec.NODEFAULT, msgspec.UNSET)
+            # The default of a Struct that may grow would grow with it. Its fields have their own.
+            may_grow = (
+                isinstance(field.type, inspect.StructType)
+                and field.type.array_like
+                and not field.type.forbid_unknown_fields
+            )
+            has_default = field.default not in (msgspec.NODEFAULT, msgspec.UNSET) and not may_grow
             default = repr(msgspec.to_builtins(field.default)) if has_default else None
             own = facts.add(subject, place, required=field.required, default=default)
             _add(facts, field.type, own)
