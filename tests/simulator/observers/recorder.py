@@ -151,11 +151,12 @@ class Recorder:
         self.ledger = CommitLedger()
         self.damaged: Host | None = None  # a fault has damaged its rows
         self.last_leader: Host | None = None
-        # by version: the operations of the queued writes that leaders have accepted
+        # by version: the operations of the queued writes that have reached a disk
         self.from_outboxes: dict[Version, list[Requested]] = {}
         self._schedule = schedule
-        # by position: the entries that leaders have made, and that no disk has yet
-        self._judged: dict[Version, tuple[LogEntry, list[Issued]]] = {}
+        # by position: the entries that leaders have made, and that no disk has yet. A leader whose
+        # disk is full uses their versions again. The set has the versions of queued writes
+        self._judged: dict[Version, tuple[LogEntry, list[Issued], set[Version]]] = {}
         self._terms: dict[EpochId, int] = {}  # the latest term of each epoch
         # by process: the term and the time of the latest heartbeat of a healthy leader
         self._heard: dict[tuple[str, int], tuple[int, int]] = {}
@@ -249,6 +250,9 @@ class Recorder:
                 self.history += [
                     replace(record, at_ns=self._schedule.now_ns) for record in judged[1]
                 ]
+                for record in judged[1]:
+                    if (version := Version(bytes.fromhex(record.version))) in judged[2]:
+                        self.from_outboxes.setdefault(version, []).append(record.operation)
 
     def on_handled(self, host: Host, event: Event, effects: Sequence[Effect]) -> None:
         """Check a machine after an event, and remember what its leader has accepted."""
@@ -295,17 +299,15 @@ class Recorder:
                 operation_versions(outcome.version, write), write, strict=True
             )
         ]
-        for version, queued in _accepted_from_outboxes(event, {at for at, _ in accepted}):
-            self.from_outboxes.setdefault(version, []).append(queued)
-            accepted.append((version, queued))
-        accepted.sort(key=lambda pair: pair[0])
+        queued = list(_accepted_from_outboxes(event, {at for at, _ in accepted}))
+        accepted = sorted([*accepted, *queued], key=lambda pair: pair[0])
         for entry in entries:
             issued = [
                 Issued(0, host.name, version.hex(), operation, group.wall_ms, host.disk.generation)
                 for version, operation in accepted
                 if entry.after < version <= entry.position
             ]
-            self._judged[entry.position] = (entry, issued)
+            self._judged[entry.position] = (entry, issued, {at for at, _ in queued})
 
     def _on_received(
         self, host: Host, shared: SharedState, event: Received, effects: Sequence[Effect]
