@@ -276,8 +276,15 @@ def test_cluster_drops_the_sessions_of_a_removed_edge(shop: QueuingShop) -> None
 def test_request_of_an_older_client_keeps_the_right_to_queue(shop: QueuingShop) -> None:
     older = {"read": ["secrets"], "write_only": ["sales"]}
     assert shop.cluster.admin.admin("PUT", "/sites/till", older)["queue"] == RIGHTS["queue"]
-    exposing = shop.cluster.member.ask("PUT", "/admin/v1/sites/till", b'{"read": ["secrets"]}')
-    assert exposing.code == "bad_request"
+
+
+@pytest.mark.parametrize("right", ["read", "write", "write_only"])
+def test_older_client_cannot_withdraw_what_the_right_to_queue_would_still_grant(
+    shop: QueuingShop, right: str
+) -> None:
+    shop.cluster.admin.admin("PUT", "/sites/closed", {right: ["sales"], "queue": ["sal*"]})
+    refusal = shop.cluster.member.ask("PUT", "/admin/v1/sites/closed", b'{"read": ["menu"]}')
+    assert (refusal.status, b"Send `queue` too" in refusal.body) == (400, True)
 
 
 def test_encryption_covers_earlier_and_later_queued_writes(

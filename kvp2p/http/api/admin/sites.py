@@ -95,7 +95,7 @@ class AdminSites:
         for name, rights in wanted.items():
             self._require_valid(name, rights)
             if asked[name].queue is UNSET:
-                _require_no_exposure(name, directory.rights_of(name), rights)
+                _require_no_withdrawal(name, directory.rights_of(name), rights)
         if len(directory.sites) + sum(name not in directory.sites for name in wanted) > SITES_MAX:
             message = f"the cluster has {len(directory.sites)} sites; the limit is {SITES_MAX}"
             raise RequestError("bad_request", f"{message}. First remove some", SITES_MAX)
@@ -162,13 +162,21 @@ def _named_rights(rights: Rights) -> dict[str, object]:
     return {name: patterns for name, patterns in structs.asdict(rights).items() if patterns}
 
 
-def _require_no_exposure(name: str, before: Rights, after: Rights) -> None:
-    """A client that does not know `queue` must not make the edges hold what was write-only."""
-    if after.queue and not {*before.write_only} <= {*after.write_only}:
+def _require_no_withdrawal(name: str, before: Rights, after: Rights) -> None:
+    """Refuse to withdraw a pattern from a site that may queue, for a request without `queue`.
+
+    That right could still grant what the caller takes for withdrawn, or expose what was write-only.
+    """
+    kept = (
+        {*before.read} <= {*after.read, *after.write},
+        {*before.write} <= {*after.write},
+        {*before.write_only} <= {*after.write_only},
+    )
+    if after.queue and not all(kept):
         raise RequestError(
             "bad_request",
-            f"the site {name} would keep its right to queue writes, and its edges might then hold "
-            "namespaces that are write-only now; nothing was changed. Send `queue` too, with a "
+            f"the site {name} would keep its right to queue writes, so its edges might still read "
+            "and write what this request withdraws; nothing was changed. Send `queue` too, with a "
             "client of 0.2.0 or later",
         )
 
