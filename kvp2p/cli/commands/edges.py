@@ -47,7 +47,7 @@ def list_edges(
     UPSTREAM      the member or the edge from which it gets new writes
     LAG           how far it was behind at its last report, or ? if that report is too old
     LAST CONTACT  the age of its last report. Members keep reports only in memory
-    OUTBOX        its queued writes at that report, and for how long the first had waited
+    OUTBOX        its queued writes at that report, with the age of the first, or ? if unknown
 
     Each edge reports these itself. An edge with an old or unknown signing key is never current.
 

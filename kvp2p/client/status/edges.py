@@ -32,7 +32,7 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
         "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
         edge.release or "-",
-        shown_outbox(edge.outbox) or "-",
+        "?" if edge.outbox is None else shown_outbox(edge.outbox) or "-",
         "; ".join(filter(None, dict.fromkeys([edge.why_behind, *edge.problems]))) or "-",
     )
 

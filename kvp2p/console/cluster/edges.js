@@ -128,7 +128,7 @@ function edgeTable(edges, refresh) {
     "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
     Upstream: ({ upstream }) => upstream ?? "-",
     Release: ({ release }) => release || "-",
-    Outbox: (edge) => outboxOf(edge) || "-",
+    Outbox: (edge) => (edge.outbox ? outboxOf(edge) || "-" : "?"),
     "": (edge) => removeButton(edge, refresh),
   });
 }
