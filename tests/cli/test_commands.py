@@ -8,14 +8,16 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvp2p import __version__
+from kvp2p.cli.failures import unknown
 from kvp2p.cli.nodes import url_of
 from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
-from kvp2p.client.admin_documents import MemberInfo, NodeStatus
+from kvp2p.client.admin_documents import Finalization, MemberInfo, NodeStatus
 from kvp2p.client.status.report import is_edge_well, remarks_about_edge
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.cli.test_leader import add_members
@@ -222,6 +224,18 @@ def test_write_with_a_lost_connection_is_unknown_and_is_sent_once(kvp2p: Run, no
         assert result.status == 4, command
         assert "check with `kvp2p get --linearizable`" in result.err
     assert len(node.writes()) == 3
+
+
+def test_finalize_without_an_answer_warns_against_going_back(
+    kvp2p: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = Finalization(
+        previous_cluster_version=1, cluster_version=2, older_edges=[], unknown_edges=[]
+    )
+    monkeypatch.setattr(Session, "ask", Mock(side_effect=[plan, unknown("no answer")]))
+    result = kvp2p("cluster", "finalize", "--yes")
+    assert result.status == 4
+    assert "take no member back" in result.err
 
 
 def test_unreachable_node_is_reported_in_one_sentence(kvp2p: Run) -> None:

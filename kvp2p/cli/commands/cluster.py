@@ -15,7 +15,7 @@ from operator import itemgetter
 from typing import Annotated, Any, Final, NoReturn
 
 from kvp2p.cli.commands.access import describe_left, grants_left_by
-from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, Failure, usage
+from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.parameters import Argument, Option
@@ -366,7 +366,12 @@ def finalize(
             f"Raise the cluster version from {present} to {target}? No member can go back then.",
             "nothing was changed",
         )
-    result = session.ask(Finalization, "POST", "/cluster/finalize", FinalizeRequest())
+    try:
+        result = session.ask(Finalization, "POST", "/cluster/finalize", FinalizeRequest())
+    except Failure as failure:
+        if failure.status == UNKNOWN:
+            failure.advice = "The version may still rise, so take no member back. Run this again."
+        raise
     report(session, result, f"The cluster version is now {result.cluster_version}.")
 
 
