@@ -41,7 +41,9 @@ from kvp2p.core.state.system_state import cluster_version_of
 _SUBMITTED_BYTES: Final = WRITE_BYTES_MAX  # with so many at the leader, further batches wait
 _OVERLOADED: Final = not_applied("overloaded", "too many queued writes wait at this member")
 _NOT_FINALIZED: Final = not_applied(
-    "upgrade_required", "queued writes need cluster version 2; run `kvp2p cluster finalize`"
+    "upgrade_required",
+    "queued writes need cluster version 2. Stop this edge until you have run `kvp2p cluster "
+    "finalize` and `kvp2p site set --queue`; between the two, they would be rejected",
 )
 _BEHIND: Final = Outcome(Ending.UNKNOWN, "not_caught_up", "it does not show the writes yet")
 
