@@ -16,6 +16,7 @@ from kvp2p.core.edges.messages import (
     EdgeProof,
     Graft,
     More,
+    Part,
     Renew,
     Renewal,
     Slice,
@@ -40,6 +41,12 @@ def trickle(sender: Node, edge: EdgeNode, seconds: int) -> None:
     """Let a message be on its way for a time."""
     for second in range(seconds):
         edge.handle(events.Progress(edge.link_to(sender), 1_000 * second))
+        edge.world.run(1)
+
+
+def claim_slow_line(relay: EdgeNode, edge: EdgeNode, seconds: int) -> None:
+    for _ in range(seconds):
+        relay.send(relay.link_to(edge), Busy(5_000))
         edge.world.run(1)
 
 
@@ -142,32 +149,48 @@ def test_relay_that_only_claims_to_be_receiving_is_believed_once() -> None:
     root.filter = without(Slice)
     for key, seconds in ((b"a", SLOW_RELAY_NS // SECOND + 15), (b"b", 15)):
         listed = world.put_large(key, key * 100)
-        for _ in range(seconds):
-            root.send(root.link_to(edge), Busy(5_000))
-            world.run(1)
+        claim_slow_line(root, edge, seconds)
         assert edge.value(key) == listed
 
 
 def test_relay_that_has_stalled_deltas_gains_no_time_for_a_chunk() -> None:
     world = World()
     root, edge = world.add_site(2)
-
-    def lie(seconds: int) -> None:
-        for _ in range(seconds):
-            root.send(root.link_to(edge), Busy(5_000))
-            world.run(1)
-
     root.filter = withhold
     world.member.filter = lambda to, message: withhold(to, message) if to is edge else message
-    lie(SLOW_RELAY_NS // SECOND + 3)
+    claim_slow_line(root, edge, SLOW_RELAY_NS // SECOND + 3)
     assert edge.noticed("upstream_silent")
     root.filter = without(Slice)
-    lie(3)
+    claim_slow_line(root, edge, 3)
     assert edge.upstream == root.name
     world.member.filter = lambda _, message: message
     listed = world.put_large(b"k", CHUNK)
-    lie(15)
+    claim_slow_line(root, edge, 15)
     assert edge.value(b"k") == listed
+
+
+def test_snapshot_gives_a_relay_that_stalls_deltas_no_new_time() -> None:
+    world = World()
+    root, edge = world.add_site(2)
+    world.member.filter = lambda to, message: withhold(to, message) if to is edge else message
+    root.filter = withhold
+    world.put(b"k")
+    claim_slow_line(root, edge, 100)
+    edge.machine.tree.stop_following("the member's log was trimmed meanwhile")
+    root.filter, world.member.filter = without(Part), lambda _, message: message
+    claim_slow_line(root, edge, SLOW_RELAY_NS // SECOND - 100 + 15)
+    assert edge.value(b"k") == b"v"
+
+
+def test_relay_passes_on_no_claim_of_a_slow_line_that_it_has_stopped_believing() -> None:
+    world = World()
+    root, relay, edge = world.add_site(3)
+    root.filter = lambda to, message: None if to is edge or isinstance(message, Slice) else message
+    world.run_until(lambda: edge.upstream == relay.name, 30)
+    world.put_large(b"k", CHUNK)
+    claim_slow_line(root, relay, SLOW_RELAY_NS // SECOND + 15)
+    claims = edge.got(Busy)
+    assert (claims[0], claims[-1]) == (Busy(5_000), Busy(0))
 
 
 def test_edge_returns_to_its_relay_if_the_member_is_slow_too() -> None:

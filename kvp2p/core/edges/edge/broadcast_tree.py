@@ -77,7 +77,7 @@ class Tree:
         self.call: ReportCall | None = None  # of the newest delta
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
-        self._heard_ns = state.now_ns
+        self.heard_ns = state.now_ns  # when the upstream has last brought news
         self._member_at_ns: int | None = None  # while there is no upstream: when to ask a member
         self._compare_at_ns: int | None = None
         self._trial_clock_ms = 0
@@ -116,7 +116,7 @@ class Tree:
                 for link in state.open_links(to_members=False):
                     link.has_stalled = True
         if self._is_paused():
-            self._heard_ns = state.now_ns
+            self.heard_ns = state.now_ns
         elif state.upstream is None:
             self._search()
         else:
@@ -126,8 +126,8 @@ class Tree:
     def _is_silent(self, upstream: EdgeLink) -> bool:
         # On a thin line, a few packets of other connections cause a pause of seconds.
         state = self.state
-        pause_ends_ns = min(upstream.slow_ns + _SLOW_STALE_NS, self._heard_ns + SLOW_RELAY_NS)
-        ends_ns = state.patience_ends(upstream, self._heard_ns, STALE_NS)
+        pause_ends_ns = min(upstream.slow_ns + _SLOW_STALE_NS, self.heard_ns + SLOW_RELAY_NS)
+        ends_ns = state.patience_ends(upstream, self.heard_ns, STALE_NS)
         return state.is_due(max(ends_ns, pause_ends_ns))
 
     def _is_paused(self) -> bool:
@@ -375,7 +375,7 @@ class Tree:
 
     def _promote(self, link: EdgeLink) -> None:
         state, former = self.state, self.state.upstream
-        self._heard_ns = state.now_ns
+        self.heard_ns = state.now_ns
         if link is former:
             return
         late = former.name if former and self._is_ahead(link) else self._former

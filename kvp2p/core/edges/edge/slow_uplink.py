@@ -47,7 +47,9 @@ class SlowUplink:
             ]
             if subscribers:
                 self._told_ns = state.now_ns
-                state.effects.append(Transmit(tuple(subscribers), Busy(arriving_ms)))
+                # They need not wait for parts and chunks longer than this edge does.
+                busy = Busy(0 if link.has_stalled else arriving_ms)
+                state.effects.append(Transmit(tuple(subscribers), busy))
 
     def advance(self, *, may_write: bool) -> None:
         state = self.state

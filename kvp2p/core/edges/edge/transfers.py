@@ -159,7 +159,9 @@ class Snapshots:
         if not (state.is_following or is_waiting) and state.is_due(state.paused_until_ns):
             self.reset()
             self._is_running = True
-            self._asker.waiting_since_ns = state.now_ns
+            # A relay that claims a slow line has used a part of its time for the deltas.
+            is_slow = state.is_slow(state.upstream)
+            self._asker.waiting_since_ns = self.tree.heard_ns if is_slow else state.now_ns
             self._hash_after(None)
         while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
             self._drop_oldest()
