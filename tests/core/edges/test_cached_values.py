@@ -240,6 +240,21 @@ def test_replaced_value_is_served_or_fails_only_after_the_newer_row(has_history:
     assert ("does not have this version" in fetch.failure) != has_history
 
 
+def test_refusal_is_forgotten_when_its_namespace_returns_to_the_stream() -> None:
+    world = bucket_world()
+    edge, neighbour = world.add_site(2)
+    put_object(world, b"k", LARGE)
+    world.run(1)
+    neighbour.filter = lambda _, message: None if isinstance(message, Slice) else message
+    world.write(RenameNamespace(MENU, "other"))
+    fetch = edge.fetch(b"k")
+    world.run(0.5)
+    assert "does not have this version" in edge.got(Slice)[0].refusal
+    world.write(RenameNamespace(MENU, "menu"))
+    world.run(5)
+    assert (fetch.failure, fetch.content) == ("", LARGE)
+
+
 def test_object_is_served_only_for_a_row_of_the_stream_that_lists_the_chunk() -> None:
     world, secret = bucket_world(), b"s" * 2_000
     edge = world.add_edge("till")

@@ -85,6 +85,7 @@ class _Miss:
     version: Version
     chunks: ChunkList
     progress_ns: int
+    holding: bytes  # of the edge, when it got the refusals
     index: int = 0  # of the next chunk
     attempt: _Attempt | None = None
     timeouts: Counter[int] = field(default_factory=Counter)  # by link
@@ -117,6 +118,7 @@ class MissFetcher:
             version=row_version(event.row),
             chunks=listed_chunks(event.row),
             progress_ns=self.state.now_ns,
+            holding=self.state.holding,
         )
 
     def end(self, number: int) -> None:
@@ -149,6 +151,9 @@ class MissFetcher:
     def _review(self, fetch: _Miss) -> None:
         """Change the source if it is gone or has taken too long. Fail if none is left."""
         state, attempt = self.state, fetch.attempt
+        if fetch.holding != state.holding:  # the namespace may have left the stream, and returned
+            fetch.holding, fetch.member_refusal = state.holding, None
+            fetch.refusals.clear()
         if attempt is not None and attempt.link.number in state.links:
             ends_ns = state.patience_ends(attempt.link, attempt.heard_ns, attempt.patience_ns)
             if not state.is_due(ends_ns):
