@@ -57,12 +57,15 @@ class _PassedBatch(NamedTuple):
 
 
 def receipt_for(txn: ReadTransaction, head: OutboxHead, outcome: Outcome) -> OutboxReceipt | None:
-    """Return the receipt for a batch, if it was acknowledged and this store shows it."""
+    """Return the receipt for a batch, if it was acknowledged and this store shows its progress.
+
+    The row of an earlier attempt will do. A member that stays behind never shows the newest one.
+    """
     row = txn.row(SYSTEM_NAMESPACE, sessions_key(head.edge))
-    if outcome.ending is not Ending.ACKED or not row or row_version(row) < (outcome.version or b""):
+    if outcome.ending is not Ending.ACKED or not row:
         return None
     receipt = sessions_in(row, head.public_key).receipt(head.session, row_version(row))
-    return receipt if receipt.settles(head.first) else None
+    return receipt if receipt.settles(max([head.first, *outcome.sums])) else None
 
 
 class QueuedWrites:

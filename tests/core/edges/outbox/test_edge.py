@@ -293,6 +293,16 @@ def test_member_that_does_not_show_a_batch_gives_no_receipt(till: EdgeNode) -> N
     assert (state(till, write), till.got(OutboxResponse)[0].code) == ("waiting", "not_caught_up")
 
 
+def test_member_that_stays_behind_gives_the_receipt_of_an_earlier_attempt(till: EdgeNode) -> None:
+    world = till.world
+    world.member.store = world.store.copy()
+    writes = [queue(till), queue(till, doomed())]
+    for _ in range(5):
+        world.run(2)
+        world.member.store = world.store.copy()
+    assert [state(till, write) for write in writes] == ["applied", "precondition_failed"]
+
+
 def test_destroyed_write_is_unknown_and_blocks_no_other(
     till: EdgeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
