@@ -25,6 +25,7 @@ from kvp2p.core.data.outbox_sessions import OpenSession, SessionProgress, Sessio
 from kvp2p.core.data.row import row_body, row_expires_at, row_version
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import StoredNamespace, encode_namespace, encode_value
+from kvp2p.core.edges.outbox.publisher import receipt_for
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import OUTBOX_REFUSALS_MAX, OUTBOX_SESSIONS_MAX
@@ -76,6 +77,17 @@ class LeaderOfTill(World):
 @pytest.fixture
 def leader() -> LeaderOfTill:
     return LeaderOfTill()
+
+
+def test_earlier_row_is_no_receipt_for_a_batch_that_has_gone_further(leader: LeaderOfTill) -> None:
+    leader.send(1, SALE)
+    behind = leader.store.copy()
+    head, *writes = batch(1, SALE, doomed())
+    assert isinstance(head, OutboxHead)
+    outcome = leader.judge(head, *writes)
+    with behind.read() as earlier, leader.store.read() as current:
+        assert receipt_for(earlier, head, outcome) is None, "the audit log would miss the refusal"
+        assert receipt_for(current, head, outcome) is not None
 
 
 def test_repeated_and_late_batches_apply_each_write_once(leader: LeaderOfTill) -> None:
