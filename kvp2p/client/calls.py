@@ -619,7 +619,7 @@ class Calls:
     ) -> Plan[SiteSettings]:
         """Create a site, or replace all its rights. This needs an admin token.
 
-        Without `queue`, the site keeps that right. `queue=[]` withdraws it.
+        Without `queue`, a site keeps that right, and can lose no other. `queue=[]` withdraws it.
         """
         if any(isinstance(patterns, str) for patterns in (read, write, write_only, queue)):
             raise TypeError("each right must be a list of patterns, not one text")

@@ -77,9 +77,9 @@ class LmdbStore:
         self._usable_format = b""  # the last stored record that has passed `check_format`
         self._reserve = Reserve()
         self.decoded: Decoded = {}  # all read transactions share this cache
-        # The number of the last write transaction of this store, and its cache. Both are in one
+        # The number of the only transaction that may use a cache, and that cache. Both are in one
         # attribute, so that a thread that has just committed cannot mix them with those of another.
-        self._cache: tuple[int, WriteCache] | None = None  # for the transaction with this number
+        self._cache: tuple[int, WriteCache] | None = None
         self._is_closed = False
         self._keys = DataKeys(environment.directory.parent)
 
