@@ -73,6 +73,7 @@ BATCH_WRITES = 6
 BLOCKS: Final = tuple(random.Random(number).randbytes(CHUNK_BYTES) for number in range(4))
 LARGE_BYTES_MAX = 3 * CHUNK_BYTES
 _MIB = 1024 * 1024
+_GIVEN_UP: Final = Unknown("the client stopped waiting", is_settled=False)
 _CURRENT_VERSION: Final = re.compile("has version ([0-9a-f]{40})")  # in the message of a 412
 
 # Every fourth of the shared keys may be deleted or expire. The others exist from their first write
@@ -283,7 +284,11 @@ class Session:
         node = self._node
         disk = self._journal.disks[self._node]
         number = self._record_request(self._journal.now_ns(), node, requested, value_bytes)
-        outcome = await send(self._clients[node])
+        try:
+            outcome = await send(self._clients[node])
+        except trio.Cancelled:  # a probe has a time limit, and its write may still be applied
+            self._note_end(number, requested, _GIVEN_UP, node, disk)
+            raise
         self._note_end(number, requested, outcome, node, disk)
         return outcome
 
