@@ -1,4 +1,4 @@
-"""Queued writes of both clients, with a real member and two real edges."""
+"""Queued writes of both clients, with a real member and real edges."""
 
 import json
 import sys
@@ -16,11 +16,12 @@ from kvp2p.client import (
     Unavailable,
     WrittenVersion,
 )
+from scripts.programs.other_commits import checkout_of, has_history
 from tests.client.rig import NOWHERE, CuttingProxy
 from tests.client.test_examples import CLIENTS, printed_in_comments
 from tests.client.test_javascript import run
 from tests.documents.test_documents import code_blocks
-from tests.system.edges.rig import Served, edge_cluster, rejected_write
+from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -36,11 +37,23 @@ class TwoTills(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def tills(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoTills]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
     with edge_cluster(tmp_path_factory.mktemp("queue")) as cluster:
         cluster.admin.set_site("shop", queue=["menu"])
-        edges = (cluster.add_edge(name, site="shop") for name in ("first", "second"))
-        yield TwoTills(cluster.member, *edges)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def tills(cluster: EdgeCluster) -> TwoTills:
+    edges = (cluster.add_edge(name, site="shop") for name in ("first", "second"))
+    return TwoTills(cluster.member, *edges)
+
+
+@pytest.fixture(scope="module")
+def older(cluster: EdgeCluster) -> Served:
+    """An edge of 0.1.0. In a copy without the history, it runs the working tree."""
+    checkout = checkout_of("0.1.0") if has_history() else None
+    return cluster.add_edge("edge-older", site="shop", checkout=checkout)
 
 
 def queued_increment(kv: Client, key: str) -> Queued:
@@ -95,6 +108,13 @@ def test_write_is_found_at_the_edge_that_has_it(tills: TwoTills) -> None:
         with pytest.raises(RequestFailed) as raised:
             kv.queued_write(again.id)
         assert raised.value.code == "write_not_found"
+
+
+@pytest.mark.long
+def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Served) -> None:
+    with older.client() as kv:
+        kv.put("menu", "passed-on", "1")
+    assert older.status()["patterns"] == ["menu"]
 
 
 @pytest.mark.long

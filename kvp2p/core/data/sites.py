@@ -116,13 +116,24 @@ class Rights(Record, frozen=True, omit_defaults=True):
             queue=tuple(sorted(queue)),
         )
 
+    def certified(self) -> Rights:
+        """Return the same rights as a certificate lists them: `write` has what `queue` implies.
+
+        An edge of 0.1.0 ignores `queue`, and would otherwise take its site for read-only.
+        """
+        implied = [text for text in self.queue if text not in (*self.write, *self.write_only)]
+        read = tuple(text for text in self.read if text not in implied)
+        return structs.replace(self, read=read, write=(*self.write, *implied))
+
     def why_invalid(self) -> str:
         """Return why an administrator may not give these rights to a site, or ""."""
         patterns = {*self.patterns}
         if not patterns:
             return "it has no pattern; name a namespace to read, to write, or only to write"
-        if len(patterns) > EDGE_PATTERNS_MAX:
-            return f"it has {len(patterns)} patterns; the limit is {EDGE_PATTERNS_MAX}. Use *"
+        # A certificate lists a pattern of `queue` twice, and must fit in the first message.
+        if (count := len(patterns) + len(self.queue)) > EDGE_PATTERNS_MAX:
+            note = ", because each one to queue counts twice" if self.queue else ""
+            return f"it has {count} patterns{note}; the limit is {EDGE_PATTERNS_MAX}. Use *"
         if not all(map(str.isprintable, patterns)):
             return "a pattern has unprintable characters; remove them"
         if both := sorted({*self.held} & {*self.write_only}):

@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from msgspec import msgpack, structs
+from msgspec import convert, msgpack, structs
 
 from kvp2p.core.data import cluster_version
 from kvp2p.core.data.cluster_version import (
@@ -335,10 +335,14 @@ def test_critical_field_of_a_certificate_disables_only_writes(
     assert (edge.upstream, edge.value(b"key"), edge.machine.unready_reason()) == ("e0", b"v", "")
 
 
-def test_longest_certificate_leaves_room_in_the_first_message() -> None:
-    world = World()
+@pytest.mark.parametrize("names", [["read"], ["queue?"], ["write", "queue?"]])
+def test_longest_certificate_leaves_room_in_the_first_message(names: list[str]) -> None:
     patterns = [chr(0x1F600 + at) * NAMESPACE_TITLE_CHARS_MAX for at in range(EDGE_PATTERNS_MAX)]
-    edge = world.add_edge("till", namespaces=tuple(patterns))
+    while (rights := convert(dict.fromkeys(names, patterns), Rights)).why_invalid():
+        patterns.pop()
+    world = World()
+    world.set_site("till", rights)
+    edge = world.add_edge("till")
     world.run(1)
     assert 0 < len(edge.machine.state.enrolment.certificate) < 0.7 * EDGE_FIRST_BYTES_MAX
 

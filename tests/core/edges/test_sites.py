@@ -283,6 +283,7 @@ def test_report_of_a_replaced_edge_does_not_count_for_the_new_one() -> None:
     [
         (Rights(), "no pattern"),
         (Rights(tuple("abcdefghijklmnopq"), tuple("ABCDEFGHIJKLMNOP")), "33 patterns"),
+        (Rights(("a",), queue=tuple("ABCDEFGHIJKLMNOP")), "33 patterns"),
         (Rights(write_only=("a\n",)), "unprintable"),
         (Rights(("a",), write_only=("a",)), "both held and write-only"),
     ],

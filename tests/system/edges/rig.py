@@ -14,7 +14,9 @@ from kvp2p.client import KeyPut, Queued
 from kvp2p.runtime.config import CONFIG_FILE, load_config
 from kvp2p.runtime.own_address import with_address
 from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
+from scripts.programs.cluster.own_code import perform
 from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.state_file import Node
 from tests.system.disks.nodes import ROOT, Answer, request
 from tests.waiting import WAIT_S, wait_until
 
@@ -131,18 +133,25 @@ class EdgeCluster:
         site: str | None = None,
         via: str | None = None,
         admin: Client | None = None,
+        checkout: Path | None = None,
     ) -> Served:
         """Join and start an edge, and wait until it is ready. `admin` names another cluster.
 
-        A new site gets the rights. Without `site`, it has the name of the edge.
+        A new site gets the rights. Without `site`, it has the name of the edge. With `checkout`,
+        the edge runs that code, and joins without a relay.
         """
         admin, site = admin or self.admin, site or name
         if all(known.name != site for known in admin.sites()):
             admin.set_site(site, **{"write" if is_writable else "read": ["menu*"]})
         join_token = admin.admin("POST", "/join-tokens", {"site": site})["join_token"]
         all_settings = {**_ports(), **(settings or {})}
-        create_edge(self._directory / name, name, join_token, all_settings, via=via)
-        edge = Served(self._directory / name, self.token, self._installation)
+        directory = self._directory / name
+        if checkout is None:
+            create_edge(directory, name, join_token, all_settings, via=via)
+        else:
+            node = Node(name, str(directory), data_port=0, mesh_port=0, checkout=str(checkout))
+            perform(node, "join", join_token=join_token, settings=all_settings)
+        edge = Served(directory, self.token, checkout or self._installation)
         self._stack.callback(edge.stop)
         edge.start()
         edge.wait_until_ready()

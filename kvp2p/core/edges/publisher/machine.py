@@ -413,7 +413,7 @@ class PublisherMachine:
             public_key=row.public_key,
             site=row.site,
             stream=known.stream,
-            rights=known.rights,
+            rights=known.rights.certified(),
             position=self.directory.position,
             issued_ms=max(0, clock_ms - self._lag_ms()),
         )

@@ -223,6 +223,27 @@ def test_nothing_is_queued_or_submitted_before_finalize() -> None:
     assert world.system_row(sessions_key("till")) is None
 
 
+@pytest.mark.parametrize(
+    "rights",
+    [
+        Rights(queue=("menu",)),
+        Rights(read=("menu", "secrets"), queue=("menu",)),
+        Rights(write=("menu",), queue=("menu", "secrets")),
+        Rights(read=("menu",), write_only=("secrets",), queue=("secrets",)),
+    ],
+)
+def test_certificate_lets_an_older_edge_hold_and_write_the_same(
+    till: EdgeNode, rights: Rights
+) -> None:
+    till.world.set_site("till", rights)
+    till.world.run(15)
+    certified = till.machine.state.rights
+    assert certified.queue == rights.queue
+    older = structs.replace(certified, queue=())
+    assert sorted(older.held) == sorted(rights.held)
+    assert sorted(older.write + older.write_only) == sorted(rights.queue)
+
+
 def test_member_of_an_older_release_gets_no_batch() -> None:
     class OlderPublisher(PublisherMachine):
         protocols = VersionRange(1, 1)

@@ -278,7 +278,7 @@ class Edges(Feature):
                 rights = state.sites[state.edges[edge.name].site]
                 held, write_only = state.held(grant_of(rights)), state.matching(rights.write_only)
                 certificate = edge.machine.state.certificate
-                if certificate is None or certificate.rights != rights:
+                if certificate is None or certificate.rights != rights.certified():
                     yield f"{edge.name} does not know the rights of its site"
                 with edge.store.read() as txn:
                     own, true = _live_rows(txn), _rows_for(member, held, write_only)
