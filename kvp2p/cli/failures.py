@@ -49,6 +49,7 @@ _ADVICE: Final = {
     "namespace_not_held": "`kvp2p namespace list` shows the namespaces of this edge.",
     "member_required": "Nothing was changed. Name a member with --url or KVP2P_URL.",
     "edge_required": "Name an edge with --url or KVP2P_URL.",
+    "route_not_found": "Check the address. The node may be too old: see `kvp2p status`.",
     "precondition_failed": "Nothing was written. Read the key again before you retry.",
     "outcome_unknown": "Wait 10 s, and check with `kvp2p get --linearizable` before you retry.",
 }

@@ -52,7 +52,7 @@ class RequestFailed(KvError):
     def is_misdirected(self) -> bool:
         """Whether an edge or an old node has refused a request that another node may serve."""
         # The event that ends a watch has no status.
-        codes = {"namespace_not_held", "upgrade_required", "write_not_found"}
+        codes = {"namespace_not_held", "route_not_found", "upgrade_required", "write_not_found"}
         return self.status == 421 or self.code in codes
 
     @property

@@ -32,6 +32,7 @@ PAUSE_S_MAX: Final = 2.0
 LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
 _RESPOND_ASYNC: Final[Headers] = ((b"Prefer", b"respond-async"),)
+_LACKS_ROUTE: Final = frozenset({"edge_required", "route_not_found"})  # a member, an older node
 _LOG: Final = logging.getLogger("kvp2p.client")
 _UNSAFE_IN_TARGET: Final = re.compile('[^!-~]+|[#"<>`]')
 
@@ -129,7 +130,7 @@ class Nodes:
         return response
 
     def ask_outbox(self, method: str, rest: str) -> Plan[Response]:
-        """Send a request to /outbox plus `rest`. Skip members, and edges without the write."""
+        """Send a request to /outbox plus `rest`. Skip the nodes that lack the outbox or write."""
         rounds = Rounds(self, self.retry_s, self.queuing)
         return self.ask(method, f"/outbox{rest}", is_write=method != "GET", rounds=rounds)
 
@@ -209,8 +210,8 @@ class Rounds:
         if failure.is_misdirected:
             self._misdirected[self.node] = failure
         may_move = failure.is_misdirected and len(self._misdirected) < len(self._urls)
-        if failure.code == "edge_required" and not may_move:  # the answer of an edge says more
-            raise min(self._misdirected.values(), key=lambda other: other.code == "edge_required")
+        if failure.code in _LACKS_ROUTE and not may_move:  # a node with the route says more
+            raise min(self._misdirected.values(), key=lambda other: other.code in _LACKS_ROUTE)
         if not (may_move or isinstance(failure, Unavailable)):
             raise failure
         self.node = self.next_node

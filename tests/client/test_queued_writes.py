@@ -118,13 +118,25 @@ def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Served) -
 
 
 @pytest.mark.long
-def test_javascript_follows_the_same_rules(tills: TwoTills) -> None:
+def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Served) -> None:
+    for urls in ((older.url, tills.first.url), (tills.first.url, older.url)):
+        write_id = rejected_write(tills.first, "absent")
+        with tills.client(*urls) as kv:
+            kv.drop_queued(write_id)
+            with pytest.raises(RequestFailed) as raised:
+                kv.queued_write(write_id)
+        assert raised.value.code == "write_not_found"
+
+
+@pytest.mark.long
+def test_javascript_follows_the_same_rules(tills: TwoTills, older: Served) -> None:
     with (
         CuttingProxy(tills.first.url, b"HTTP/1.1") as loses,
         CuttingProxy(tills.first.url, b"key_not_found") as failing,
     ):
         nodes = {name: node.url for name, node in tills._asdict().items()}
         nodes |= {"loses": loses.url, "failing": failing.url, "nowhere": NOWHERE}
+        nodes["older"] = older.url
         run("node", "queue_cases.mjs", NODES=json.dumps(nodes), KVP2P_TOKEN=tills.first.token)
 
 

@@ -283,13 +283,14 @@ export class Client {
     await this.#askOutbox({ method: "DELETE", path: writePath(id), isWrite: true }, signal);
   }
 
-  // Skip members, and edges without the write. If all fail, prefer the error of an edge.
+  // Skip the nodes that lack the outbox or the write. If all fail, prefer the error of an outbox.
   async #askOutbox(request, signal) {
     let notFound = null;
     const attempt = (node) =>
       this.#sendTo(node, request, signal).catch((error) => {
         if (error?.code === "write_not_found") notFound = error;
-        throw error?.code === "edge_required" ? (notFound ?? error) : error;
+        const lacksRoute = ["edge_required", "route_not_found"].includes(error?.code);
+        throw lacksRoute ? (notFound ?? error) : error;
       });
     return this.#retrying(attempt, signal, this.#queuing);
   }
@@ -606,8 +607,7 @@ export class Client {
           this.#current = node = (node + 1) % count;
           failure = error;
         }
-        const isElsewhere = error.status === 421 || error.code === "write_not_found";
-        if (isElsewhere && misdirected.add(node).size < count) node = (node + 1) % count;
+        if (isMisdirected(error) && misdirected.add(node).size < count) node = (node + 1) % count;
         else if (!error.retryable) throw error;
         if (attempts % count === 0) {
           const ms = pauseMs(attempts / count - 1, error);
@@ -1147,7 +1147,8 @@ function keyError(error, signal) {
 
 // Whether another node may serve the request. The event that ends a watch has no status.
 function isMisdirected({ status, code }) {
-  return status === 421 || code === "namespace_not_held" || code === "upgrade_required";
+  const codes = ["namespace_not_held", "route_not_found", "upgrade_required", "write_not_found"];
+  return status === 421 || codes.includes(code);
 }
 
 // A namespace is also missing briefly while titles are swapped.
