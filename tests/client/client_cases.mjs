@@ -367,6 +367,18 @@ test("a request that an edge cannot serve goes to each other node once", async (
   assert.deepEqual(asked(), ["a", "b", "a", "b"]);
 });
 
+test("a redirect is not followed, and does not prove that a write was refused", async (context) => {
+  const server = createServer((request, response) => {
+    response.writeHead(307, { Location: urls[0] + request.url }).end();
+  });
+  context.after(() => server.close());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const client = connect(`http://127.0.0.1:${server.address().port}`);
+  await assert.rejects(client.put(space, "redirected", "1"), { applied: "unknown", status: 307 });
+  await assert.rejects(client.get(space, "redirected"), { message: /redirect/ });
+  assert.equal(await kv.get(space, "redirected"), null);
+});
+
 test("a write goes to the next node if a machine is unreachable", async (context) => {
   const fails = (syscall) => () => {
     throw new TypeError("fetch failed", { cause: { code: "EHOSTUNREACH", syscall } });

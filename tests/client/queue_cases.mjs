@@ -61,3 +61,18 @@ test("calls for a write skip an older edge", async () => {
     await assert.rejects(kv.queuedWrite(id), { code: "write_not_found" });
   }
 });
+
+// `fetch` itself repeats a request after 421, so a replacement of it would not show this.
+test("a write that an edge refuses with 421 goes to the next node", async () => {
+  const writes = [
+    (kv) => kv.put("secrets", "js-text", "1"),
+    (kv) => kv.put("secrets", "js-large", new Blob([new Uint8Array(3_000_000)])),
+    (kv) => kv.increment("secrets", "js-counter"),
+    (kv) => kv.queue("secrets", [{ op: "increment", key: "js-counter" }]),
+  ];
+  for (const write of writes) {
+    await assert.rejects(write(client(first)), { status: 421, applied: "no" });
+    await write(client(first, member));
+  }
+  assert.equal((await client(member).get("secrets", "js-counter")).text(), "2");
+});

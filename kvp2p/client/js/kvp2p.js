@@ -676,9 +676,11 @@ export class Client {
     const fields = present({ ...headers, Authorization: !isForUrl && `Bearer ${token}` });
     // With "no-store", fetch adds a Cache-Control to the request, and the value would keep it.
     const cache = method === "PUT" ? "default" : "no-store";
+    // After 421, fetch repeats the request. With "error", Node.js has lost the body by then.
+    const redirect = "manual";
     return {
       url: this.#urls[node] + path + (parameters.length ? `?${parameters.join("&")}` : ""),
-      init: { method, headers: new Headers(fields), body, cache, redirect: "error" },
+      init: { method, headers: new Headers(fields), body, cache, redirect },
     };
   }
 }
@@ -1079,10 +1081,12 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   } catch {
     // The page of a proxy.
   }
-  // A 5xx that does not say "applied" may come from a proxy that had forwarded the write.
-  const isRefused = error?.applied ? error.applied === "no" : status < 500;
+  // A redirect, or a 5xx without "applied", may come from a proxy that had forwarded the write.
+  const isRefused = error?.applied ? error.applied === "no" : status >= 400 && status < 500;
   const isUnknown = isWrite && (status === 504 || !isRefused);
-  const message = error?.message ?? `status ${status}: ${text.slice(0, 200)}`;
+  // In a browser, a redirect has the status 0.
+  const page = status < 400 ? "a redirect; use the final address" : text.slice(0, 200);
+  const message = error?.message ?? `status ${status}: ${page}`;
   return new KvError(isUnknown ? "outcome_unknown" : (error?.code ?? "bad_response"), message, {
     status,
     applied: isUnknown ? "unknown" : "no",
