@@ -8,6 +8,7 @@ import ast
 import gc
 import re
 import subprocess
+import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -20,6 +21,8 @@ ROOT = Path(__file__).resolve().parent.parent
 FILE_LINES_MAX = 800
 LINE_CHARS_MAX = 100
 TEST_NAME_WORDS_MIN = 3
+PYTEST_OPTIONS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]
+WATCHDOG_SECONDS = PYTEST_OPTIONS["ini_options"]["faulthandler_timeout"]
 
 # Files whose lines may be longer. Data has no limit, and ruff checks the lines of Python files.
 LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
@@ -230,6 +233,16 @@ def note_or_skipped_test(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{line_of(text, found)}: {found.group()}"
 
 
+def deadline_beyond_the_watchdog(path: str, text: str) -> Iterator[str]:
+    """Find deadlines of tests that have no effect, because pytest ends their process earlier."""
+    for found in re.finditer(r"mark\.deadline_s\(([\d_]+)\)", text):
+        if int(found[1]) >= WATCHDOG_SECONDS:
+            yield (
+                f"{path}:{line_of(text, found)}: a deadline must be below {WATCHDOG_SECONDS} s, "
+                "the faulthandler_timeout in pyproject.toml"
+            )
+
+
 def module_without_docstring(path: str, text: str) -> Iterator[str]:
     """Find modules without a docstring."""
     if not ast.get_docstring(parsed(text)):
@@ -318,6 +331,7 @@ PYTHON_RULES: list[Rule] = [
     offset_outside_its_module,
     file_too_long,
     note_or_skipped_test,
+    deadline_beyond_the_watchdog,
     module_without_docstring,
     test_name_that_is_too_short,
     async_without_waiting,
@@ -492,6 +506,8 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     ),
     (note_or_skipped_test, "tests/a.py", "@pytest.mark.xf" + "ail\n# X" + "XX\n", 2),
     (note_or_skipped_test, "tests/a.py", "currency = 'X" + "XX'\nskip = todo_list\n", 0),
+    (deadline_beyond_the_watchdog, "a.py", f"@pytest.mark.deadline_s({WATCHDOG_SECONDS:_})\n", 1),
+    (deadline_beyond_the_watchdog, "a.py", "@pytest.mark.deadline_s(120)\n", 0),
     (module_without_docstring, "kvp2p/a.py", "# A comment.\nimport ast\n", 1),
     (module_without_docstring, "kvp2p/a.py", '"""Say it."""\n', 0),
     (
