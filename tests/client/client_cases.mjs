@@ -357,6 +357,15 @@ test("a write is repeated only with proof that it was not applied", async (conte
   assert.deepEqual(asked(), ["a", "b", "a"]);
 });
 
+test("a page with which a proxy refuses a request has the code bad_response", async (context) => {
+  const page = () => new Response("<html>", { status: 403 });
+  answerWith(context, page, page);
+  const client = connect(["http://a"]);
+  const refused = { code: "bad_response", status: 403, applied: "no", message: /<html>/ };
+  await assert.rejects(client.get(space, "k"), refused);
+  await assert.rejects(client.put(space, "k", ""), refused);
+});
+
 test("a request that an edge cannot serve goes to each other node once", async (context) => {
   const misdirected = () => Response.json({ error: { code: "member_required" } }, { status: 421 });
   const done = () => Response.json({ version: "1" });
