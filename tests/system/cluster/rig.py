@@ -159,9 +159,10 @@ class Cluster:
     def let_lead(self, name: str) -> None:
         """Move the leadership to a node if another one leads."""
         wait_for_leader(self.state)
-        status = self.status_of(name)
-        if status["leader"]:
+        found = find_leader(self.state)  # a deposed leader may still claim to lead
+        if found is not None and found[0].name == name:
             return
+        status = self.status_of(name)
         # After a fault, the leader can hand over only when it has a digest of the node again.
         deadline = time.monotonic() + SECONDS_MAX
         while not self._leader_has_heard(status["node_id"]):

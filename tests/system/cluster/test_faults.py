@@ -54,6 +54,7 @@ def mend(cluster: Cluster) -> None:
     for node in cluster.state.nodes:
         if node.clock_offset_ms:
             cluster.shift_clock(node.name, 0)
+    trio.run(until_equal, cluster)  # until all links are back, an election may replace n1
     cluster.let_lead("n1")
 
 
