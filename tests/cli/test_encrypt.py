@@ -10,7 +10,7 @@ import pytest
 
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import STORE_RESERVE_BYTES
-from kvp2p.server.offline import encrypt_node
+from kvp2p.store.encryption import whole_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import ROWS
 
@@ -42,6 +42,7 @@ def test_encrypt_stores_the_absolute_path_of_the_key(kvp2p: Run, directory: Path
         "directory": str(directory),
         "was_encrypted": True,
         "has_remains": False,
+        "needs_restart": False,
     }
 
 
@@ -74,7 +75,7 @@ def test_interrupted_encrypt_says_how_to_continue(
 
     arguments = ("encrypt", "--dir", str(directory), "--master-key", "file:master.key")
     with monkeypatch.context() as patched:
-        patched.setattr(encrypt_node, "advance", interrupt)
+        patched.setattr(whole_store, "advance", interrupt)
         told = kvp2p(*arguments)
     assert (told.status, "Run the command again" in told.err) == (130, True)
     assert kvp2p(*arguments).status == 0

@@ -323,6 +323,7 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
                 "directory": str(directory.absolute()),
                 "was_encrypted": done.was_encrypted,
                 "has_remains": done.has_remains,
+                "needs_restart": done.needs_restart,
             }
         )
     else:
@@ -331,6 +332,11 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
             say(
                 "The disk has too little free space to overwrite the old values in unused parts of "
                 "the file. Free some space, and run the command again."
+            )
+        if done.needs_restart:
+            say(
+                "The running node may still write parts of old values from its memory to unused "
+                "parts of the file. Restart the node, and run the command again."
             )
 
 

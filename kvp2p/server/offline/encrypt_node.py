@@ -38,11 +38,10 @@ from kvp2p.store.encryption.master_key import SETTING, MasterKey, read_master_ke
 from kvp2p.store.encryption.whole_store import (
     DONE,
     EncryptionProgress,
-    advance,
     begin,
     keep_master_key,
     key_ring,
-    needs_fresh_memory,
+    steps,
 )
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
@@ -56,10 +55,13 @@ class Encrypted:
 
     `was_encrypted` is False if the store had values in clear text before. `has_remains` is True if
     the disk had too little space to overwrite the old values in unused parts of the file.
+    `needs_restart` is True if the node ran, and values may have been in clear text. LMDB may then
+    write parts of them from the node's memory to the file.
     """
 
     was_encrypted: bool
     has_remains: bool
+    needs_restart: bool
 
 
 def encrypt_node(
@@ -134,6 +136,8 @@ def _encrypt(
         if chosen != present:
             edit_settings(path, {SETTING: chosen})
         keep_master_key(store, master)
+    # Work that is continued may have begun in a plain store.
+    had_plain = ring is None or ring.has_plain or progress.bytes_done > 0
     try:
         while progress.stage != DONE:
             with LmdbStore.open(
@@ -145,7 +149,12 @@ def _encrypt(
             f"{error}. The node works, and a part of its values is encrypted. When there is space,"
             " run the command again: it continues"
         ) from error
-    return Encrypted(ring is not None, progress.has_remains)
+    is_running = running_supervisor(directory / LOCK_FILE) is not None
+    return Encrypted(
+        was_encrypted=ring is not None,
+        has_remains=progress.has_remains,
+        needs_restart=had_plain and (is_running or process is not None),
+    )
 
 
 def _work(
@@ -155,15 +164,14 @@ def _work(
     sleep: Callable[[float], object],
 ) -> EncryptionProgress:
     """Work until the end, or until the store must be opened again."""
-    while progress.stage != DONE:
-        before, started = progress, time.monotonic()
-        progress = advance(store)
+    started = time.monotonic()
+    for step in steps(store, progress):
+        progress = step
         if on_progress is not None:
             on_progress(progress.bytes_done, progress.bytes_total)
-        if needs_fresh_memory(before, progress):
-            break
         if running_supervisor(store.directory.parent / LOCK_FILE) is not None:
             sleep(time.monotonic() - started)
+        started = time.monotonic()
     return progress
 
 

@@ -8,7 +8,7 @@ Keeps true
   each table is enough.
 * The old data key is removed as soon as no value needs it.
 In and out: an open store and master keys in. The caller calls `begin`, stores the setting
-`master_key`, and then calls `advance` until the end (`server/offline/encrypt_node.py`).
+`master_key`, and then runs `steps` until the end (`server/offline/encrypt_node.py`).
 
 The first stage encrypts all values. The others overwrite the old values, which are still in unused
 parts of the file. There are two kinds of these parts:
@@ -21,14 +21,15 @@ parts of the file. There are two kinds of these parts:
     free       remove the zeros
 
 LMDB copies pages into memory that it has used before, and writes this memory to the free end of the
-new page. So a process must open the store again before the stage `rewrite` (`needs_fresh_memory`).
+new page. So a process must open the store again before the stage `rewrite`, and this stage also
+covers the indexes, which have no secret values of their own.
 The memory of a running node can still have old values, and a long read transaction protects old
 pages. So a second run after a restart of the node removes the last remains.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -164,9 +165,36 @@ def encrypt_new_store(store: LmdbStore, master: MasterKey) -> None:
         writer.tables.delete(META, _RECORD_NAME)
 
 
-def needs_fresh_memory(before: EncryptionProgress, after: EncryptionProgress) -> bool:
-    """Return whether the process must open the store again between two calls of `advance`."""
-    return (before.stage, after.stage) == (ENCRYPT, REWRITE)
+def steps(store: LmdbStore, progress: EncryptionProgress) -> Iterator[EncryptionProgress]:
+    """Continue the work, and yield after each step.
+
+    If the last stage is not DONE, the process must open the store again, and repeat the call.
+    """
+    if progress.stage == REWRITE:
+        yield from _rewrite_indexes(store, progress)
+    last_stage = REWRITE if progress.stage == ENCRYPT else DONE
+    while progress.stage not in (last_stage, DONE):
+        progress = advance(store)
+        yield progress
+
+
+def _rewrite_indexes(
+    store: LmdbStore, progress: EncryptionProgress
+) -> Iterator[EncryptionProgress]:
+    """Rewrite the tables that are not encrypted.
+
+    After an interruption this begins again: release 0.1.0 could not continue from such a table.
+    """
+    for table in [name for name in store.environment.tables if name not in CONTEXTS]:
+        after: bytes | None = b""
+        while after is not None:
+            with store.write() as writer:
+                tables = writer.tables
+                assert isinstance(tables, EncryptedTables), "`begin` has written a key ring"
+                after, bytes_seen = tables.rewrite_slice(table, after, ENCRYPTION_SLICE_BYTES)
+                progress = _count(progress, bytes_seen)
+                _store_record(tables, progress)
+            yield progress
 
 
 def advance(store: LmdbStore) -> EncryptionProgress:

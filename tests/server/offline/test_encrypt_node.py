@@ -21,7 +21,13 @@ from kvp2p.server.offline.encrypt_node import Encrypted, encrypt_node
 from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.store.encryption import master_key, whole_store
-from kvp2p.store.encryption.whole_store import encryption_state, key_ring
+from kvp2p.store.encryption.whole_store import (
+    EncryptionProgress,
+    advance,
+    encryption_state,
+    key_ring,
+    steps,
+)
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.server.offline.members import member_of
 from tests.store.batches import draw_whole_store
@@ -76,7 +82,7 @@ def test_encrypted_node_has_the_same_rows_and_the_new_setting(
     before = rows(directory)
     progress: list[tuple[int, int]] = []
     done = encrypt_node(directory, setting, on_progress=lambda *step: progress.append(step))
-    assert done == Encrypted(was_encrypted=False, has_remains=False)
+    assert done == Encrypted(was_encrypted=False, has_remains=False, needs_restart=False)
     assert all(bytes_done <= total for bytes_done, total in progress)
     assert load_config(directory / "kvp2p.toml").master_key == setting
     assert rows(directory) == before
@@ -126,7 +132,8 @@ def test_node_can_be_read_after_a_crash_at_each_step_and_the_command_continues(
     if is_encrypted:
         encrypt_node(directory, setting)
         setting = make_key(tmp_path / "second.key")
-    original = getattr(module, step)
+    owner = whole_store if step == "advance" else module
+    original = getattr(owner, step)
 
     def fail(*arguments: object) -> None:
         if is_after:
@@ -134,7 +141,7 @@ def test_node_can_be_read_after_a_crash_at_each_step_and_the_command_continues(
         raise Killed
 
     with monkeypatch.context() as patched:
-        patched.setattr(module, step, fail)
+        patched.setattr(owner, step, fail)
         with pytest.raises(Killed):
             encrypt_node(directory, setting)
     assert rows(directory) == before
@@ -151,13 +158,13 @@ def test_full_disk_ends_the_command_and_the_next_one_continues(
     with monkeypatch.context() as patched:
         calls = iter([None, StoreFull("the disk is full")])
 
-        def advance(store: LmdbStore) -> whole_store.EncryptionProgress:
+        def advance_or_fail(store: LmdbStore) -> EncryptionProgress:
             if (error := next(calls)) is not None:
                 raise error
-            return whole_store.advance(store)
+            return advance(store)
 
         patched.setattr(whole_store, "ENCRYPTION_SLICE_BYTES", 20_000)
-        patched.setattr(module, "advance", advance)
+        patched.setattr(whole_store, "advance", advance_or_fail)
         with pytest.raises(StoreFull, match=r"the disk is full. The node works.*run the command"):
             encrypt_node(directory, setting)
     assert rows(directory) == before
@@ -229,11 +236,12 @@ def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
     now = [0.0]
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now[0]))
 
-    def advance(store: LmdbStore) -> whole_store.EncryptionProgress:
-        now[0] += 3
-        return whole_store.advance(store)
+    def slow_steps(store: LmdbStore, progress: EncryptionProgress) -> Iterator[EncryptionProgress]:
+        for step in steps(store, progress):
+            now[0] += 3
+            yield step
 
-    monkeypatch.setattr(module, "advance", advance)
+    monkeypatch.setattr(module, "steps", slow_steps)
     pauses: list[float] = []
     locks: list[int] = []
 
@@ -242,9 +250,10 @@ def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
             locks.append(lock_directory(directory / "lock"))
 
     try:
-        encrypt_node(directory, setting, sleep=pauses.append, on_progress=start_node)
+        done = encrypt_node(directory, setting, sleep=pauses.append, on_progress=start_node)
     finally:
         os.close(locks[0])
+    assert done.needs_restart
     assert len(pauses) >= 3
     assert set(pauses) == {3}
     pauses.clear()

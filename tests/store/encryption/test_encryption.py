@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import StoreCorrupt, StoreFormatError
-from kvp2p.core.ids import FIRST_DISK, Stamp
+from kvp2p.core.ids import FIRST_DISK, Stamp, Version
 from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.store.checks.salvage import salvage
@@ -39,7 +39,7 @@ from kvp2p.store.encryption.whole_store import (
     begin,
     encrypt_new_store,
     encryption_state,
-    needs_fresh_memory,
+    steps,
 )
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
@@ -62,6 +62,7 @@ from tests.store.batches import IDENTITY, KEPT_DELTA, NAMESPACES, draw_batches
 from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
+VERSION = Version(bytes(20))
 EXAMPLE = 5, 150  # a seed and a number of batches that leave several entries in each table
 SECRET = Field(b"secret_note", str.encode, bytes.decode, "")
 Contents = dict[str, list[tuple[bytes, bytes]]]
@@ -195,7 +196,7 @@ def test_every_value_in_the_file_is_encrypted_with_the_newest_key(
     ("rows", "repeats_max", "slice_bytes"),
     [
         (2_000, 90, 500_000),
-        # Here old values are left if the store is not opened again (`needs_fresh_memory`).
+        # Here old values are left if the store is not opened again.
         (5_000, 2, 5_000),
     ],
 )
@@ -214,17 +215,16 @@ def test_file_has_no_old_values_after_the_encryption(
             with store.write() as writer:
                 for number in range(rows):
                     repeats = number % repeats_max + 1
-                    row = b"\x01" + bytes(47) + b"a secret value %d " % seed * repeats
+                    value = b"a secret value %d " % seed * repeats
+                    # The pages of the index of expiries get memory that has held values.
+                    row = encode_row(Kind.VALUE, value, None, 1 + number % 7 + seed, VERSION)
                     writer.put_row(SPACE, b"key-%d" % number, row)
     assert b"secret value" in (directory / "data.mdb").read_bytes()
     with LmdbStore.open(directory) as store:
         progress = begin(store, [master])
     while progress.stage != DONE:
         with LmdbStore.open(directory) as store:
-            while progress.stage != DONE:
-                before, progress = progress, advance(store)
-                if needs_fresh_memory(before, progress):
-                    break
+            *_, progress = steps(store, progress)
     assert b"secret value" not in (directory / "data.mdb").read_bytes()
     with LmdbStore.open(directory) as store:
         assert not any(name.startswith(b"\xff") for name in stored(store, META)), "zeros are left"

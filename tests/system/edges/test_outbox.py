@@ -290,17 +290,22 @@ def test_older_client_cannot_withdraw_what_the_right_to_queue_would_still_grant(
 def test_encryption_covers_earlier_and_later_queued_writes(
     shop: QueuingShop, tmp_path: Path
 ) -> None:
-    till, secret = shop.till, b"the card of a customer"
+    till, earlier, later = shop.till, b"the card of a customer", b"the card of the next one"
     file, key = till.directory / "store/data.mdb", tmp_path / "key"
     key.touch(0o600)
     key.write_text("5e" * 32)
     shop.cluster.member.stop()
-    shop.queue("PUT", "/v1/sales/earlier", secret)
-    assert secret in file.read_bytes()
-    done = till.command("encrypt", "--dir", str(till.directory), "--master-key", f"file:{key}")
-    assert done.returncode == 0, done.stderr
-    later = shop.queue("PUT", "/v1/sales/later", secret)
-    assert secret not in file.read_bytes()
+    shop.queue("PUT", "/v1/sales/earlier", earlier)
+    assert earlier in file.read_bytes()
+    command = "encrypt", "--dir", str(till.directory), "--master-key", f"file:{key}"
+    done = till.command(*command)
+    assert (done.returncode, "Restart the node" in done.stderr) == (0, True), done.stderr
+    address = shop.queue("PUT", "/v1/sales/later", later)
+    assert later not in file.read_bytes()
+    till.stop()  # its memory has the earlier value, and LMDB may write that to the file
+    assert till.command(*command).returncode == 0
+    till.start()
+    assert earlier not in file.read_bytes()
     shop.cluster.member.start()
-    shop.settled(later)
-    assert shop.value("sales/earlier") == shop.value("sales/later") == secret
+    shop.settled(address)
+    assert (shop.value("sales/earlier"), shop.value("sales/later")) == (earlier, later)
