@@ -277,6 +277,17 @@ def running_cluster(
             assert set(cluster.processes().values()) == {0}
 
 
+def mend(cluster: Cluster) -> None:
+    """Start all nodes, remove all faults of links and clocks, and let n1 lead."""
+    cluster.start()
+    cluster.heal()
+    for node in cluster.state.nodes:
+        if node.clock_offset_ms:
+            cluster.shift_clock(node.name, 0)
+    trio.run(until_equal, cluster)  # until all links are back, an election may replace n1
+    cluster.let_lead("n1")
+
+
 @asynccontextmanager
 async def clients_of(
     cluster: Cluster, namespace: str, config: ClientConfig | None = None

@@ -30,6 +30,7 @@ from tests.system.cluster.rig import (
     Cluster,
     clients_of,
     in_thread,
+    mend,
     until,
     until_acked,
     until_equal,
@@ -45,17 +46,6 @@ REPORT = re.compile(r"two (machines|processes at .*) run n1.*; stop one")
 @pytest.fixture
 def cluster(cluster_with_faults: Cluster) -> Cluster:
     return cluster_with_faults
-
-
-def mend(cluster: Cluster) -> None:
-    """Start all nodes, remove all faults of links and clocks, and let n1 lead."""
-    cluster.start()
-    cluster.heal()
-    for node in cluster.state.nodes:
-        if node.clock_offset_ms:
-            cluster.shift_clock(node.name, 0)
-    trio.run(until_equal, cluster)  # until all links are back, an election may replace n1
-    cluster.let_lead("n1")
 
 
 @asynccontextmanager

@@ -24,7 +24,15 @@ from scripts.programs.outcome_client import (
     WriteOutcome,
 )
 from tests.store.whole_check import check_store
-from tests.system.cluster.rig import SECONDS_MAX, Cluster, clients_of, in_thread, until, until_equal
+from tests.system.cluster.rig import (
+    SECONDS_MAX,
+    Cluster,
+    clients_of,
+    in_thread,
+    mend,
+    until,
+    until_equal,
+)
 
 MIB = 1 << 20
 SPACE = "large"
@@ -42,8 +50,7 @@ def cluster(cluster_with_faults: Cluster) -> Cluster:
 @asynccontextmanager
 async def clients(cluster: Cluster) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Open a client for each node. At the end, delete all values, and check that no chunk stays."""
-    await in_thread(cluster.start)
-    await in_thread(cluster.heal)
+    await in_thread(mend, cluster)
     async with clients_of(
         cluster, SPACE, ClientConfig(reconnects=True, read_attempts_max=3)
     ) as nodes:
@@ -151,7 +158,6 @@ async def test_member_behind_a_thin_line_gets_and_writes_large_values(cluster: C
     down, up = os.urandom(300_000), os.urandom(300_000)
     log = cluster.node("n3").directory / "log"
     async with clients(cluster) as nodes, clients_of(cluster, SPACE) as uploaders:
-        await in_thread(cluster.let_lead, "n1")
         for peer in ("n1", "n2"):
             await in_thread(cluster.set_link, peer, "n3", rate_kbps=256, delay_ms=300)
             await in_thread(cluster.set_link, "n3", peer, rate_kbps=256, delay_ms=300)
