@@ -42,7 +42,7 @@ def test_encrypt_stores_the_absolute_path_of_the_key(kvp2p: Run, directory: Path
         "directory": str(directory),
         "was_encrypted": True,
         "has_remains": False,
-        "needs_restart": False,
+        "needs_second_run": False,
     }
 
 

@@ -323,7 +323,7 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
                 "directory": str(directory.absolute()),
                 "was_encrypted": done.was_encrypted,
                 "has_remains": done.has_remains,
-                "needs_restart": done.needs_restart,
+                "needs_second_run": done.needs_second_run,
             }
         )
     else:
@@ -333,10 +333,10 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
                 "The disk has too little free space to overwrite the old values in unused parts of "
                 "the file. Free some space, and run the command again."
             )
-        if done.needs_restart:
+        if done.needs_second_run:
             say(
-                "The running node may still write parts of old values from its memory to unused "
-                "parts of the file. Restart the node, and run the command again."
+                "Parts of old values may remain in the node's memory and in unused parts of the "
+                "file. Restart the node if it runs, and run the command once more."
             )
 
 

@@ -55,13 +55,14 @@ class Encrypted:
 
     `was_encrypted` is False if the store had values in clear text before. `has_remains` is True if
     the disk had too little space to overwrite the old values in unused parts of the file.
-    `needs_restart` is True if the node ran, and values may have been in clear text. LMDB may then
-    write parts of them from the node's memory to the file.
+    `needs_second_run` is True if the node ran beside values in clear text, because LMDB may write
+    parts of them from its memory to the file. It is also True for work that was continued, because
+    it is unknown how that work began.
     """
 
     was_encrypted: bool
     has_remains: bool
-    needs_restart: bool
+    needs_second_run: bool
 
 
 def encrypt_node(
@@ -136,8 +137,7 @@ def _encrypt(
         if chosen != present:
             edit_settings(path, {SETTING: chosen})
         keep_master_key(store, master)
-    # Work that is continued may have begun in a plain store.
-    had_plain = ring is None or ring.has_plain or progress.bytes_done > 0
+    is_continued = progress.bytes_done > 0
     try:
         while progress.stage != DONE:
             with LmdbStore.open(
@@ -149,11 +149,12 @@ def _encrypt(
             f"{error}. The node works, and a part of its values is encrypted. When there is space,"
             " run the command again: it continues"
         ) from error
-    is_running = running_supervisor(directory / LOCK_FILE) is not None
+    had_plain = ring is None or ring.has_plain
+    has_run = process is not None or running_supervisor(directory / LOCK_FILE) is not None
     return Encrypted(
         was_encrypted=ring is not None,
         has_remains=progress.has_remains,
-        needs_restart=had_plain and (is_running or process is not None),
+        needs_second_run=is_continued or (had_plain and has_run),
     )
 
 

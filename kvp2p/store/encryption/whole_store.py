@@ -217,7 +217,10 @@ def advance(store: LmdbStore) -> EncryptionProgress:
             assert isinstance(tables, EncryptedTables), "`begin` has written a key ring"
             progress = _go_on(tables, progress)
         _store_record(tables, progress)
-    if progress.stage == FILL and store.used_bytes() > file_bytes:
+    # LMDB reuses a page only from the second commit after the one that has freed it. So the first
+    # zeros cannot reach the last pages of `rewrite`.
+    is_later_step = progress.pages > ENCRYPTION_SLICE_BYTES // store.page_bytes
+    if progress.stage == FILL and is_later_step and store.used_bytes() > file_bytes:
         # The file has grown, so there are no more free pages.
         progress = _next_stage(progress)
         with store.write(may_use_reserve=True) as writer:

@@ -10,7 +10,9 @@ from typing import NoReturn
 
 import pytest
 
+from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
+from kvp2p.core.ids import Version
 from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.runtime.config import edit_settings, load_config
@@ -29,8 +31,9 @@ from kvp2p.store.encryption.whole_store import (
     steps,
 )
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.tables.layout import META, USAGE_PREFIX
 from tests.server.offline.members import member_of
-from tests.store.batches import draw_whole_store
+from tests.store.batches import NAMESPACES, draw_whole_store
 from tests.store.whole_check import check_store
 
 
@@ -82,13 +85,32 @@ def test_encrypted_node_has_the_same_rows_and_the_new_setting(
     before = rows(directory)
     progress: list[tuple[int, int]] = []
     done = encrypt_node(directory, setting, on_progress=lambda *step: progress.append(step))
-    assert done == Encrypted(was_encrypted=False, has_remains=False, needs_restart=False)
+    assert done == Encrypted(was_encrypted=False, has_remains=False, needs_second_run=False)
     assert all(bytes_done <= total for bytes_done, total in progress)
     assert load_config(directory / "kvp2p.toml").master_key == setting
     assert rows(directory) == before
     assert encrypt_node(directory).was_encrypted
     assert rows(directory) == before
     assert check_store(directory / "store") == []
+
+
+@pytest.mark.parametrize("count", [50, 600])
+def test_small_store_with_many_accounts_keeps_no_old_values(
+    tmp_path: Path, setting: str, count: int
+) -> None:
+    """The first zeros make the file grow, while the old pages of `meta` cannot be reused yet."""
+    directory = create_cluster(tmp_path / "n1", "n1", {"data_port": 20_001}).directory
+    with LmdbStore.open(directory / "store") as store:
+        for expires_at in (1, 2, 3):
+            with store.write() as writer:
+                for number in range(count):
+                    value = b"a secret value " * (1 + number % 5)
+                    row = encode_row(Kind.VALUE, value, None, expires_at, Version(bytes(20)))
+                    writer.put_row(NAMESPACES[0], b"key-%d" % number, row)
+                for number in range(300):
+                    writer.tables.put(META, USAGE_PREFIX + number.to_bytes(16, "big"), bytes(40))
+    encrypt_node(directory, setting)
+    assert (directory / "store/data.mdb").read_bytes().count(b"secret value") == 0
 
 
 def test_master_key_can_be_changed(directory: Path, setting: str, tmp_path: Path) -> None:
@@ -168,7 +190,7 @@ def test_full_disk_ends_the_command_and_the_next_one_continues(
         with pytest.raises(StoreFull, match=r"the disk is full. The node works.*run the command"):
             encrypt_node(directory, setting)
     assert rows(directory) == before
-    encrypt_node(directory)
+    assert encrypt_node(directory).needs_second_run
     assert rows(directory) == before
 
 
@@ -253,7 +275,7 @@ def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
         done = encrypt_node(directory, setting, sleep=pauses.append, on_progress=start_node)
     finally:
         os.close(locks[0])
-    assert done.needs_restart
+    assert done.needs_second_run
     assert len(pauses) >= 3
     assert set(pauses) == {3}
     pauses.clear()

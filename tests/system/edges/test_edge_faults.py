@@ -50,6 +50,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         assert edge.status()["encryption"]["is_encrypted"]
         cluster.member.stop()
         edge.stop()
+        encrypt_node(edge.directory)  # the running edge had the value in its memory
         assert b"must not show" not in (edge.directory / "store" / "data.mdb").read_bytes()
 
         edge.start(clock_offset_ms=20 * DAY_MS, by_command=True)
