@@ -4,7 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.limits import HTTP_HEADER_BYTES_MAX, HTTP_HEADERS_MAX, HTTP_URL_BYTES_MAX
+from kvp2p.core.limits import (
+    HTTP_CHUNK_EXTENSION_BYTES_MAX,
+    HTTP_HEADER_BYTES_MAX,
+    HTTP_HEADERS_MAX,
+    HTTP_URL_BYTES_MAX,
+)
 from tests.http.gateway.rig import ADMIN, Rig, Wire, request, rig
 
 AUTH = b"Host: kv\r\nAuthorization: Bearer " + ADMIN.encode() + b"\r\n"
@@ -219,7 +224,7 @@ async def test_long_chunk_extension_after_another_body_is_rejected(
 async def test_long_chunk_extension_is_rejected_byte_by_byte(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         await wire.send(CHUNKED + b"5;")
-        for _ in range(100):
+        for _ in range(HTTP_CHUNK_EXTENSION_BYTES_MAX + 1):
             await wire.send(b"e")
             await serves_others(r)
         await expect_last_error(wire, 400, "malformed_request")
