@@ -316,6 +316,7 @@ async def compare(world: World, requests: int) -> tuple[Counter[int], Counter[in
     return statuses, +skipped
 
 
+@pytest.mark.deadline_s(300)
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 13))]
 )
