@@ -11,7 +11,6 @@ SETTINGS = {
     "mesh.ping_interval_ms": 500,
     "mesh.link_timeout_ms": 2_000,
     "mesh.handshake_timeout_ms": 2_000,
-    "replication.first_contact_ms": 500,
 }
 
 

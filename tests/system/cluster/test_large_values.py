@@ -57,6 +57,7 @@ async def clients(cluster: Cluster) -> AsyncIterator[dict[str, OutcomeClient]]:
         yield nodes
         await in_thread(cluster.heal)
         await until_leading(nodes["n2"])
+        await until_equal(cluster)  # a list leaves out a new value that lacks chunks
         for key in (await nodes["n1"].list_keys(SPACE)).keys:
             assert isinstance(await nodes["n2"].delete(SPACE, key.name), Acked)
         await until_equal(cluster)
