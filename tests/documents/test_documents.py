@@ -148,9 +148,13 @@ def serving(command: str, folder: Path, url: str) -> Iterator[None]:
 
 
 def is_ready(url: str) -> bool:
-    """Return whether a node answers that it is ready."""
+    """Return whether a node is ready for reads, and its api process serves.
+
+    That process makes the member's status, and may answer seconds later than the others. It also
+    serves the console, which needs no token.
+    """
     try:
-        return httpx.get(f"{url}/readyz").status_code == httpx.codes.OK
+        return all(httpx.get(url + path).is_success for path in ("/readyz", "/console/"))
     except httpx.TransportError:
         return False
 
