@@ -414,7 +414,7 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
             f"The console is at {node.url}/console/\n"
         )
         node.members[1]["linked"] = True
-        assert "one of its processes hangs" in kvp2p("status").err
+        assert "may still be starting, one of its processes may hang" in kvp2p("status").err
         document = kvp2p("status", "--json").document
         assert document["members"][0]["status"]["lag_ms"] == 0
         assert document["members"][1]["status"] is None

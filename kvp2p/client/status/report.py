@@ -158,8 +158,9 @@ def _answers(
         )
         if runs:
             yield Remark(
-                f"Other members have links to {listed(runs)}. So that member runs, but one of its "
-                "processes hangs, or its line is overloaded. See its log."
+                f"Other members have links to {listed(runs)}. So that member runs. It may still be "
+                "starting, one of its processes may hang, or its line may be overloaded. If this "
+                "lasts, see its log."
             )
     elif len(results) == 1:
         yield _fact("The only member answers.")
