@@ -26,7 +26,7 @@ import structlog
 import trio
 from hypothesis import is_hypothesis_test, settings
 
-from tests.scheduling import SharedClusterScheduling, group_of
+from tests.scheduling import OwnSessions, SharedClusterScheduling, group_of
 from tests.stall_free_clock import stall_free_clock
 from tests.store.disk_shim import compile_shim
 
@@ -88,7 +88,8 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> SharedC
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let Hypothesis try fewer examples for each property when the long tests are left out."""
+    config.pluginmanager.register(OwnSessions())
+    # Let Hypothesis try fewer examples for each property when the long tests are left out.
     if "not long" in config.option.markexpr:
         settings.load_profile("quick")
 
