@@ -18,7 +18,7 @@ import trio
 
 from kvp2p.runtime.config import SOCKET_FILE
 from kvp2p.runtime.ipc.node_client import NodeClient
-from scripts.programs.cluster.node_status import ask_status, read_pids
+from scripts.programs.cluster.node_status import FIRST_STATUS_SECONDS, ask_status, read_pids
 from scripts.programs.cluster.signals import stop_cluster
 from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster.state_file import STATE_FILE, CannotError, read_state
@@ -87,7 +87,7 @@ def _describe(directory: Path) -> Cluster:
     state = read_state(directory)
     nodes = []
     for node in state.nodes:
-        status = ask_status(state, node)
+        status = ask_status(state, node, FIRST_STATUS_SECONDS)
         pids = read_pids(node)
         if status is None or pids is None:
             raise CannotError(f"{node.name} does not report its status")

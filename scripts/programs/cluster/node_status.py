@@ -19,13 +19,21 @@ from scripts.programs.cluster.state_file import HOST, Node, State, read_state
 # How long to wait for the next byte of an answer. A node that is starting accepts connections some
 # time before it can answer them. The answer to a write takes up to 5 s.
 HTTP_SECONDS = 6.0
+# The api process of a new node answers after its imports. On a busy machine, these took 7.5 s.
+FIRST_STATUS_SECONDS = 30.0
 POLL_SECONDS = 0.02
 STATUS_FIELDS = ("lag_ms", "state_hash", "position", "pending_values")
 EDGE_FIELDS = ("site", "upstream")
 
 
 def http_request(
-    node: Node, path: str, token: str = "", method: str = "GET", body: bytes = b""
+    node: Node,
+    path: str,
+    token: str = "",
+    method: str = "GET",
+    body: bytes = b"",
+    *,
+    seconds: float = HTTP_SECONDS,
 ) -> tuple[int, bytes] | None:
     """Send a request to a node. Return its status and body, or None if it does not respond.
 
@@ -38,7 +46,7 @@ def http_request(
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
     try:
-        with _connect(node) as connection:
+        with _connect(node, seconds) as connection:
             connection.sendall(request.encode("ascii") + body)
             answer = b"".join(iter(lambda: connection.recv(65_536), b""))
     except OSError:
@@ -48,8 +56,8 @@ def http_request(
     return (int(words[1]), content) if len(words) == 3 and words[1].isdigit() else None
 
 
-def _connect(node: Node) -> socket.socket:
-    plain = socket.create_connection((HOST, node.data_port), timeout=HTTP_SECONDS)
+def _connect(node: Node, seconds: float) -> socket.socket:
+    plain = socket.create_connection((HOST, node.data_port), timeout=seconds)
     if not node.is_https:
         return plain
     import ssl
@@ -65,9 +73,9 @@ def is_ready(node: Node) -> bool:
     return answer is not None and answer[0] == 200
 
 
-def ask_status(state: State, node: Node) -> dict[str, Any] | None:
+def ask_status(state: State, node: Node, seconds: float = HTTP_SECONDS) -> dict[str, Any] | None:
     """Return the status document of a node, or None when it does not answer."""
-    answer = http_request(node, "/admin/v1/status", state.admin_token)
+    answer = http_request(node, "/admin/v1/status", state.admin_token, seconds=seconds)
     if answer is None or answer[0] != 200:
         return None
     try:
@@ -130,11 +138,12 @@ def read_pids(node: Node) -> dict[str, Any] | None:
 
 def describe(state: State, node: Node, *, fully: bool) -> dict[str, Any]:
     """Return what `start`, `status` and `add` print about a node. `fully` adds the fields that only
-    `status` prints.
+    `status` prints. Without it, the node may be new, and gets more time for its answer.
     """
     is_alive = node.is_alive()
     can_answer = is_alive and not node.is_stopped()
-    status = (ask_status(state, node) if can_answer else None) or {}
+    seconds = HTTP_SECONDS if fully else FIRST_STATUS_SECONDS
+    status = (ask_status(state, node, seconds) if can_answer else None) or {}
     document: dict[str, Any] = {
         "name": node.name,
         "pid": node.pid if is_alive else None,
