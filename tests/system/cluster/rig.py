@@ -48,7 +48,7 @@ from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import config_for
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
 from tests.simulator.observers.store_inspection import chunk_states
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -222,12 +222,14 @@ class Cluster:
 
     def status_of(self, name: str) -> dict[str, Any]:
         """Return the status document of a node. Wait if its api process is still starting."""
-        return wait_until(lambda: ask_status(self.state, self.node(name)))
+        status = ask_status(self.state, self.node(name), WAIT_S)
+        assert status is not None, f"{name} does not answer"
+        return status
 
     def metric(self, name: str, sample: str) -> int:
         """Return one sample of a node's metrics. Wait if its api process is still starting."""
-        token = self.state.admin_token
-        answer = wait_until(lambda: http_request(self.node(name), "/metrics", token))
+        answer = http_request(self.node(name), "/metrics", self.state.admin_token, seconds=WAIT_S)
+        assert answer is not None, f"{name} does not answer"
         for line in answer[1].decode().splitlines():
             if line.startswith(f"{sample} "):
                 return int(float(line.rpartition(" ")[2]))
