@@ -233,9 +233,7 @@ class Upgrade:
                         await self._next_sale(name)
                         self._counts["edges that queued before their first link"] += 1
                     await self._cut(name, [behind], is_cut=False)
-                position = (await target.leader())[1]["position"]
-                follows = partial(self._follows, name, behind, position)
-                await self._wait_until(f"{name} does not catch up behind {behind}", follows)
+                await self._catch_up(name, behind)
                 for other in target.edges[2:] if sells else ():
                     shows = partial(self._shows, name, f"/{await self._next_sale(other)}")
                     await self._wait_until(f"{behind} does not pass a sale to {name}", shows)
@@ -254,9 +252,41 @@ class Upgrade:
     async def _answers(self, name: str) -> bool:
         return bool(await self._target.status(name))
 
-    async def _follows(self, name: str, upstream: str, position: str) -> bool:
-        status = await self._target.status(name)
-        return status.get("upstream") == upstream and status["position"] >= position
+    async def _catch_up(self, name: str, behind: str) -> None:
+        """Wait until an edge has the leader's present position, and `behind` as its upstream."""
+        target = self._target
+        position = (await target.leader())[1]["position"]
+        seen: dict[str, object] = {}
+
+        async def follows() -> bool:
+            status = await target.status(name)
+            seen.update(upstream=status.get("upstream"), position=status.get("position"))
+            if seen["upstream"] not in (None, behind) and await self._upstream_of(behind) == name:
+                await self._depose_root(name, behind)
+            return seen["upstream"] == behind and status["position"] >= position
+
+        try:
+            await self._wait_until(f"{name} does not catch up behind {behind}", follows)
+        except CannotError as error:
+            raise CannotError(f"{error}; it needs {position}, and has {seen}") from error
+
+    async def _depose_root(self, name: str, behind: str) -> None:
+        """Let the site find another root.
+
+        An edge can reach a member by a tunnel through its only neighbour. If its name is smaller
+        than that of the root, it is then the root for good, and gets no deltas from that neighbour.
+        """
+
+        async def has_other_upstream() -> bool:
+            return await self._upstream_of(behind) not in (None, name)
+
+        await self._cut(name, [behind], is_cut=True)
+        await self._wait_until(f"{behind} finds no other upstream", has_other_upstream)
+        await self._cut(name, [behind], is_cut=False)
+        self._counts["edges that became the root by a tunnel"] += 1
+
+    async def _upstream_of(self, name: str) -> str | None:
+        return (await self._target.status(name)).get("upstream")
 
     async def _wait_until(self, failure: str, condition: Callable[[], Awaitable[bool]]) -> None:
         with trio.move_on_after(2 * READY_SECONDS):
