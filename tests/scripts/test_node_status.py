@@ -20,14 +20,12 @@ def answer_late(listener: socket.socket) -> None:
     listener.settimeout(WAIT_S)
     with listener.accept()[0] as connection:
         connection.recv(4_096)
-        time.sleep(5 * node_status.HTTP_SECONDS)
+        time.sleep(node_status.HTTP_SECONDS + 1)
         connection.sendall(b'HTTP/1.1 200 OK\r\n\r\n{"site": "berlin"}')
 
 
-def test_new_node_gets_more_time_for_its_first_status(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(node_status, "HTTP_SECONDS", 0.02)
+@pytest.mark.slow
+def test_new_node_gets_more_time_for_its_first_status(tmp_path: Path) -> None:
     state = cast("State", SimpleNamespace(admin_token=""))
     process = read_process(os.getpid())
     assert process is not None
