@@ -259,10 +259,13 @@ class Upgrade:
         seen: dict[str, object] = {}
 
         async def follows() -> bool:
+            nonlocal position
             status = await target.status(name)
             seen.update(upstream=status.get("upstream"), position=status.get("position"))
             if seen["upstream"] not in (None, behind) and await self._upstream_of(behind) == name:
                 await self._depose_root(name, behind)
+                # The edge may have got the earlier position through the tunnel.
+                position = (await target.leader())[1]["position"]
             return seen["upstream"] == behind and status["position"] >= position
 
         try:
