@@ -12,7 +12,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from scripts.programs.cluster_trial import print_lines
+from scripts.programs.cluster_trial import VIOLATIONS_SHOWN, print_lines
 from tests.chaos.clients.bucket_clients import BUCKET_FIGURES
 from tests.chaos.clients.old_clients import OLD_CLIENTS
 from tests.chaos.clients.queuing_clients import OUTBOX
@@ -28,6 +28,7 @@ from tests.chaos.upgrade import UPGRADE
 from tests.simulator.checkers import Violation
 from tests.simulator.checkers.acknowledged_writes import term_of
 from tests.simulator.checkers.availability import healthy_majority
+from tests.simulator.checkers.violations import worst_first
 from tests.simulator.checkers.watch_streams import count_watching, describe_watching
 from tests.simulator.history import (
     Ended,
@@ -44,6 +45,7 @@ from tests.simulator.history import (
     StoreState,
     WatchOpened,
 )
+from tests.simulator.verdicts import Verdict
 
 OPERATIONS = (Invoked, Read, Listing, LinearizableRead)
 # The report counts the periods without an acknowledged write that are at least this long. Usually
@@ -96,8 +98,19 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "outbox": _with_prefix(measured, OUTBOX),
         "upgrade": _with_prefix(measured, UPGRADE),
         "old_clients": _with_prefix(measured, OLD_CLIENTS),
-        "violations": [str(violation) for violation in violations],
+        "slow": [str(found) for found in violations if found.verdict is Verdict.SLOW],
+        "idle": [found.subject for found in violations if found.verdict is Verdict.IDLE],
+        "violations": [str(found) for found in worst_first(violations) if found.verdict.fails],
     }
+
+
+def find_useless_faults(documents: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return a violation for each kind that is idle in the last round, and had no effect before."""
+    return [
+        f"idle harness: {kind} never had an effect"
+        for kind in documents[-1]["idle"]
+        if not any(document["faults"].get(kind) for document in documents)
+    ]
 
 
 def _with_prefix(measured: Sequence[Measured], prefix: str) -> dict[str, int]:
@@ -241,6 +254,8 @@ def print_table(document: Mapping[str, Any]) -> None:
         ),
         ("nodes equal after", "never" if equal is None else f"{equal:.2f} s"),
         ("rows compared", document["rows_compared"]),
+        ("usual times missed", len(document["slow"])),
+        *(("", text) for text in document["slow"][:VIOLATIONS_SHOWN]),
     ]
     print_lines(lines, document["violations"])
 

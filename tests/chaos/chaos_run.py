@@ -19,7 +19,7 @@ from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.other_commits import checkout_of
 from scripts.programs.progress import Progress, elapsed, progress
-from tests.chaos.chaos_report import describe, show_counts
+from tests.chaos.chaos_report import describe, find_useless_faults, show_counts
 from tests.chaos.clients.bucket_clients import CACHE_BYTES, BucketClients
 from tests.chaos.clients.client_sessions import CLIENT, Probes, Session
 from tests.chaos.clients.contending_sessions import ContendingSession
@@ -52,6 +52,7 @@ from tests.chaos.target_cluster import NAMESPACE, TargetCluster, in_thread
 from tests.chaos.upgrade import Upgrade
 from tests.simulator.checkers import check
 from tests.simulator.history import Expected
+from tests.simulator.verdicts import Verdict
 
 SESSIONS = 10
 CONTENDING_SESSIONS = 3  # of them
@@ -59,14 +60,11 @@ WATCHERS = 12  # more than there are gateways, so that some share one
 CHANGES_MIN = 10  # that watchers receive
 LOAD_CLIENT = replace(CLIENT, connections=4)  # each connection can have 64 writes under way
 LONG_MINUTES = 10
-# In a long run, at least this many faults of each kind must have an effect. In a shorter run 1 is
-# enough.
-FIRED_MIN = 3
-# At least this many writes of the sessions must be acknowledged per second, on average. The usual
-# rate is much higher, but many faults may come at the same time on a busy machine.
+STRIKES_MIN = 3  # of each kind of fault in a long run. A shorter run has one or more
+# A run is slow unless this many writes of the sessions are acknowledged per second, on average.
 ACKED_PER_S_MIN = 3
-# The share of a steady load that must be acknowledged. It is low, because half of a short run may
-# be without a leader.
+# The share of a steady load that is usually acknowledged. It is low, because half of a short run
+# may be without a leader.
 ACKED_SHARE_MIN = 0.25
 
 MakeSession = Callable[[int, Sequence[str]], Awaitable[Session]]
@@ -77,15 +75,17 @@ async def run(
 ) -> dict[str, Any]:
     """Run a preset on a new cluster in `directory`, and return the figures.
 
-    The history is written to history.jsonl beside the directory. With `requires_effects`, a kind of
-    fault with too few effects is a violation.
+    The history is written to history.jsonl beside the directory. With `requires_effects`, an idle
+    kind of fault fails the run.
     """
     impossible = find_impossible_faults()
     kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
-    fired_min = FIRED_MIN if preset.minutes >= LONG_MINUTES else 1
+    strikes_min = STRIKES_MIN if requires_effects and preset.minutes >= LONG_MINUTES else 1
     with seaweedfs() if kinds.keys() & STORE_KINDS else nullcontext() as store:
         possible = replace(preset, kinds=kinds)
-        figures = await _run(possible, seed, directory, store, fired_min if requires_effects else 0)
+        figures = await _run(possible, seed, directory, store, strikes_min)
+    if requires_effects:
+        figures["violations"] += find_useless_faults([figures])
     return {**figures, "obstacles": impossible}
 
 
@@ -105,7 +105,7 @@ def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
 
 
 async def _run(
-    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None, fired_min: int
+    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None, strikes_min: int
 ) -> dict[str, Any]:
     kinds = preset.kinds
     settings = _settings_of(preset, directory)
@@ -131,7 +131,7 @@ async def _run(
         acked_per_s = ACKED_SHARE_MIN * preset.writes_per_s or ACKED_PER_S_MIN
         # A steady load has no watchers, because they would lower the rate that it measures.
         changes_min = 0 if preset.writes_per_s else CHANGES_MIN
-        journal.add(Expected(tuple(kinds), fired_min, round(acked_per_s * seconds), changes_min))
+        journal.add(Expected(tuple(kinds), round(acked_per_s * seconds), changes_min))
         target = TargetCluster(directory, journal, store)
         figures: dict[str, Any] = {"seed": seed}
         async with AsyncExitStack() as stack:
@@ -157,7 +157,7 @@ async def _run(
                     for index, name in enumerate(target.names + target.edges)
                 }
             )
-            strikes = plan(target.names, seconds, seed, kinds, fired_min or 1, edges=target.edges)
+            strikes = plan(target.names, seconds, seed, kinds, strikes_min, edges=target.edges)
             if preset.writes_per_s and "cut" in kinds:
                 strikes.append(last_partition(target.names, seconds, seed))
 
@@ -271,7 +271,7 @@ async def _run_load(
         nursery.start_soon(load.run, seconds)
     judged = judged_seconds(load.samples, load.outages(), voters, int(seconds))
     for violation in find_violations(judged):
-        target.journal.add_alarm("the cluster", "rate", violation)
+        target.journal.add_alarm("the cluster", "rate", violation, Verdict.SLOW)
     await finish()
     shown.begin(lambda: f"reading all keys at every node, {show_counts(target.journal)}")
     readers = {
@@ -292,7 +292,7 @@ async def _read_everywhere(
         try:
             counts.append(await reader.read_all(load.keys, PREFIX))
         except RequestFailed as error:
-            journal.add_alarm(name, "L", f"a read failed after the last repair: {error}")
+            journal.add_stuck(name, f"a read failed after the last repair: {error}")
 
     async with trio.open_nursery() as nursery:
         for name, reader in readers.items():

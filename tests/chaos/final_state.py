@@ -28,6 +28,7 @@ from tests.chaos.target_cluster import NAMESPACE, POLL_SECONDS, TargetCluster, i
 from tests.simulator.checkers.violations import SYSTEM
 from tests.simulator.history import Measured, StoreState
 from tests.simulator.observers.store_inspection import state_of
+from tests.simulator.verdicts import Verdict
 
 WAIT_SECONDS_MAX = 60.0  # for each step
 EQUAL_AFTER = "equal after ms"  # the name of a `Measured` record
@@ -52,13 +53,13 @@ async def wait_for_final_state(
                 nursery.start_soon(probes.write_through, name)
     if scope.cancelled_caught:
         text = f"not every node takes writes {WAIT_SECONDS_MAX:.0f} s after the last repair"
-        journal.add_alarm("the cluster", "L", text)
+        journal.add_stuck("the cluster", text)
     if await wait_until_equal(target):
         seconds = trio.current_time() - began
         journal.add(Measured(journal.now_ns(), "", EQUAL_AFTER, round(1_000 * seconds), 0))
         if seconds > equal_seconds_max:
-            text = f"nodes were equal {seconds:.1f} s after the last repair; the limit is "
-            journal.add_alarm("the cluster", "C1", f"{text}{equal_seconds_max:g} s")
+            text = f"nodes were equal {seconds:.1f} s after the last repair; usual are "
+            journal.add_alarm("the cluster", "C1", f"{text}{equal_seconds_max:g} s", Verdict.SLOW)
     await _wait_for_released_chunks(target)
     await _wait_until(
         target, "purged", lambda statuses: _are_equal(statuses) and all(map(_is_purged, statuses))
@@ -99,7 +100,7 @@ async def compare_edges(target: TargetCluster) -> None:
                     member = await in_thread(_read_store, target, target.names[0], at_ns)
         if scope.cancelled_caught or edge is None or member is None:
             text = f"it lacks writes or is not ready {WAIT_SECONDS_MAX:.0f} s after the last repair"
-            journal.add_alarm(name, "L", f"{text}: {status}")
+            journal.add_stuck(name, f"{text}: {status}")
             continue
         for text in differences(member, edge, namespace):
             journal.add_alarm(name, "C1", text)
@@ -165,7 +166,7 @@ async def _wait_until(
     fields = ("name", "ready", "state_hash", "epoch", "position", "pending_values", "purge")
     found = [[status.get(field) for field in fields] for status in statuses]
     text = f"nodes are not {what} {WAIT_SECONDS_MAX:.0f} s after the last repair: {found}"
-    target.journal.add_alarm("the cluster", "L", text)
+    target.journal.add_stuck("the cluster", text)
     return False
 
 

@@ -25,6 +25,7 @@ from tests.simulator.history import (
     from_line,
     to_line,
 )
+from tests.simulator.verdicts import Verdict
 
 
 class Journal:
@@ -65,9 +66,13 @@ class Journal:
         """Record a fault that had an effect."""
         self.add(FaultEffect(self.now_ns(), kind, nodes[0] if len(nodes) == 1 else "", text))
 
-    def add_alarm(self, who: str, claim: str, text: str) -> None:
+    def add_alarm(self, who: str, claim: str, text: str, verdict: Verdict = Verdict.UNSAFE) -> None:
         """Record a violation that the run itself has noticed, not a checker."""
-        self.add(Alarm(self.now_ns(), who, claim, text))
+        self.add(Alarm(self.now_ns(), who, claim, text, verdict, subject=claim))
+
+    def add_stuck(self, who: str, text: str) -> None:
+        """Record that a step has not ended, long after its faults [L]."""
+        self.add_alarm(who, "L", text, Verdict.STUCK)
 
 
 @contextmanager

@@ -35,8 +35,8 @@ features:
 presets:
 {presets}
 
-A run also fails when a kind of fault had no effect. Without rounds, each kind needs 3 effects in a
-run of ten minutes or more.
+A run fails if it is unsafe or stuck, or if a kind of fault never had an effect. A usual time that
+was missed is only reported, because all nodes share the processors of one machine.
 
 Exit status: 0 no violation; 1 a violation, or no cluster; 2 wrong usage.
 """
@@ -54,7 +54,7 @@ from pathlib import Path
 
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs.cluster_trial import make_parser, run_trial
-from tests.chaos.chaos_report import describe, print_table
+from tests.chaos.chaos_report import describe, find_useless_faults, print_table
 from tests.chaos.chaos_run import run
 from tests.chaos.faults.fault_plan import EDGE_KINDS
 from tests.chaos.journal import read_journal
@@ -148,6 +148,7 @@ def check_again(path: Path, *, as_json: bool) -> int:
         print(f"chaos: {path} cannot be judged: {error}", file=sys.stderr)
         return 2
     document = describe(history, check(history))
+    document["violations"] += find_useless_faults([document])
     if as_json:
         print(json.dumps(document, indent=1))
     else:

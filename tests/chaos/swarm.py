@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from scripts.programs.cluster.signals import stop_cluster
+from tests.chaos.chaos_report import find_useless_faults
 from tests.chaos.chaos_run import run
 from tests.chaos.presets import FEATURE_OF, Preset
 from tests.chaos.target_cluster import in_thread
@@ -69,14 +70,10 @@ def sum_up(preset: Preset, documents: Sequence[Mapping[str, Any]]) -> dict[str, 
         [*document["features"], *kinds] for document, kinds in zip(documents, effects, strict=True)
     ]
     last = documents[-1]
-    idle = [
-        f"harness: the fault {kind} had no effect in any round"
-        for kind in last["faults"]
-        if not any(kind in kinds for kinds in effects)
-    ]
     return {
         **last,
         "rounds": documents,
+        "slow": [text for document in documents for text in document["slow"]],
         "pairs": describe_pairs(preset.names, met),
-        "violations": last["violations"] or idle,
+        "violations": last["violations"] or find_useless_faults(documents),
     }

@@ -181,7 +181,7 @@ class TargetCluster:
                     return
                 await trio.sleep(POLL_SECONDS)
         text = f"it lacks a voter {READY_SECONDS:.0f} s after {cause}"
-        self.journal.add_alarm("the cluster", "L", text)
+        self.journal.add_stuck("the cluster", text)
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait until a condition holds, and return True. Return False after `seconds`.

@@ -111,7 +111,8 @@ class Upgrade:
                 await self._run(seconds)
                 nursery.cancel_scope.cancel()
         except* (CannotError, KvError, OSError) as errors:
-            self._alarm("the cluster", f"the upgrade was not completed: {first_error(errors)}")
+            text = f"the upgrade was not completed: {first_error(errors)}"
+            journal.add_stuck("the cluster", text)
         for what, count in self._counts.items():
             journal.add(Measured(journal.now_ns(), "", UPGRADE + what, count, 0))
 

@@ -17,11 +17,12 @@ from hashlib import blake2b
 from typing import Any, Literal, get_args
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
+from tests.simulator.verdicts import Verdict
 
 ABSENT_CONTENT = ""  # the content of a tombstone or an expired value
 NAMESPACES = "namespaces"  # in place of a namespace's id: the list of all namespaces
-PAUSE_MS_MAX = 6_000  # writes go on within this time [C20]
-NOTICE_MS_MAX = 3_000  # `status` knows a problem that has lasted for this time [C21]
+PAUSE_MS_MAX = 6_000  # writes usually go on within this time [C20]
+NOTICE_MS_MAX = 3_000  # `status` usually knows a problem that has lasted for this time [C21]
 NO_DEADLINE_MS = 1 << 40  # marks a queued write, which an edge sends until it has an answer
 # The metadata of an increment begins with this. Its client cannot know the value that it stores.
 INCREMENT_MARK = b'{"increment":'
@@ -268,7 +269,6 @@ class Health:
     far_behind  nodes that have lacked one for seconds
     cut_links   pairs of nodes without an open link
     poor_links  pairs whose link is open, but delays or loses messages
-    new_stalls  pairs whose link has begun to hold up a message for over a second
     """
 
     at_ns: int
@@ -279,7 +279,6 @@ class Health:
     far_behind: tuple[str, ...] = ()
     cut_links: tuple[tuple[str, str], ...] = ()
     poor_links: tuple[tuple[str, str], ...] = ()
-    new_stalls: tuple[tuple[str, str], ...] = ()
     pause_ms_max: int = PAUSE_MS_MAX
 
 
@@ -302,13 +301,12 @@ class StatusShown:
 class Expected:
     """What must have happened in a run. Otherwise the run has tested too little.
 
-    Each of `faults` must have had at least `fired_min` effects, and at least `acked_min` writes
-    must have been acknowledged. Watchers must have received at least `changes_min` changes. With
+    Each of `faults` must have had an effect, and at least `acked_min` writes must have been
+    acknowledged. Watchers must have received at least `changes_min` changes. With
     `keeps_history`, no node has a reason to drop replaced rows during the run.
     """
 
     faults: tuple[str, ...]
-    fired_min: int
     acked_min: int
     changes_min: int = 0
     keeps_history: bool = False
@@ -375,12 +373,17 @@ class Issued:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """A node violated a claim, and the run itself noticed it, before any checker."""
+    """A node violated a claim, and the run itself noticed it, before any checker.
+
+    `verdict` and `subject` are those of a `Violation`.
+    """
 
     at_ns: int
     node: str
     claim: str
     text: str
+    verdict: str = Verdict.UNSAFE
+    subject: str = ""
 
 
 @dataclass(frozen=True, slots=True)

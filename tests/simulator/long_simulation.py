@@ -24,11 +24,13 @@ from typing import Final
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.member.settings import ReplicaSettings
 from tests.simulator.checkers import Violation, check
+from tests.simulator.checkers.violations import worst_first
 from tests.simulator.clients.administrator import Administrator
 from tests.simulator.clients.workload import Workload, WorkloadPlan
 from tests.simulator.faults.long_term_faults import DAY_S, HOUR_S, LongTermFaults
 from tests.simulator.history import Expected, FaultEffect
 from tests.simulator.seeds import Seeds
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.cluster import Cluster, ClusterPlan
 from tests.simulator.world.host import Host, MachineFailed
 from tests.simulator.world.network_links import NetworkProfile
@@ -109,17 +111,17 @@ class LongSimulation:
         self._violations: list[Violation] = []
 
     def run(self) -> LongReport:
-        """Run all weeks, but stop after the first week that violates a claim."""
+        """Run all weeks, but stop after the first week that fails."""
         began = time.process_time()
         try:
             self.cluster.start()
             Administrator(self.cluster, self._seeds.random("administrator"), LOOK_S).start()
-            self.cluster.history.append(Expected(("restart_leader", "set_clock"), 1, ACKED_MIN))
+            self.cluster.history.append(Expected(("restart_leader", "set_clock"), ACKED_MIN))
             for week in range(self.weeks):
                 self._live(week)
                 final = self.cluster.final_records(self.cluster.schedule.now_ns, is_purged=True)
                 self._violations += check([*self.cluster.history, *final])
-                if self._violations:
+                if any(violation.verdict.fails for violation in self._violations):
                     break
         except MachineFailed as failure:
             where = (
@@ -127,7 +129,7 @@ class LongSimulation:
             )
             self._violations.append(Violation("machine", f"{failure}\n{where}"))
         except EndlessRun as failure:
-            self._violations.append(Violation("C10", str(failure)))
+            self._violations.append(Violation("C10", str(failure), Verdict.STUCK))
         return self._report(time.process_time() - began)
 
     def _live(self, week: int) -> None:
@@ -171,7 +173,7 @@ class LongSimulation:
         for what, condition in conditions.items():
             if not condition():
                 text = f"after {REST_S_MAX / HOUR_S:g} hours of rest this is still not true: {what}"
-                self._violations.append(Violation("L", text))
+                self._violations.append(Violation("L", text, Verdict.STUCK))
         for host in cluster.hosts:
             host.check()
 
@@ -192,7 +194,7 @@ class LongSimulation:
         cluster = self.cluster
         return LongReport(
             seed=self.seed,
-            violations=tuple(self._violations),
+            violations=worst_first(dict.fromkeys(self._violations)),
             nodes=len(cluster.hosts),
             days=cluster.schedule.now_ns / SECOND / DAY_S,
             acked=cluster.recorder.acked,

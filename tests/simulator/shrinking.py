@@ -24,13 +24,9 @@ LATER_S = 5.0  # a smaller run may fail this much later than the original run
 
 
 def failed_claim(report: Report) -> str | None:
-    """Return the first claim that a run violated, or None if it violated none.
-
-    A run that failed only because too little happened in it has not violated a claim.
-    """
-    return next(
-        (violation.claim for violation in report.violations if violation.claim != "harness"), None
-    )
+    """Return the claim of the worst violation, or None if the run is at most idle."""
+    violations = (found for found in report.violations if found.claim != "harness")
+    return next((violation.claim for violation in violations), None)
 
 
 def needed(items: Sequence[Item], fails_with: Callable[[frozenset[Item]], bool]) -> frozenset[Item]:
@@ -82,7 +78,7 @@ class Shrinking:
     def _fails(self, part: Part) -> bool:
         self.tries += 1
         report = self._run(part)
-        if failed_claim(report) != self.claim:
+        if failed_claim(report) != self.claim or (self.report.failures and not report.failures):
             return False
         self.part = part
         self.report = report

@@ -1,10 +1,9 @@
 """One run: a seed becomes a cluster with clients, features and faults, and a report.
 
 Decides: the phases of a run. In the *safety* phase faults strike while clients write and read. In
-the *liveness* phase there are no more faults: within given times all nodes must become equal, and
-each node must accept writes.
-Keeps true: a run in which too little happens fails. It needs `ACKED_MIN` acknowledged writes, and
-an effect of each fault.
+the *liveness* phase there are no more faults: all nodes must become equal, and each node must
+accept writes. A step that misses its usual time is slow, and one that never ends is stuck.
+Keeps true: the safety phase goes on for a while if too little has happened in it.
 In and out: a seed in; a `Report` out, the same on every machine.
 Source: the simulator of TigerBeetle has the same two phases.
 """
@@ -19,6 +18,8 @@ from dataclasses import dataclass, field
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.ids import NamespaceId
 from tests.simulator.checkers import Figures, Violation, check, figures
+from tests.simulator.checkers.run_coverage import count_client_work, idle
+from tests.simulator.checkers.violations import worst_first
 from tests.simulator.checkers.watch_streams import count_watching
 from tests.simulator.checkers.write_outcomes import check_no_alarm
 from tests.simulator.clients.administrator import Administrator
@@ -34,15 +35,18 @@ from tests.simulator.history import Expected, Record
 from tests.simulator.observers.monitor import Monitor
 from tests.simulator.run_plan import RunPlan, draw_plan
 from tests.simulator.seeds import Seeds
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.cluster import Cluster, NotReached
 from tests.simulator.world.host import Host, MachineFailed
 from tests.simulator.world.virtual_time import SECOND, EndlessRun
 
 ACKED_MIN = 200
 CHANGES_MIN = 10  # that watchers receive; usually they receive some hundred
-SAFETY_S_MAX = 600.0  # a run fails if too little has happened by then
-RESUME_S_MAX = 60  # a run waits at most this long for a watcher that resumes
+SAFETY_S_MAX = 600.0  # a run waits until then for its writes and changes
+IDLE_S_MAX = 90  # it waits this long for the effects of its faults, and for a watcher that resumes
 CHECK_EVERY_S = 20  # between checks while the safety phase is extended
+# The next times are the usual ones.
+END_WRITES_S_MAX = 15.0 + UPLOAD_MS_MAX / 1_000
 BOOT_S_MAX = 30.0
 CONVERGE_S_MAX = 60.0  # enough for link timeouts, retries and a snapshot; guess
 PROBE_S_MAX = 30.0
@@ -69,7 +73,8 @@ class Part:
 class Report:
     """The result of a run.
 
-    `trace_digest` is the digest of the whole trace, and `lines` are its last lines.
+    The worst `violations` are first. `trace_digest` is the digest of the whole trace, and `lines`
+    are its last lines.
     """
 
     seed: int
@@ -77,7 +82,7 @@ class Report:
     acked: int
     unknown: int
     refused: int
-    fired: dict[str, int]  # how often each fault, command, feature and habit had an effect
+    fired: dict[str, int]  # how often each fault, command, feature and client had an effect
     hidden: int  # reads that found an expired value
     nodes: int
     # from the end of all faults until all nodes were equal
@@ -95,9 +100,9 @@ class Report:
     features: dict[str, dict[str, int]]  # the counts of each feature
 
     @property
-    def is_good(self) -> bool:
-        """Return whether all claims held."""
-        return not self.violations
+    def failures(self) -> tuple[Violation, ...]:
+        """The violations that fail the run. The others are only counted."""
+        return tuple(violation for violation in self.violations if violation.verdict.fails)
 
 
 class Simulation:
@@ -152,7 +157,7 @@ class Simulation:
             )
             self._violations.append(Violation("machine", f"{failure}\n{where}"))
         except EndlessRun as failure:
-            self._violations.append(Violation("C10", str(failure)))
+            self._violations.append(Violation("C10", str(failure), Verdict.STUCK))
         return self._report(time.perf_counter() - began)
 
     def _run_phases(self) -> None:
@@ -161,7 +166,7 @@ class Simulation:
             self._safety()
             self._liveness()
         except NotReached as failure:
-            self._violations.append(Violation("L", str(failure)))
+            self._violations.append(Violation("L", str(failure), Verdict.STUCK))
 
     def _check(self) -> None:
         for feature in self.features.values():
@@ -178,8 +183,12 @@ class Simulation:
         if self.part is None:
             faults = tuple(self.nemesis.fired)
             keeps_history = self.plan.keeps_history
-            expected = Expected(faults, 1, ACKED_MIN, CHANGES_MIN, keeps_history)
+            expected = Expected(faults, ACKED_MIN, CHANGES_MIN, keeps_history)
             self.cluster.history.append(expected)
+            for feature in self.features.values():
+                effects = feature.effects()
+                kinds = (feature.NAME, *feature.kinds)
+                self._violations.extend(idle(kind) for kind in kinds if not effects.get(kind))
         self._violations.extend(check(self.cluster.history))
 
     def _boot(self) -> None:
@@ -211,19 +220,18 @@ class Simulation:
         while cluster.schedule.now_ns < SAFETY_S_MAX * SECOND and (
             cluster.recorder.acked < ACKED_MIN
             or self.watchers.changes() < CHANGES_MIN
-            or self.nemesis.missing()
-            or (waited_s < RESUME_S_MAX and not count_watching(cluster.history)["resumes"])
+            or (waited_s < IDLE_S_MAX and self._has_idle_kind())
         ):
             cluster.run_for(1.0)
             waited_s += 1
-            if waited_s % CHECK_EVERY_S == 0 and self._has_failed():
+            if waited_s % CHECK_EVERY_S == 0 and self._is_unsafe():
                 break  # after a violation, this loop might not end by itself
 
-    def _has_failed(self) -> bool:
-        """Return whether a claim is violated already. Ignore I10, because some writes have not
-        ended yet.
-        """
-        return any(violation.claim != "I10" for violation in check(self.cluster.history))
+    def _has_idle_kind(self) -> bool:
+        return bool(self.nemesis.missing()) or not count_watching(self.cluster.history)["resumes"]
+
+    def _is_unsafe(self) -> bool:
+        return any(found.verdict is Verdict.UNSAFE for found in check(self.cluster.history))
 
     def _liveness(self) -> None:
         cluster = self.cluster
@@ -237,16 +245,17 @@ class Simulation:
             feature.stop()
         began_ns = cluster.schedule.now_ns
         backlog_s = sum(feature.backlog_s() for feature in self.features.values())
-        self._end_writes(15.0 + backlog_s)
+        cluster.reach("every write ends", END_WRITES_S_MAX + backlog_s, self.workload.is_idle)
         cluster.reach("all nodes are equal", CONVERGE_S_MAX + backlog_s, self._are_equal)
         self._recovery_s = (cluster.schedule.now_ns - began_ns) / SECOND
         self._probe()
         cluster.reach("all have one log", CONVERGE_S_MAX, self._are_equal)
         self._reunited_ns = cluster.schedule.now_ns
         cluster.reach("every write of a feature ends", CONVERGE_S_MAX, self._are_features_idle)
-        if not any(check_no_alarm(cluster.history)):  # a run that has failed need not wait
+        # A run that has failed need not wait.
+        if not any(alarm.verdict.fails for alarm in check_no_alarm(cluster.history)):
             self._finish_features_and_purge()
-        # This wait may time out. The checkers then find the problem in the stores.
+        # If this wait is stuck, the checkers find the problem in the stores.
         cluster.wait("all values have all chunks", ALL_CHUNKS_S_MAX, cluster.has_all_chunks)
         self._settle()
         self._finish_watchers()
@@ -255,25 +264,6 @@ class Simulation:
 
     def _are_equal(self) -> bool:
         return self.cluster.are_equal(self.cluster.hosts)
-
-    def _end_writes(self, seconds: float) -> None:
-        """Wait until no client waits for an outcome. Raises NotReached.
-
-        A client sends chunks at the pace of its link, and then its write. So `seconds` count from
-        the last chunk that a client has sent, if that is later than now.
-        """
-        cluster = self.cluster
-        began_ns = cluster.schedule.now_ns
-
-        def is_late() -> bool:
-            return (
-                cluster.schedule.now_ns >= max(began_ns, cluster.last_chunk_ns) + seconds * SECOND
-            )
-
-        longest_s = UPLOAD_MS_MAX / 1000 + seconds
-        cluster.wait("every write ends", longest_s, lambda: self.workload.is_idle() or is_late())
-        if not self.workload.is_idle():
-            raise NotReached(f"a write has not ended {seconds:.0f} s after all faults and chunks")
 
     def _are_features_idle(self) -> bool:
         return all(feature.is_idle() for feature in self.features.values())
@@ -361,11 +351,12 @@ class Simulation:
         )
         endings = [getattr(record, "ending", "") for record in cluster.history]
         fired = self.nemesis.fired | count_habits(cluster.history)
+        fired |= count_client_work(cluster.history)
         for feature in self.features.values():
             fired.update(feature.effects())
         return Report(
             seed=self.seed,
-            violations=tuple(self._violations),
+            violations=worst_first(self._violations),
             acked=cluster.recorder.acked,
             unknown=endings.count("unknown") + endings.count("lost"),
             refused=endings.count("refused"),

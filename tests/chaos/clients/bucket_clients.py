@@ -50,6 +50,7 @@ from tests.chaos.faults.member_faults import retry
 from tests.chaos.final_state import WAIT_SECONDS_MAX, wait_until_equal
 from tests.chaos.target_cluster import OBJECTS, TargetCluster, in_thread
 from tests.simulator.history import Measured
+from tests.simulator.verdicts import Verdict
 
 # The names of `Measured` records.
 WRITTEN = "values written"
@@ -174,14 +175,17 @@ class BucketClients:
             await self._delete_namespace()
         if scope.cancelled_caught:
             journal.add_alarm(
-                "the cluster", "C2", "not every node returns all values of the bucket"
+                "the cluster",
+                "C2",
+                "not every node returns all values of the bucket",
+                Verdict.STUCK,
             )
         logs = "".join(target.node(name).log.read_text(errors="replace") for name in target.names)
         self._counts[REMOVED] = sum(map(int, re.findall(r"objects_removed.* count=(\d+)", logs)))
         for what in BUCKET_FIGURES:
             journal.add(Measured(journal.now_ns(), "", what, self._counts[what], 0))
         if not (self._counts[FINAL_OBJECTS] and self._counts[READ]):
-            journal.add_alarm(target.names[0], "harness", "no value was read from the bucket")
+            journal.add_alarm(target.names[0], "bucket reads", "no value was read", Verdict.IDLE)
 
     async def _keep_writing(
         self, clients: Mapping[str, OutcomeClient], keys: tuple[str, ...]

@@ -44,7 +44,7 @@ async def read_everything(
             account for account in await client.get_many(bank, ACCOUNTS) if account is not None
         ]
     except RequestFailed as error:
-        journal.add_alarm(node, "L", f"a read failed after the last repair: {error}")
+        journal.add_stuck(node, f"a read failed after the last repair: {error}")
         return
     for namespace, keys in found.items():
         journal.add(LinearizableRead(journal.now_ns(), began_ns, node, namespace, tuple(keys)))

@@ -167,7 +167,7 @@ class QueuingClients:
             path = f"/admin/v1/namespaces/{self._namespace}"
             await self._admin.change_existence("DELETE", path, self._namespace, exists=False)
         except CannotError as error:
-            self._target.journal.add_alarm("the tills", "L", str(error))
+            self._target.journal.add_stuck("the tills", str(error))
 
     async def _drain(self, edge: str) -> dict[str, str]:
         """Queue a last sale, and wait for it. Return the state of each failed sale, by its key."""

@@ -64,7 +64,7 @@ class WatchingClient:
             journal.add(WatchFinished(journal.now_ns(), self._number, within_ms))
             return
         text = f"watcher {self._number} has not caught up after {WAIT_SECONDS_MAX:.0f} s"
-        journal.add_alarm("the cluster", "L", text)
+        journal.add_stuck("the cluster", text)
 
     async def _watch(self, *, ends_when_ready: bool) -> bool:
         """Watch at any node. Return True if it ends at `ready`, False if the node ends it."""

@@ -73,7 +73,7 @@ async def _hold(target: TargetCluster, strike: Strike) -> Effect:
 
     await trio.sleep(strike.hold_s)
     if not await target.until(has_gone_on, READY_SECONDS):
-        journal.add_alarm("the cluster", "L", "a local namespace stops with the object store")
+        journal.add_stuck("the cluster", "a local namespace stops with the object store")
     return Effect(f"away for {trio.current_time() - began:.1f} s", trio.current_time())
 
 

@@ -24,6 +24,7 @@ from scripts.programs.cluster.state_file import CannotError, Node
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.faults.member_faults import replace_member, retry
 from tests.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster, in_thread
+from tests.simulator.verdicts import Verdict
 
 _ADVICE: Final = b"replace this node"
 
@@ -44,7 +45,7 @@ async def flip(target: TargetCluster, strike: Strike) -> Effect:
         await trio.sleep(strike.hold_s)
         mending_at = trio.current_time()
         if not await target.until(is_sound_or_stopped, 2 * READY_SECONDS):
-            target.journal.add_alarm(name, "I12", f"it has not repaired {flipped}")
+            target.journal.add_alarm(name, "I12", f"it has not repaired {flipped}", Verdict.STUCK)
         elif node.is_alive():
             return Effect(f"{flipped}; repaired", mending_at)
         elif flipped.table != META or _ADVICE not in node.log.read_bytes()[log_from:].lower():

@@ -102,4 +102,4 @@ async def _check_that_edges_go_on(target: TargetCluster, strike: Strike) -> None
             await trio.sleep(POLL_SECONDS)
         return
     text = f"it lacks writes of {_CATCH_UP_SECONDS:.0f} s ago, beside the liar `{strike.kind}`"
-    target.journal.add_alarm(behind[0], "L", text)
+    target.journal.add_stuck(behind[0], text)

@@ -126,7 +126,7 @@ async def _inject(target: TargetCluster, strike: Strike, at: float, write_throug
                 effect = await fault(target, strike)
         except* (CannotError, KvError, OSError) as errors:
             text = f"the fault {strike.kind} could not be made or repaired: {first_error(errors)}"
-            journal.add_alarm(who, "L", text)
+            journal.add_stuck(who, text)
         if effect is None:
             return
         if effect.text:

@@ -55,7 +55,7 @@ async def _kill_one(target: TargetCluster, strike: Strike, role: str) -> Effect:
         return len(now) == len(before) and before[0] not in now
 
     if not await target.until(is_back, SPAWN_SECONDS):
-        target.journal.add_alarm(name, "L", f"a killed {role} process was not started again")
+        target.journal.add_stuck(name, f"a killed {role} process was not started again")
     return Effect(f"process {before[0]} was replaced", mending_at)
 
 

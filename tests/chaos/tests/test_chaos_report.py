@@ -37,7 +37,7 @@ def good_history() -> list[Record]:
     """Return the history of a run with five writes. One write was refused, and between two writes
     there is a gap of 2 s, because the leader of term 0 was lost. n2 was killed once.
     """
-    records: list[Record] = [Expected(("kill", "cut"), 1, 4)]
+    records: list[Record] = [Expected(("kill", "cut"), 4)]
     for number, at_s in enumerate((1.2, 1.5, 2.0, 4.0, 4.5), 1):
         if number == 4:
             records.append(Measured(round(2.5 * SECOND), "n1", LEADER_LOST, 0, 0))
@@ -127,23 +127,20 @@ def test_lost_write_in_a_file_is_found_again(
     )
     assert judge_again(tmp_path, history) == 1
     assert any(
-        violation.startswith("C2")
+        violation.startswith("unsafe C2")
         for violation in json.loads(capsys.readouterr().out)["violations"]
     )
 
 
-def test_run_fails_when_a_fault_had_too_few_effects(
+def test_run_fails_when_a_fault_had_no_effect_but_not_when_it_is_slow(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    history = [
-        replace(record, fired_min=2) if isinstance(record, Expected) else record
-        for record in good_history()
-    ]
-    assert judge_again(tmp_path, history) == 1
+    history = good_history()[1:]
+    assert judge_again(tmp_path, [Expected(("kill",), 5), *history]) == 0
+    assert len(json.loads(capsys.readouterr().out)["slow"]) == 1
+    assert judge_again(tmp_path, [Expected(("kill", "pause"), 4), *history]) == 1
     violations = json.loads(capsys.readouterr().out)["violations"]
-    assert [violation.partition(";")[0] for violation in violations] == [
-        f"harness: the fault {kind} had 1 effects" for kind in ("kill", "cut")
-    ]
+    assert violations == ["idle harness: pause never had an effect"]
 
 
 def test_file_without_a_history_is_rejected(

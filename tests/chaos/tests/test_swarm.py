@@ -14,6 +14,7 @@ from tests.chaos.presets import PRESETS, Preset
 from tests.chaos.swarm import draw_rounds, run_rounds, sum_up
 
 MIXED = replace(PRESETS["mixed"], minutes=20)
+GOOD: dict[str, Any] = {"features": [], "faults": {}, "slow": [], "idle": [], "violations": []}
 
 
 def test_rounds_differ_and_the_last_one_has_everything() -> None:
@@ -42,7 +43,7 @@ async def test_run_ends_at_a_violation_with_the_options_that_repeat_each_round(
     async def run(preset: Preset, seed: int, directory: Path, **_: bool) -> dict[str, Any]:
         await trio.Path(directory).mkdir()  # fails if the last cluster is still there
         calls.append((preset, seed))
-        return {"faults": {}, "violations": ["C2: lost"] if len(calls) == 4 else []}
+        return {**GOOD, "violations": ["C2: lost"] if len(calls) == 4 else []}
 
     monkeypatch.setattr(swarm, "run", run)
     monkeypatch.setattr(swarm, "stop_cluster", lambda _: None)
@@ -55,9 +56,15 @@ async def test_run_ends_at_a_violation_with_the_options_that_repeat_each_round(
 
 def test_only_faults_with_an_effect_meet_and_one_without_any_fails_the_run() -> None:
     documents = [
-        {"features": [], "faults": {"kill": 1, "cut": 2}, "violations": []},
-        {"features": ["archive"], "faults": {"kill": 1, "cut": 0, "undo": 0}, "violations": []},
+        {**GOOD, "faults": {"kill": 1, "cut": 2}, "slow": ["C20"]},
+        {
+            **GOOD,
+            "features": ["archive"],
+            "faults": {"kill": 1, "cut": 0, "undo": 0},
+            "idle": ["cut", "undo"],
+        },
     ]
     total = sum_up(MIXED.only(["archive", "kill", "cut", "undo"]), documents)
     assert total["pairs"][1:] == ["without any effect: undo", "archive never met cut"]
-    assert total["violations"] == ["harness: the fault undo had no effect in any round"]
+    assert total["violations"] == ["idle harness: undo never had an effect"]
+    assert total["slow"] == ["C20"]

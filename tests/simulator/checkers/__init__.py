@@ -10,6 +10,7 @@ this run did not break it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from tests.simulator.checkers.availability import (
@@ -69,7 +70,7 @@ from tests.simulator.history import Record
 
 __all__ = ["CHECKERS", "VIOLATIONS_MAX", "Checker", "Figures", "Violation", "check", "figures"]
 
-VIOLATIONS_MAX = 20  # `check` returns at most this many violations of each checker
+VIOLATIONS_MAX = 20  # `check` returns at most this many of each checker and verdict
 
 CHECKERS: tuple[Checker, ...] = (
     check_convergence,
@@ -109,11 +110,12 @@ CHECKERS: tuple[Checker, ...] = (
 
 
 def check(history: Sequence[Record]) -> list[Violation]:
-    """Apply all checkers, and return the first violations that each of them has found."""
+    """Apply all checkers, and return the first violations of each verdict that each has found."""
     found = []
     for checker in CHECKERS:
-        for count, violation in enumerate(checker(history)):
-            if count >= VIOLATIONS_MAX:
-                break
-            found.append(violation)
+        counts = Counter[str]()
+        for violation in checker(history):
+            counts[violation.verdict] += 1
+            if counts[violation.verdict] <= VIOLATIONS_MAX:
+                found.append(violation)
     return found

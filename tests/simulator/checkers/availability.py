@@ -3,12 +3,14 @@
 Decides: when a cluster must acknowledge writes. It must from the moment when a majority of the
 voters is healthy, connected and up to date. Only a new fault of a voter ends that. The cluster's
 own actions do not: if it chooses voters that cannot ack, that is a violation.
+A pause beyond the usual time is slow, and a long one is stuck. A `status` that is wrong beyond its
+usual time is slow, and one that is wrong for long is unsafe.
 In and out: `Health`, `StatusShown` and the writes of clients in; violations out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import combinations
 from typing import Final
@@ -16,6 +18,7 @@ from typing import Final
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from tests.simulator.checkers.violations import Violation, show_time
 from tests.simulator.history import NO_DEADLINE_MS, Ended, Health, Invoked, Record, StatusShown
+from tests.simulator.verdicts import LONG_FACTOR, Verdict, stuck_after_s
 from tests.simulator.world.virtual_time import MS, SECOND
 
 # Other refusals, such as that of a false condition, are right answers of a cluster that works.
@@ -96,7 +99,6 @@ def _has_new_fault(before: Health, health: Health, majority: Sequence[str] = ())
     nodes = ({*health.down} - {*before.down}) | ({*health.troubled} - {*before.troubled})
     links = {*health.cut_links} - {*before.cut_links}
     links |= {*health.poor_links} - {*before.poor_links}
-    links |= {*health.new_stalls}  # an earlier stall of the link may not have ended
     return bool(nodes & voters) or any(set(link) <= voters for link in links)
 
 
@@ -107,6 +109,14 @@ def _majority_stays_down(before: Health, health: Health) -> bool:
 
 def check_writes_go_on(history: Sequence[Record]) -> Iterator[Violation]:
     """C20: while a majority of the voters is healthy and connected, writes go on."""
+    for text in _pauses(history, stuck_after_s):
+        yield Violation("C20", text, Verdict.STUCK)
+    for text in _pauses(history, lambda usual_s: usual_s):
+        yield Violation("C20", text, Verdict.SLOW, "writes go on after a fault")
+
+
+def _pauses(history: Sequence[Record], allowed_s: Callable[[float], float]) -> Iterator[str]:
+    """Describe each pause that is longer than `allowed_s` of the usual one."""
     writes = _Writes()
     before = Health(0, ())
     majority: tuple[str, ...] = ()
@@ -120,15 +130,24 @@ def check_writes_go_on(history: Sequence[Record]) -> Iterator[Violation]:
             owed_since_ns = record.at_ns
         majority = healthy_majority(record) or majority
         before = record
-        since_ns = record.at_ns - record.pause_ms_max * MS
+        since_ns = record.at_ns - int(allowed_s(record.pause_ms_max / 1_000) * SECOND)
         if owed_since_ns <= since_ns and writes.keep_failing(majority, since_ns, record.at_ns):
-            yield Violation(
-                "C20",
+            yield (
                 f"no write was acknowledged from {show_time(since_ns)} to "
                 f"{show_time(record.at_ns)}, although {', '.join(majority)} had been a healthy "
-                f"majority, and no fault has struck a voter since {show_time(owed_since_ns)}",
+                f"majority, and no fault has struck a voter since {show_time(owed_since_ns)}"
             )
             majority = ()
+
+
+def _judge_status(
+    history: Sequence[Record], find: Callable[[Sequence[Record], int], Iterator[str]]
+) -> Iterator[Violation]:
+    """`find` describes each `status` that is still wrong after a multiple of its usual time."""
+    for text in find(history, LONG_FACTOR):
+        yield Violation("C21", text)
+    for text in find(history, 1):
+        yield Violation("C21", text, Verdict.SLOW, "status notices a fault")
 
 
 def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[Violation]:
@@ -138,6 +157,10 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
     Each new fault of a voter gives `status` the time to notice it, unless older faults already
     stop the writes.
     """
+    return _judge_status(history, _unreported_failures)
+
+
+def _unreported_failures(history: Sequence[Record], factor: int) -> Iterator[str]:
     writes = _Writes()
     before = Health(0, ())
     suspects: list[StatusShown] = []
@@ -153,16 +176,15 @@ def check_status_reports_failing_writes(history: Sequence[Record]) -> Iterator[V
             before = record
         if not isinstance(record, StatusShown):
             continue
-        notice_ns = record.notice_ms_max * MS
+        notice_ns = factor * record.notice_ms_max * MS
         since_ns = record.at_ns - notice_ns
         if since_ns < struck_ns or not writes.keep_failing(record.nodes, since_ns, record.at_ns):
             continue
         if record.is_well and suspects and suspects[0].at_ns <= record.at_ns - 2 * _ANSWER_NS:
-            yield Violation(
-                "C21",
+            yield (
                 f"status exited with 0 at {show_time(suspects[0].at_ns)} and at "
                 f"{show_time(record.at_ns)}, but all writes have failed since "
-                f"{show_time(suspects[0].at_ns - notice_ns)}",
+                f"{show_time(suspects[0].at_ns - notice_ns)}"
             )
             suspects = []
         elif record.is_well:
@@ -179,13 +201,17 @@ def check_status_promises_only_safe_losses(history: Sequence[Record]) -> Iterato
 
     Only faults count that have lasted long enough for `status` to notice them.
     """
+    return _judge_status(history, _false_promises)
+
+
+def _false_promises(history: Sequence[Record], factor: int) -> Iterator[str]:
     recent: list[Health] = []  # the first one is from before the time that `status` gets
     for record in _timeline(history):
         if isinstance(record, Health):
             recent.append(record)
         if not isinstance(record, StatusShown) or not record.survives:
             continue
-        since_ns = record.at_ns - record.notice_ms_max * MS
+        since_ns = record.at_ns - factor * record.notice_ms_max * MS
         while len(recent) > 1 and recent[1].at_ns <= since_ns:
             del recent[0]
         if not recent or recent[0].at_ns > since_ns:
@@ -196,10 +222,9 @@ def check_status_promises_only_safe_losses(history: Sequence[Record]) -> Iterato
             left = set(record.voters) - unable - set(lost)
             reached = ({peer for peer in left if {node, peer} not in cut} for node in left)
             if not any(_is_majority(peers, record.voters) for peers in reached):
-                yield Violation(
-                    "C21",
+                yield (
                     f"status promised at {show_time(record.at_ns)} that writes survive the loss of "
                     f"{', '.join(lost)}, but {sorted(unable)} could not ack, and the links "
-                    f"{sorted(map(sorted, cut))} were cut",
+                    f"{sorted(map(sorted, cut))} were cut"
                 )
                 break

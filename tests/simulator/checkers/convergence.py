@@ -12,6 +12,7 @@ from itertools import pairwise
 
 from tests.simulator.checkers.violations import Violation, show_key, states_of
 from tests.simulator.history import Record, StoreState
+from tests.simulator.verdicts import Verdict
 
 
 def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
@@ -19,7 +20,7 @@ def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
     states = states_of(history)
     for state in states:
         if not state.bootstrapped:
-            yield Violation("C1", f"{state.node} was never bootstrapped")
+            yield Violation("C1", f"{state.node} was never bootstrapped", Verdict.STUCK)
         if state.state_hash != state.recount:
             yield Violation(
                 "C1",
@@ -32,10 +33,15 @@ def check_convergence(history: Sequence[Record]) -> Iterator[Violation]:
 
 def _compare(first: StoreState, other: StoreState) -> Iterator[Violation]:
     pair = f"{first.node} and {other.node}"
-    for what in ("epoch", "position", "gc_horizon"):
+    for what in ("epoch", "position", "bootstrapped"):
         here, there = getattr(first, what), getattr(other, what)
         if here != there:
-            yield Violation("C1", f"{pair} differ in their {what}: {here} and {there}")
+            text = f"{pair} differ in their {what}: {here} and {there}"
+            yield Violation("C1", text, Verdict.STUCK)
+            return  # only stores at one position must have the same rows
+    if first.gc_horizon != other.gc_horizon:
+        horizons = f"{first.gc_horizon} and {other.gc_horizon}"
+        yield Violation("C1", f"{pair} differ in their gc_horizon: {horizons}")
     if first.state_hash != other.state_hash:
         yield Violation(
             "C1", f"state hashes of {pair} differ: {first.state_hash} and {other.state_hash}"

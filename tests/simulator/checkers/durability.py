@@ -18,7 +18,14 @@ from tests.simulator.checkers.acknowledged_writes import (
     namespaces_deleted,
     namespaces_maybe_deleted,
 )
-from tests.simulator.checkers.violations import Key, Violation, show_key, show_time, states_of
+from tests.simulator.checkers.violations import (
+    Key,
+    Violation,
+    show_key,
+    show_time,
+    states_of,
+    verdict_of_difference,
+)
 from tests.simulator.history import Issued, Read, Record, StoreState
 
 
@@ -31,7 +38,9 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
     clocks = (record.clock_ms for record in history if isinstance(record, StoreState | Issued))
     peaks = (state.peak_clock_ms for state in states_of(history))
     clock_ms = max((*clocks, *peaks), default=0)
-    for state in states_of(history):
+    states = states_of(history)
+    for state in states:
+        verdict = verdict_of_difference(state, states)
         versions = {(row.namespace, row.key): row.version for row in state.rows}
         live = set(state.namespaces)
         for key, greatest in acked.items():
@@ -47,12 +56,14 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
                     "C2",
                     f"{state.node} has {show_key(key)} at version {version}, but write "
                     f"{greatest.write} was acknowledged as {greatest.version}",
+                    verdict,
                 )
         for namespace, write in namespaces_deleted(history).items():
             if namespace in live:
                 yield Violation(
                     "C2",
                     f"{state.node} has namespace {namespace[:8]}, which write {write} deleted",
+                    verdict,
                 )
 
 
@@ -64,7 +75,9 @@ def check_no_resurrection(history: Sequence[Record]) -> Iterator[Violation]:
     replaced.
     """
     acked = greatest_acked(history)
-    for state in states_of(history):
+    states = states_of(history)
+    for state in states:
+        verdict = verdict_of_difference(state, states)
         for row in state.rows:
             greatest = acked.get((row.namespace, row.key))
             if greatest is None or not greatest.is_delete or row.is_tombstone:
@@ -74,6 +87,7 @@ def check_no_resurrection(history: Sequence[Record]) -> Iterator[Violation]:
                     "C3",
                     f"{state.node} has {show_key((row.namespace, row.key))} again with version "
                     f"{row.version}, but write {greatest.write} deleted it as {greatest.version}",
+                    verdict,
                 )
     tombstones: dict[tuple[str, int, Key], Read] = {}
     for record in history:

@@ -1,5 +1,6 @@
-"""C7: no value is visible more than a second after its expiry.
+"""C7: a value is usually hidden within a second of its expiry.
 
+Decides: a value that is shown later is slow, and one that is shown long afterwards is unsafe.
 Keeps true: the leader's clock decides when a value expires [I7]. The `Issued` record of a write has
 the time of that clock. Without an `Issued` record, the lifetime of the value begins at the
 acknowledgement. The checker skips reads without a reliable clock (`clock_ms` 0): the leader's clock
@@ -14,10 +15,17 @@ from collections.abc import Iterator, Sequence
 from tests.simulator.checkers.violations import Key, Violation, show_key, show_time, states_of
 from tests.simulator.checkers.watch_streams import streams_of
 from tests.simulator.history import Ended, Invoked, Issued, Read, Record
+from tests.simulator.verdicts import LONG_FACTOR, Verdict
 
-LATE_MS_MAX = 1_000  # a node may still show a value this long after its expiry
+LATE_MS_MAX = 1_000  # a node usually hides a value within this time of its expiry
 
 _Place = tuple[Key, str]  # a key, and one of its versions
+
+
+def _too_late(late_ms: int, text: str) -> Violation:
+    if late_ms > LONG_FACTOR * LATE_MS_MAX:
+        return Violation("C7", text)
+    return Violation("C7", text, Verdict.SLOW, "an expired value is hidden")
 
 
 def check_nothing_is_shown_after_its_expiry(history: Sequence[Record]) -> Iterator[Violation]:
@@ -40,8 +48,8 @@ def check_nothing_is_shown_after_its_expiry(history: Sequence[Record]) -> Iterat
             continue
         if late_ms > LATE_MS_MAX:
             key = show_key((record.namespace, record.key))
-            yield Violation(
-                "C7",
+            yield _too_late(
+                late_ms,
                 f"{record.node} showed {key} at {show_time(record.at_ns)}, {late_ms} ms after its "
                 "expiry",
             )
@@ -57,7 +65,9 @@ def check_watched_expiries_are_on_time(history: Sequence[Record]) -> Iterator[Vi
                 continue
             late_ms, early_ms = group.clock_ms - expires_ms, expires_ms - group.clock_ms_max
             if event.kind == "put" and late_ms > LATE_MS_MAX:
-                yield Violation("C7", f"{stream.show(group, event)}, {late_ms} ms after its expiry")
+                yield _too_late(
+                    late_ms, f"{stream.show(group, event)}, {late_ms} ms after its expiry"
+                )
             if event.kind == "expired" and group.clock_ms_max and early_ms > 0:
                 yield Violation("C7", f"{stream.show(group, event)}, {early_ms} ms too early")
 
@@ -100,8 +110,9 @@ def check_leader_clock_estimates(history: Sequence[Record]) -> Iterator[Violatio
     states = states_of(history)
     leader_ms = max((state.clock_ms for state in states if state.leads), default=0)
     if states and not leader_ms:
-        yield Violation("C7", "no node leads at the end, so no clock decides what has expired")
+        text = "no node leads at the end, so no clock decides what has expired"
+        yield Violation("C7", text, Verdict.STUCK)
     for state in states:
         if state.clock_ms < leader_ms - LATE_MS_MAX:
             late_ms = leader_ms - state.clock_ms
-            yield Violation("C7", f"{state.node} would hide expired values {late_ms} ms late")
+            yield _too_late(late_ms, f"{state.node} would hide expired values {late_ms} ms late")

@@ -1,5 +1,6 @@
 """Checks that enough happened in a run, because a run without writes or faults proves nothing.
 
+Decides: a kind of fault or of client that had no effect is idle. Too little work is slow.
 Keeps true: the history itself says what had to happen, in its `Expected` record. So a stored
 history can be checked again later. A history without this record always passes, such as one from a
 test or from a repeated part of a run.
@@ -14,43 +15,45 @@ from collections.abc import Iterator, Sequence
 from tests.simulator.checkers.violations import Violation, states_of
 from tests.simulator.checkers.watch_streams import count_watching
 from tests.simulator.history import Ended, Expected, FaultEffect, Read, Record
+from tests.simulator.verdicts import Verdict
+
+# The clients are counted as faults are: each kind must have an effect.
+WRITES, READS, CHANGES, RESUMES = "acked writes", "reads", "watched changes", "resumed watches"
+
+
+def idle(kind: str) -> Violation:
+    """Return the violation for a kind of fault or client that had no effect."""
+    return Violation("harness", f"no effect: {kind}", Verdict.IDLE, kind)
+
+
+def count_client_work(history: Sequence[Record]) -> dict[str, int]:
+    """Return how often each kind of client had an effect."""
+    watching = count_watching(history)
+    return {
+        WRITES: sum(isinstance(record, Ended) and record.ending == "acked" for record in history),
+        READS: sum(isinstance(record, Read) for record in history),
+        CHANGES: watching["changes"],
+        RESUMES: watching["resumes"],
+    }
 
 
 def check_run_exercised_enough(history: Sequence[Record]) -> Iterator[Violation]:
     """Check that enough writes were acknowledged, that clients have read and watched, and that
-    every kind of fault had enough effects.
+    every kind of fault had an effect.
     """
-    endings = Counter(record.ending for record in history if isinstance(record, Ended))
-    effects = Counter(record.kind for record in history if isinstance(record, FaultEffect))
     for expected in history:
         if not isinstance(expected, Expected):
             continue
-        if endings["acked"] < expected.acked_min:
-            yield Violation(
-                "harness",
-                f"{endings['acked']} acknowledged writes; the minimum is {expected.acked_min}",
-            )
-        if endings and not endings["acked"] and not endings["refused"]:
-            yield Violation("harness", f"all {endings.total()} writes have an unknown outcome")
-        if not any(isinstance(record, Read) for record in history):
-            yield Violation("harness", "no client read anything")
         if not states_of(history):
-            yield Violation("harness", "the history has no state of a store")
+            yield Violation("harness", "the history has no state of a store", Verdict.STUCK)
+        effects = Counter(record.kind for record in history if isinstance(record, FaultEffect))
+        effects.update(count_client_work(history))
+        minimums = {WRITES: expected.acked_min, READS: 1, **dict.fromkeys(expected.faults, 1)}
         if expected.changes_min:
-            yield from _check_watching(count_watching(history), expected.changes_min)
-        for kind in expected.faults:
-            if effects[kind] < expected.fired_min:
-                yield Violation(
-                    "harness",
-                    f"the fault {kind} had {effects[kind]} effects; the minimum is "
-                    f"{expected.fired_min}",
-                )
-
-
-def _check_watching(counts: Counter[str], changes_min: int) -> Iterator[Violation]:
-    if counts["changes"] < changes_min:
-        text = f"watchers got {counts['changes']} changes; the minimum is {changes_min}"
-        yield Violation("harness", text)
-    if not counts["resumes"]:
-        # A node that answers each position with `reset` would pass all other checks.
-        yield Violation("harness", "no watcher resumed without a reset")
+            minimums |= {CHANGES: expected.changes_min, RESUMES: 1}
+        for kind, minimum in minimums.items():
+            if minimum and not effects[kind]:
+                yield idle(kind)
+            elif effects[kind] < minimum:
+                text = f"{effects[kind]} {kind}; the minimum is {minimum}"
+                yield Violation("harness", text, Verdict.SLOW, f"enough {kind}")

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import Violation, show_key, states_of
 from tests.simulator.history import Record
+from tests.simulator.verdicts import Verdict
 
 # An expired value may stay in a store for this long. This is longer than the time between two
 # Purges in any run.
@@ -24,11 +25,17 @@ def check_garbage_is_collected(history: Sequence[Record]) -> Iterator[Violation]
         for row in state.rows:
             name = show_key((row.namespace, row.key))
             if row.is_tombstone:
-                yield Violation("I8", f"{state.node} still has the tombstone of {name}")
+                yield Violation(
+                    "I8", f"{state.node} still has the tombstone of {name}", Verdict.STUCK
+                )
             elif 0 < row.expires_at_s * 1_000 <= state.clock_ms - PURGED_WITHIN_MS:
-                yield Violation("I8", f"{state.node} still has the expired value of {name}")
+                yield Violation(
+                    "I8", f"{state.node} still has the expired value of {name}", Verdict.STUCK
+                )
         if state.tombstones:
-            yield Violation("I8", f"{state.node} still indexes {state.tombstones} tombstones")
+            yield Violation(
+                "I8", f"{state.node} still indexes {state.tombstones} tombstones", Verdict.STUCK
+            )
         expiring = sum(row.expires_at_s > 0 for row in state.rows)
         if state.expiring != expiring:
             yield Violation(
@@ -46,10 +53,14 @@ def check_chunk_counts(history: Sequence[Record]) -> Iterator[Violation]:
     for state in states_of(history):
         if state.staged:
             yield Violation(
-                "I4", f"{state.node} keeps {state.staged} chunks for writes that have ended"
+                "I4",
+                f"{state.node} keeps {state.staged} chunks for writes that have ended",
+                Verdict.STUCK,
             )
         if state.pending:
-            yield Violation("I3", f"{state.node} has {state.pending} rows that miss chunks")
+            yield Violation(
+                "I3", f"{state.node} has {state.pending} rows that miss chunks", Verdict.STUCK
+            )
         counted = {chunk: count for chunk, count, _ in state.chunks}
         named = dict(state.chunks_named)
         for chunk in sorted(counted.keys() | named.keys()):

@@ -4,11 +4,12 @@ text.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from tests.simulator.history import Forked, Record, StoreState
+from tests.simulator.verdicts import Verdict
 
 SYSTEM = SYSTEM_NAMESPACE.hex()
 
@@ -17,22 +18,42 @@ Key = tuple[str, str]  # namespace and key
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A broken promise. `claim` names the promise, such as C1. `text` says what happened."""
+    """A broken promise. `claim` names the promise, such as C1. `text` says what happened.
+
+    `subject` names the usual time that was missed, or the fault that was idle. It is the same in
+    all runs, so that they can be counted.
+    """
 
     claim: str
     text: str
+    verdict: Verdict = Verdict.UNSAFE
+    subject: str = ""
 
     def __str__(self) -> str:
-        return f"{self.claim}: {self.text}"
+        return f"{self.verdict} {self.claim}: {self.text}"
 
 
 # A checker keeps no state between two calls, and changes nothing.
 Checker = Callable[[Sequence[Record]], Iterator[Violation]]
 
 
+def worst_first(violations: Iterable[Violation]) -> tuple[Violation, ...]:
+    """Return violations in the order of their verdicts."""
+    return tuple(sorted(violations, key=lambda violation: list(Verdict).index(violation.verdict)))
+
+
 def states_of(history: Sequence[Record]) -> list[StoreState]:
     """Return the states of all stores at the end of the run."""
     return [record for record in history if isinstance(record, StoreState)]
+
+
+def verdict_of_difference(state: StoreState, states: Sequence[StoreState]) -> Verdict:
+    """Return what it means that a store lacks a write at the end of the run.
+
+    A store that is behind another one is stuck. Any other store has lost the write.
+    """
+    is_behind = not state.bootstrapped or any(other.position > state.position for other in states)
+    return Verdict.STUCK if is_behind else Verdict.UNSAFE
 
 
 def has_fork(history: Sequence[Record]) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import Violation, show_time
 from tests.simulator.history import Alarm, Ended, Invoked, Record
+from tests.simulator.verdicts import Verdict
 
 
 def check_outcomes_are_honest(history: Sequence[Record]) -> Iterator[Violation]:
@@ -25,7 +26,9 @@ def check_outcomes_are_honest(history: Sequence[Record]) -> Iterator[Violation]:
                 )
     for write in open_writes.values():
         yield Violation(
-            "I10", f"write {write.write} at {write.node} of {show_time(write.at_ns)} never ended"
+            "I10",
+            f"write {write.write} at {write.node} of {show_time(write.at_ns)} never ended",
+            Verdict.STUCK,
         )
 
 
@@ -37,6 +40,5 @@ def check_no_alarm(history: Sequence[Record]) -> Iterator[Violation]:
     """
     for record in history:
         if isinstance(record, Alarm):
-            yield Violation(
-                record.claim, f"{record.node} at {show_time(record.at_ns)}: {record.text}"
-            )
+            text = f"{record.node} at {show_time(record.at_ns)}: {record.text}"
+            yield Violation(record.claim, text, Verdict(record.verdict), record.subject)

@@ -58,7 +58,6 @@ class Upload:
         host: Host,
         number: int,
         operations: tuple[Operation, ...],
-        on_chunk: Callable[[], None],
         write: Callable[[tuple[Operation, ...], Callable[[Outcome | None], None]], None],
         on_outcome: Callable[[Outcome | None], None],
         gives_up_after: int | None,
@@ -67,15 +66,14 @@ class Upload:
     ) -> None:
         """Start to send the chunks.
 
-        `on_chunk` is called for each chunk that is sent. `write` must send the final write to the
-        host. `on_outcome` gets the outcome of the write, or None if the node's process ended first.
+        `write` must send the final write to the host. `on_outcome` gets the outcome of the write,
+        or None if the node's process ended first.
         If `gives_up_after` is not None, the client leaves after this many chunks and does not send
         the write.
         """
         self._host = host
         self._life = host.life
         self._number = number
-        self._on_chunk = on_chunk
         self._write = write
         self._on_outcome = on_outcome
         split = [split_in_chunks(operation, chunk_bytes) for operation in operations]
@@ -92,7 +90,6 @@ class Upload:
         elif self._sent < len(self._chunks):
             chunk, content = self._chunks[self._sent]
             self._sent += 1
-            self._on_chunk()
             self._host.request(
                 lambda request: StageChunk(request, self._number, chunk, content), self._staged
             )

@@ -45,6 +45,7 @@ from tests.simulator.observers.store_inspection import (
     served_content,
     shows,
 )
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import MS, Schedule
 
@@ -193,7 +194,10 @@ class Readers:
                 then()
             elif outcome is not None and is_there and outcome.code == "not_caught_up":
                 self._recorder.alarm(
-                    host, "I3", f"a reader waited in vain for {version.hex()}, which was there"
+                    host,
+                    "I3",
+                    f"a reader waited in vain for {version.hex()}, which was there",
+                    Verdict.STUCK,
                 )
 
         if timeout_ms > WAKE_UP_MS_MAX:

@@ -54,7 +54,7 @@ def find(name: str, seeds: Iterable[int]) -> Found:
     """Run seeds with a planted bug until one run shows a violation."""
     for tried, seed in enumerate(seeds, 1):
         report = run_seed(seed, name)
-        if not report.is_good:
+        if report.violations:
             return Found(name, seed, tried, report.violations[0].claim, finders_of(report))
     return Found(name, 0, 0, "", ())
 

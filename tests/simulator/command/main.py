@@ -3,6 +3,7 @@
     scripts/simulate --seed 7 --trace     one run, with a line for each event
     scripts/simulate --seeds 0..199       many runs; the processor cores share them
     scripts/simulate --minutes 20         run after run, for 20 minutes
+    scripts/simulate --release            1 000 seeds that have never run, judged for a release
     scripts/simulate --weeks 3            clusters that live for weeks, with days between events
     scripts/simulate --grade              how many seeds it takes to find each planted bug
     scripts/simulate --traffic            the bytes that a node sends, with 3 and with 24 members
@@ -11,15 +12,22 @@
 Each seed draws its own subset of all features, faults and commands of an operator. After several
 seeds, the report lists the pairs of them that never had an effect in the same run.
 
+Each violation has one of four verdicts:
+
+    unsafe  something is lost, doubled, wrong, disclosed or falsely confirmed. The run fails
+    stuck   there is no progress, long after the faults have ended. The run fails
+    slow    a usual time was missed. With --release, at most 1 % of the runs may miss each time
+    idle    a fault had no effect. A kind of fault that never has one, in 5 runs or more, fails
+
 A seed determines the whole run: at the same commit it gives the same events on every machine. After
-a violation the program prints the seed, the commit, the violated claim and the last events. With
+a failure the program prints the seed, the commit, the violated claim and the last events. With
 --shrink it finds the few faults and client operations that the violation needs, and prints those.
 
 kvp2p/docs/explanation/guarantees.md explains the claims, such as C1 and I3. Each line of a trace
 begins with the virtual time in seconds and the name of a node. Then `<` marks an input of the node,
 `>` its reaction, and `--` an action of the simulator.
 
-Exit status: 0 no violation; 1 a violation (with --twice: a seed gave two different runs; with
+Exit status: 0 nothing has failed; 1 a failure (with --twice: a seed gave two different runs; with
 --grade: a planted bug was not found; with --traffic or --edges: a figure misses its goal); 2 wrong
 usage.
 """
@@ -42,6 +50,7 @@ from tests.simulator.command.run_twice import compare
 from tests.simulator.command.run_weeks import run_lives, show_lives
 from tests.simulator.command.shrink_failure import read_part, shrink
 from tests.simulator.command.simulation_report import show_failure, show_totals
+from tests.simulator.command.tally import find_unusual_times, find_useless_faults
 from tests.simulator.features.edges.figures import EDGES, SITE_EDGES
 from tests.simulator.history import to_line
 from tests.simulator.planted_bugs import ALL_PLANTED_BUGS, PLANTED_BUGS
@@ -53,6 +62,7 @@ from tests.simulator.simulation import Report
 SEEDS = range(50)
 REAL_SEEDS = range(20)  # a run of real nodes takes as long as a hundred other runs
 WEEKS_SEEDS = range(10)
+RELEASE_SEEDS = 1_000
 
 
 def seed_range(text: str) -> range:
@@ -85,6 +95,11 @@ def parse() -> argparse.Namespace:
         help="simulate seed after seed for this many minutes, beginning with --first",
     )
     which.add_argument(
+        "--release",
+        action="store_true",
+        help=f"simulate {RELEASE_SEEDS} seeds from --first, and also fail if too many are slow",
+    )
+    which.add_argument(
         "--traffic",
         action="store_true",
         help="measure the bytes between members, and fail if they grow with their number",
@@ -92,7 +107,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--first",
         type=int,
-        help="the first seed (default: with --minutes the current unix time, with --grade 0)",
+        help="the first seed (default: the current unix time in ms, with --grade 0)",
     )
     parser.add_argument(
         "--jobs", type=int, help="how many processes share the seeds (default: one for each core)"
@@ -167,6 +182,8 @@ def parse() -> argparse.Namespace:
 def _find_wrong_usage(options: argparse.Namespace) -> str:
     """Return why the given options cannot be combined, or "" if they can."""
     other = options.shrink or options.twice or options.grade
+    if options.release and (other or options.weeks or options.edges or options.planted):
+        return "--release can be combined only with --first, --jobs and --real"
     if options.edges is not None:
         unfit = (options.seeds, options.minutes, options.planted, options.part, options.history)
         if other or options.trace or any(unfit):
@@ -196,9 +213,11 @@ def seeds_of(options: argparse.Namespace) -> Iterable[int]:
     """Return the seeds that the options name."""
     if options.seed is not None:
         return (options.seed,)
+    first = options.first if options.first is not None else time.time_ns() // 1_000_000
     if options.minutes is not None:
-        first = options.first if options.first is not None else int(time.time())
         return seeds_for(options.minutes, first)
+    if options.release:
+        return range(first, first + RELEASE_SEEDS)
     return options.seeds or (
         WEEKS_SEEDS if options.weeks else REAL_SEEDS if options.real else SEEDS
     )
@@ -265,18 +284,25 @@ def main() -> int:
         else run_seeds(seeds_of(options), options.planted, jobs, is_real=options.real)
     )
     for report in found if options.seed is not None or options.trace else with_progress(found):
-        if options.shrink and failed_claim(report) is not None:
+        # Among many seeds, a slow or idle one is only counted.
+        is_shown = bool(report.failures or (report.violations and options.seed is not None))
+        if is_shown and options.shrink and failed_claim(report) is not None:
             shrink(report, options.planted)
-        elif not report.is_good:
+        elif is_shown:
             show_failure(
                 report, is_traced=options.trace, is_real=options.real, planted=options.planted
             )
         reports.append(replace(report, lines=(), strikes=(), acts=()))
     # After --shrink, print no totals. Then the last line is the command that repeats the failure.
-    is_shrunk = options.shrink and len(reports) == 1 and not reports[0].is_good
+    is_shrunk = options.shrink and len(reports) == 1 and failed_claim(reports[0]) is not None
     if not is_shrunk:
         show_totals(reports, time.monotonic() - began)
-    return 0 if all(report.is_good for report in reports) else 1
+    problems = list(find_useless_faults(reports))
+    if options.release:
+        problems += find_unusual_times(reports)
+    for problem in problems:
+        print(f"{'failed':<12} {problem}")
+    return 1 if problems or any(report.failures for report in reports) else 0
 
 
 if __name__ == "__main__":

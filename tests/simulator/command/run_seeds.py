@@ -47,6 +47,11 @@ SEEDS_AHEAD = 8  # for each process; few seeds take eight times as long as the u
 AReport = TypeVar("AReport", bound=AnyReport)
 
 
+def has_failed(report: AnyReport) -> bool:
+    """Return whether a run is unsafe or stuck."""
+    return any(violation.verdict.fails for violation in report.violations)
+
+
 def seeds_for(minutes: float, first: int) -> Iterator[int]:
     """Yield `first` and the following seeds until time is up. Yield at least one seed."""
     end = time.monotonic() + 60 * minutes
@@ -108,8 +113,8 @@ def with_progress(reports: Iterable[AReport]) -> Iterator[AReport]:
     done = bad = 0
     passed = elapsed()
     with progress("simulate") as shown:
-        shown.begin(lambda: f"{passed()}, seeds done: {done}, with violations: {bad}")
+        shown.begin(lambda: f"{passed()}, seeds done: {done}, failed: {bad}")
         for report in reports:
-            done, bad = done + 1, bad + bool(report.violations)
+            done, bad = done + 1, bad + has_failed(report)
             with shown.aside():
                 yield report

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from tests.simulator.command.run_seeds import Printer, in_processes
+from tests.simulator.command.run_seeds import Printer, has_failed, in_processes
 from tests.simulator.command.simulation_report import show_failure
 from tests.simulator.long_simulation import LongReport, LongSimulation
 from tests.simulator.planted_bugs import PLANTED_BUGS
@@ -60,10 +60,10 @@ def show_lives(
         node_days += report.days * report.nodes
         processor_s += report.processor_s
         lives += 1
-        bad += bool(report.violations)
+        bad += has_failed(report)
         acked += report.acked
     seconds = time.monotonic() - began
-    print(f"seeds        {lives}, {bad} of them with violations")
+    print(f"seeds        {lives}, {bad} of them failed")
     print(f"faults       {_show(faults)}")
     print(f"writes       {acked} acknowledged")
     print(

@@ -11,13 +11,16 @@ from statistics import median
 from scripts.programs import ROOT
 from tests.simulator.checkers.watch_streams import describe_watching
 from tests.simulator.command.run_seeds import AnyReport
+from tests.simulator.command.tally import seeds_by_subject
 from tests.simulator.features.all_features import FEATURES
 from tests.simulator.observers.atomic_views import PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY, WHOLE
 from tests.simulator.pairs import describe_pairs
 from tests.simulator.run_plan import NAMES, can_meet
 from tests.simulator.simulation import Report
+from tests.simulator.verdicts import Verdict
 
 TRACE_LINES_SHOWN = 60
+_NEXT_LINE = "\n" + 13 * " "
 
 
 def commit() -> str:
@@ -45,7 +48,8 @@ def show_failure(
     weeks: int = 0,
 ) -> None:
     """Print the violations of a run, its last events, and the command that repeats it."""
-    print(f"seed {report.seed} violates {report.violations[0].claim} (commit {commit()}):")
+    worst = report.violations[0]
+    print(f"seed {report.seed} is {worst.verdict}: it violates {worst.claim} (commit {commit()}):")
     for violation in report.violations:
         print(f"  {violation}")
     if not is_traced:
@@ -68,12 +72,10 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
     processor_s = sum(report.real_s for report in reports)
     hours = sum(report.virtual_s for report in reports) / 3600
     node_hours = sum(report.virtual_s * report.nodes for report in reports) / 3600
-    bad = [report.seed for report in reports if not report.is_good]
+    bad = [report.seed for report in reports if report.failures]
     sizes = sorted({report.nodes for report in reports})
     recoveries_s = sorted(report.recovery_s for report in reports)
     lines = {
-        "seeds": f"{len(reports)} ({reports[0].seed} to {reports[-1].seed}), {len(bad)} with "
-        f"violations{f': {bad[:20]}' if bad else ''}",
         "nodes": f"{sizes[0]} to {sizes[-1]}",
         "writes": f"{sum(report.acked for report in reports)} acked, "
         f"{sum(report.refused for report in reports)} refused, "
@@ -94,12 +96,25 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "simulated": f"{hours:.2f} cluster-hours, {node_hours:.2f} node-hours in {seconds:.1f} s: "
         f"{hours / seconds * 60:.2f} cluster-hours ({node_hours / seconds * 60:.2f} node-hours) "
         f"per minute, {hours / processor_s * 60:.2f} per minute of one process",
+        "idle": _describe_subjects(reports, Verdict.IDLE),
+        "slow": _describe_subjects(reports, Verdict.SLOW),
+        "seeds": f"{len(reports)} ({reports[0].seed} to {reports[-1].seed}), {len(bad)} "
+        f"unsafe or stuck{f': {bad[:20]}' if bad else ''}",
     }
     if len(reports) > 1:
-        runs = [{name for name, count in report.fired.items() if count} for report in reports]
+        runs = [{name for name in NAMES if report.fired.get(name)} for report in reports]
         lines = {"pairs": "\n  ".join(describe_pairs(NAMES, runs, can_meet)), **lines}
     for name, text in lines.items():
         print(f"{name:<12} {text}")
+
+
+def _describe_subjects(reports: Sequence[Report], verdict: Verdict) -> str:
+    """Return how many runs have missed each usual time, or have had each idle fault."""
+    lines = [
+        f"{subject}: {len(seeds)} of {len(reports)} runs, such as seed {seeds[0]}"
+        for subject, seeds in seeds_by_subject(reports, verdict).items()
+    ]
+    return _NEXT_LINE.join(lines) or "no run"
 
 
 def _describe_atomic_views(reports: Sequence[Report]) -> str:

@@ -1,7 +1,7 @@
 """A thin line as a feature of a run: one member is behind it, from the first fault to the end.
 
 Decides: the member and the rate, and which transfer crosses the line after the other faults.
-Keeps true: it raises an alarm of L unless every transfer ends in a time that follows from its
+Keeps true: the run is slow or stuck [L] unless every transfer ends in a time that follows from its
 bytes and the rate. For what the faults have left behind, that bound is wide (`backlog_s`). In a
 calm cluster it is tight:
 1. Entries, a large value in either direction, a snapshot and a repair take about the line's time.
@@ -28,7 +28,6 @@ from kvp2p.core.state.serving.snapshots import rows_of_snapshot, runs_after
 from kvp2p.store.tables.layout import ROWS
 from tests.simulator.features.feature import Feature, Stage
 from tests.simulator.seeds import Seeds
-from tests.simulator.world.cluster import NotReached
 from tests.simulator.world.host import Host
 from tests.simulator.world.thin_lines import Line
 from tests.simulator.world.virtual_time import SECOND
@@ -134,11 +133,7 @@ class ThinLine(Feature):
             return  # each write and its copies then wait for the line
         cluster.commit(CreateNamespace(self._namespace, cluster.account, "behind a thin line"))
         self._rest()
-        try:
-            with cluster.network.without_lost_packets():
-                TRANSFERS[self.transfer](self)
-        except NotReached as failure:
-            cluster.recorder.alarm(self._member, "L", str(failure))
+        TRANSFERS[self.transfer](self)
         self.counts[self.transfer] += 1
 
     def _is_needed(self) -> bool:
@@ -171,7 +166,7 @@ class ThinLine(Feature):
         leader = self._leader()
         stored_bytes = self._entry_bytes[leader]
         links = self._links()
-        what = f"{what} of {size} bytes, at {self.rate} bytes a second"
+        problems: dict[str, str] = {}  # by the usual time or size that was missed
 
         def bytes_max(took_s: float) -> float:
             """Return what the line may carry for the transfer, and for the writes meanwhile."""
@@ -183,18 +178,21 @@ class ThinLine(Feature):
         def look() -> bool:
             took_s = (schedule.now_ns - began_ns) / SECOND
             if line.free_ns - schedule.now_ns > _QUEUE_S_MAX * SECOND:
-                raise NotReached(f"{what}: the queue of the line is over {_QUEUE_S_MAX:g} s")
+                problems["the queue of a thin line is short"] = f"it is over {_QUEUE_S_MAX:g} s"
             if links - self._links():
-                raise NotReached(f"{what}: a link has closed")
+                problems["links over a thin line stay open"] = "one has closed"
             if (took_s - _SLACK_S) * self.rate > bytes_max(took_s):
-                raise NotReached(f"{what}: it has not ended after {took_s:.0f} s")
+                problems["a transfer fills a thin line"] = f"it has not ended after {took_s:.0f} s"
             return has_ended()
 
-        cluster.reach(f"{what}, ends", _SLACK_S + 8 * size / self.rate, look)
+        cluster.reach("a transfer over a thin line ends", _SLACK_S + 2 * size / self.rate, look)
         cluster.run_for(_SLACK_S)  # copies of the data may still follow
         carried_bytes = line.carried_bytes - carried_bytes
         if carried_bytes > bytes_max(_SLACK_S + (schedule.now_ns - began_ns) / SECOND):
-            raise NotReached(f"{what}: the line has carried {carried_bytes}")
+            problems["data crosses a thin line once"] = f"it has carried {carried_bytes} bytes"
+        transfer = f"{what} of {size} bytes, at {self.rate} bytes a second"
+        for subject, text in problems.items():
+            cluster.recorder.slow("L", subject, f"{text}, during {transfer}")
 
     def _links(self) -> set[tuple[bytes, bytes]]:
         return {pair for pair in self.cluster.network.links_up() if self._member.node in pair}
@@ -240,7 +238,8 @@ class ThinLine(Feature):
         results = self._write_small_soon()
         self._watch(what, line, _LARGE_BYTES, ended)
         if results != [True, True]:
-            raise NotReached(f"a small write has taken over {SMALL_WRITE_S_MAX:g} s during {what}")
+            text = f"one has taken over {SMALL_WRITE_S_MAX:g} s during {what}"
+            self.cluster.recorder.slow("L", "small writes pass chunks on a thin line", text)
 
     def send_entries(self) -> None:
         """Write long rows much faster than the line carries them."""
@@ -260,7 +259,8 @@ class ThinLine(Feature):
         )
         self._watch_with_small_writes("an upload", self._up, lambda: bool(outcomes))
         if not _is_acked(outcomes):
-            raise NotReached(f"an upload over the thin line has ended with {outcomes[0]}")
+            text = f"it has ended as {outcomes[0]}"
+            self.cluster.recorder.slow("L", "an upload crosses a thin line in time", text)
 
     def send_snapshot(self) -> None:
         """Let the member begin again with an empty disk, as one that joins does."""

@@ -187,7 +187,6 @@ class Monitor:
         stuck = [host for host in stalled if host.disk.syncs == syncs.get(host)]
         down = [host.name for host in hosts if _is_down(host) or host in stuck]
         cut_links, poor_links = self._bad_links()
-        looked_ns = now_ns - LOOK_MS * MS
         return Health(
             now_ns,
             voters=tuple(_names_of(voter_ids, names) for voter_ids in voters),
@@ -210,11 +209,6 @@ class Monitor:
             ),
             cut_links=cut_links,
             poor_links=poor_links,
-            new_stalls=tuple(
-                (host.name, peer.name)
-                for host, peer in combinations(hosts, 2)
-                if cluster.network.has_stall_since(pair_of(host.node, peer.node), looked_ns)
-            ),
             pause_ms_max=self._pause_ms_max,
         )
 

@@ -52,6 +52,7 @@ from tests.simulator.observers.commit_ledger import CommitLedger
 from tests.simulator.observers.past_states import COMPARED, PastStates
 from tests.simulator.observers.true_time import TrueTime
 from tests.simulator.observers.watch_resets import WatchResets
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.clocks import LeaderClocks
 from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import MS, Schedule
@@ -353,9 +354,14 @@ class Recorder:
                         self.alarm(host, claim, text)
             self.on_election(host, notice.kind)
 
-    def alarm(self, host: Host, claim: str, text: str) -> None:
+    def alarm(self, host: Host, claim: str, text: str, verdict: Verdict = Verdict.UNSAFE) -> None:
         """Record that a node violated a claim."""
-        self.history.append(Alarm(self._schedule.now_ns, host.name, claim, text))
+        self.history.append(Alarm(self._schedule.now_ns, host.name, claim, text, verdict))
+
+    def slow(self, claim: str, subject: str, text: str) -> None:
+        """Record that a usual time was missed. `subject` names it, the same way in all runs."""
+        now_ns, text = self._schedule.now_ns, f"{subject}: {text}"
+        self.history.append(Alarm(now_ns, "the cluster", claim, text, Verdict.SLOW, subject))
 
     # --- the whole run
 

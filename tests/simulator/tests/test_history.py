@@ -53,7 +53,7 @@ RECORDS: tuple[Record, ...] = (
     Issued(7, "n1", HEX, PUT, 1_790_000_000_000),
     Alarm(8, "n1", "I7", "diverged"),
     FaultEffect(9, "cut", "", "n1 from n2 n3"),
-    Expected(("cut",), 1, 200),
+    Expected(("cut",), 200),
     Reunited(12),
     Abandoned(HEX, HEX, "aa", "01"),
     Health(1, (("n1", "n2", "n3"),), down=("n3",), cut_links=(("n1", "n3"),)),

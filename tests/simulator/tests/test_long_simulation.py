@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.long
 def test_week_finds_a_planted_bug() -> None:
     bug = PLANTED_BUGS["restart loses tombstones"]
-    assert LongSimulation(1, weeks=1, host_type=bug).run().violations
+    assert LongSimulation(1, weeks=1, host_type=bug).run().violations[0].verdict.fails
 
 
 @pytest.mark.long

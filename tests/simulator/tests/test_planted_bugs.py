@@ -258,7 +258,7 @@ def test_planted_bug_is_found(name: str, record_property: Callable[[str, object]
 
 @cache
 def is_good_without_a_bug(seed: int, plan: RunPlan) -> bool:
-    return Simulation(seed, plan=plan).run().is_good
+    return not Simulation(seed, plan=plan).run().violations
 
 
 @pytest.mark.slow

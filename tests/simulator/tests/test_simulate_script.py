@@ -4,24 +4,30 @@ import shlex
 import subprocess
 import sys
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 from scripts.programs import ROOT
 from tests.simulator.checkers import Violation, check
+from tests.simulator.checkers.run_coverage import WRITES, idle
 from tests.simulator.command import run_weeks
 from tests.simulator.command.main import main
+from tests.simulator.command.run_seeds import run_seed
 from tests.simulator.features.all_features import FEATURES
 from tests.simulator.history import from_line
 from tests.simulator.long_simulation import LongReport
 from tests.simulator.run_plan import draw_plan
 from tests.simulator.seeds import Seeds
+from tests.simulator.simulation import Report
 from tests.simulator.tests.bug_runs import short_seeds
+from tests.simulator.verdicts import Verdict
 
 pytestmark = pytest.mark.slow
 BUG = "watch repeats its events"  # every run shows it
 SEED = next(short_seeds(nodes=1))
+SLOW = Violation("L", "", Verdict.SLOW, "it is late")
 
 
 class Program:
@@ -52,7 +58,7 @@ def test_good_seed_ends_with_totals_and_status_0(simulate: Program, tmp_path: Pa
     file = tmp_path / "history"
     status, output = simulate("--seeds", f"{SEED}..{SEED}", "--history", str(file))
     assert status == 0, output
-    assert f"1 ({SEED} to {SEED}), 0 with violations" in output
+    assert f"1 ({SEED} to {SEED}), 0 unsafe or stuck" in output
     assert "cluster-hours" in output
     assert check([from_line(line) for line in file.read_text().splitlines()]) == []
 
@@ -61,7 +67,7 @@ def test_good_seed_ends_with_totals_and_status_0(simulate: Program, tmp_path: Pa
 def test_violation_ends_with_its_seed_its_claim_and_status_1(simulate: Program) -> None:
     status, output = simulate("--seed", str(SEED), "--planted", BUG)
     assert status == 1, output
-    assert f"seed {SEED} violates " in output
+    assert f"seed {SEED} is unsafe: it violates " in output
     assert "(commit " in output
     assert "the last events:" in output
     assert f"reproduce: scripts/simulate --seed {SEED} --planted '{BUG}' --trace" in output
@@ -111,6 +117,41 @@ def test_seed_gives_the_same_run_with_different_hash_seeds(simulate: Program) ->
     assert output.endswith("0 differ\n")
 
 
+@cache
+def good_report() -> Report:
+    return replace(run_seed(SEED, None), violations=(), history=())
+
+
+@pytest.mark.parametrize(
+    ("option", "violation", "runs", "status", "text"),
+    [
+        ("--seeds=0..999", SLOW, 500, 0, "it is late: 500 of 1000 runs, such as seed 0"),
+        ("--release", SLOW, 10, 0, "it is late: 10 of 1000 runs"),
+        ("--release", SLOW, 11, 1, '11 of 1000 runs have missed the usual time of "it is late"'),
+        ("--seeds=0..9", idle("flap"), 4, 0, "flap: 4 of 10 runs"),
+        ("--seeds=0..9", idle("flap"), 5, 1, "flap had no effect in any of its 5 runs"),
+        ("--seeds=0..9", idle(WRITES), 9, 0, "acked writes: 9 of 10 runs"),
+        ("--seeds=0..9", Violation("L", "", Verdict.STUCK), 1, 1, "seed 0 is stuck"),
+    ],
+)
+def test_slow_and_idle_runs_are_counted_and_fail_only_together(
+    simulate: Program,
+    monkeypatch: pytest.MonkeyPatch,
+    option: str,
+    violation: Violation,
+    runs: int,
+    status: int,
+    text: str,
+) -> None:
+    def run(seed: int, *_: object, **__: object) -> Report:
+        return replace(good_report(), seed=seed, violations=(violation,) * (seed < runs))
+
+    monkeypatch.setattr("tests.simulator.command.main.run_seed", run)
+    found, output = simulate(option, "--first", "0", "--jobs", "1")
+    assert found == status
+    assert text in output
+
+
 def test_weeks_are_reported_with_their_faults_and_violations(
     simulate: Program, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,9 +162,9 @@ def test_weeks_are_reported_with_their_faults_and_violations(
     status, output = simulate("--weeks", "1", "--seeds", "1..2", "--jobs", "1")
     assert status == 1
     assert "seed 1: 7 days of 3 nodes in 1 s, 40 writes; 2 restart_leader; 0 violations" in output
-    assert "  C2: a write is lost" in output
+    assert "  unsafe C2: a write is lost" in output
     assert "reproduce: scripts/simulate --weeks 1 --seed 2 --trace" in output
-    assert "2, 1 of them with violations" in output
+    assert "2, 1 of them failed" in output
 
 
 def test_wrong_command_lines_end_with_status_2(simulate: Program) -> None:

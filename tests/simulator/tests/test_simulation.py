@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from zlib import crc32
 
@@ -13,6 +14,7 @@ from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from tests.simulator import simulation as simulation_module
+from tests.simulator.checkers import check
 from tests.simulator.clients.client_habits import HABITS
 from tests.simulator.clients.workload import WorkloadPlan
 from tests.simulator.faults.all_faults import FAULTS, SCENARIOS
@@ -32,8 +34,10 @@ from tests.simulator.run_plan import (
 )
 from tests.simulator.seeds import Seeds
 from tests.simulator.simulation import ACKED_MIN, Report, Simulation
-from tests.simulator.world.cluster import ClusterPlan
+from tests.simulator.verdicts import Verdict
+from tests.simulator.world.cluster import Cluster, ClusterPlan, NotReached
 from tests.simulator.world.host import Host, Machine
+from tests.simulator.world.virtual_time import SECOND
 
 PLAN = RunPlan(ClusterPlan(nodes=1), WorkloadPlan(think_ms=100.0), (), 8.0)
 # These runs together have every fault, scenario and feature, and the extreme sizes of a cluster.
@@ -67,7 +71,7 @@ def test_cluster_keeps_all_promises_with_these_features_and_faults(
     simulation = Simulation(seed, plan=plan_with(Seeds(seed), names, nodes))
     report = simulation.run()
     record_property("simulated", (report.virtual_s, report.real_s))
-    assert report.is_good, explain(report)
+    assert not report.violations, explain(report)
     assert report.acked >= ACKED_MIN
     assert all(simulation.nemesis.fired.values())
     assert not any(damage_of(host) for host in simulation.cluster.hosts)
@@ -96,7 +100,7 @@ def test_watchers_of_a_calm_cluster_get_every_write_without_a_reset() -> None:
     cluster = ClusterPlan(voters=3)
     workload = WorkloadPlan(keys=4, bulk_share=0.3)
     report = Simulation(1, plan=RunPlan(cluster, workload, (), 12.0)).run()
-    assert report.is_good, explain(report)
+    assert not report.violations, explain(report)
     watching = Counter(report.figures.watching)
     assert watching["resumes at another node"] > 0
     assert watching["groups"] > 0
@@ -124,25 +128,36 @@ def test_additional_fault_does_not_change_the_others() -> None:
     assert without.cluster.trace.digest() == with_clock.cluster.trace.digest()
 
 
-def test_run_fails_with_too_few_acknowledged_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_with_too_few_acknowledged_writes_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 10.0)
     lazy = replace(
         PLAN, workload=replace(PLAN.workload, think_ms=60_000.0), faults=(), safety_s=5.0
     )
     report = Simulation(2, plan=lazy).run()
-    assert {violation.claim for violation in report.violations} == {"harness"}
-    assert f"the minimum is {ACKED_MIN}" in str(report.violations[0])
+    assert report.failures == ()
+    assert "enough acked writes" in {violation.subject for violation in report.violations}
 
 
 @pytest.mark.long
-def test_run_fails_if_a_fault_had_no_effect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_without_an_effect_is_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 10.0)
     monkeypatch.setattr(simulation_module, "ACKED_MIN", 1)
     plan = replace(PLAN, faults=(FaultPlan("cut", 1_000.0),), safety_s=5.0)
     report = Simulation(2, plan=plan).run()
-    assert [str(violation) for violation in report.violations] == [
-        "harness: the fault cut had 0 effects; the minimum is 1"
-    ]
+    assert [str(violation) for violation in report.violations] == ["idle harness: no effect: cut"]
+    assert report.failures == ()
+
+
+@pytest.mark.parametrize(
+    ("takes_s", "verdicts"), [(19, []), (21, [Verdict.SLOW]), (79, [Verdict.SLOW]), (81, None)]
+)
+def test_step_is_slow_after_its_usual_time_and_stuck_long_afterwards(
+    takes_s: int, verdicts: list[Verdict] | None
+) -> None:
+    cluster = Cluster(Seeds(0), PLAN.cluster)
+    with pytest.raises(NotReached) if verdicts is None else nullcontext():
+        cluster.reach("it is late", 20.0, lambda: cluster.schedule.now_ns >= takes_s * SECOND)
+    assert [violation.verdict for violation in check(cluster.history)] == (verdicts or [])
 
 
 class _Failing:

@@ -54,6 +54,7 @@ from tests.simulator.observers.recorder import Recorder, operation_versions
 from tests.simulator.observers.store_inspection import has_all_chunks, state_of
 from tests.simulator.seeds import Seeds
 from tests.simulator.trace import Trace
+from tests.simulator.verdicts import stuck_after_s
 from tests.simulator.world.clocks import Oscillator
 from tests.simulator.world.disk import Disk
 from tests.simulator.world.host import EPOCH_MS, Host, World
@@ -62,10 +63,11 @@ from tests.simulator.world.network_links import Direction, NetworkProfile
 from tests.simulator.world.virtual_time import MS, SECOND
 
 FIRST_TERM = 1
+COMMIT_S = 30.0  # usually enough for an election and a large value; guess
 
 
 class NotReached(Exception):
-    """A cluster without faults has not done in time what it must do [L]."""
+    """A cluster without faults is stuck [L]."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +121,6 @@ class Cluster:
         self._writes = 0
         self.open_writes = 0
         self.chunk_bytes = CHUNK_BYTES  # of the large values that clients send to members
-        self.last_chunk_ns = 0  # when a client last sent a chunk
         self._on_new_host: list[Callable[[Host], None]] = []
         self._seeds = seeds
         self._host_type = host_type
@@ -204,20 +205,29 @@ class Cluster:
         """
         return self.schedule.run_until(self.schedule.now_ns + int(seconds * SECOND), is_over)
 
-    def wait(self, what: str, seconds: float, condition: Callable[[], bool]) -> bool:
-        """Wait for a condition, for up to `seconds`. Return whether it became true."""
+    def wait(
+        self, what: str, usual_s: float, condition: Callable[[], bool], every_s: float = 0.1
+    ) -> bool:
+        """Wait for a condition, and record it as slow if that takes longer than `usual_s`.
+
+        Return False if the cluster is stuck. `what` must be the same in all runs.
+        """
         self.note(f"wait until {what}")
-        end_ns = self.schedule.now_ns + seconds * SECOND
+        began_ns = self.schedule.now_ns
+        took_s = 0.0
         while not condition():
-            if self.schedule.now_ns >= end_ns:
+            took_s = (self.schedule.now_ns - began_ns) / SECOND
+            if took_s >= stuck_after_s(usual_s):
                 return False
-            self.run_for(0.1)
+            self.run_for(every_s)
+        if took_s >= usual_s:
+            self.recorder.slow("L", what, f"it took {took_s:.1f} s; usual are {usual_s:.1f} s")
         return True
 
-    def reach(self, what: str, seconds: float, condition: Callable[[], bool]) -> None:
-        """Wait for a condition. Raises NotReached after `seconds`."""
-        if not self.wait(what, seconds, condition):
-            raise NotReached(f"{seconds:.0f} s after all faults this is still not true: {what}")
+    def reach(self, what: str, usual_s: float, condition: Callable[[], bool]) -> None:
+        """Wait for a condition, as `wait` does. Raises NotReached if the cluster is stuck."""
+        if not self.wait(what, usual_s, condition):
+            raise NotReached(f"after {stuck_after_s(usual_s):.0f} s it is not true that {what}")
 
     def for_each_host(self, attach: Callable[[Host], None]) -> None:
         """Call `attach` for each node, and later for each one that replaces a lost node."""
@@ -228,15 +238,18 @@ class Cluster:
     def commit(self, *operations: Operation) -> Outcome:
         """Write through the leader of a healthy cluster, and wait. Raises NotReached."""
         outcomes: list[Outcome | None] = []
-        for _ in range(20):
-            leader = self.running_leader() or self.alive()[0]
+
+        def is_acked() -> bool:
             outcomes.clear()
+            leader = self.running_leader() or self.alive()[0]
             self.write(leader, *operations, on_outcome=outcomes.append)
             self.run_for(10.0, lambda: bool(outcomes))
-            if outcomes and outcomes[0] is not None and outcomes[0].ending is Ending.ACKED:
-                return outcomes[0]
-            self.run_for(0.5)
-        raise NotReached(f"a cluster without faults has not taken a write: {outcomes}")
+            return any(outcome and outcome.ending is Ending.ACKED for outcome in outcomes)
+
+        if not self.wait("the leader takes a write", COMMIT_S, is_acked, every_s=0.5):
+            raise NotReached(f"a cluster without faults has not taken a write: {outcomes}")
+        assert outcomes[0] is not None, "it is acknowledged"
+        return outcomes[0]
 
     def write(
         self,
@@ -273,15 +286,11 @@ class Cluster:
             deadline_ns = host.now().mono_ns + deadline_ms * MS
             host.request(lambda request: Write(request, sent, deadline_ns), reply)
 
-        def on_chunk() -> None:
-            self.last_chunk_ns = self.schedule.now_ns
-
         if has_chunks:
             Upload(
                 host,
                 number,
                 operations,
-                on_chunk=on_chunk,
                 write=write,
                 on_outcome=ended,
                 gives_up_after=gives_up_after,

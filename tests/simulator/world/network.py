@@ -56,7 +56,6 @@ from tests.simulator.world.network_links import (
 from tests.simulator.world.thin_lines import Line, PacedWay
 from tests.simulator.world.virtual_time import MS, SECOND, Schedule
 
-_STALL_MS: Final = 1_000  # a link that holds up a message for longer has a fault
 # These messages are never treated as datagrams, because each of them must arrive once and in order:
 # the machine counts the parts of a chunk, and a Forward that arrives twice would be two writes
 # [I10].
@@ -97,7 +96,6 @@ class Network:
         self.random = random
         self.profile = profile
         self.drop_chance = profile.drop_chance
-        self._loses_packets = True
         self.hosts: dict[str, Endpoint] = {}  # by URL
         self.counts: dict[str, int] = dict.fromkeys(
             (
@@ -199,17 +197,8 @@ class Network:
     def _delay_ms(self) -> float:
         delay_ms = self.profile.delay_ms + self.random.expovariate(1.0) * self.profile.jitter_ms
         # TCP loses one packet in 500 and sends it again, which takes longer.
-        is_lost = self.random.random() < 0.002 and self._loses_packets
+        is_lost = self.random.random() < 0.002
         return delay_ms * 20 if is_lost else delay_ms
-
-    @contextmanager
-    def without_lost_packets(self) -> Iterator[None]:
-        """Lose no packet while a transfer is timed. One loss can stall a distant link for 10 s."""
-        self._loses_packets = False
-        try:
-            yield
-        finally:
-            self._loses_packets = True
 
     def link_number(self, host: Endpoint, peer: NodeId) -> int | None:
         """Return the number of the link to a peer, or None if the link is not up at `host`.
@@ -353,9 +342,6 @@ class Network:
         delay_ms = self.profile.delay_ms if link.number in self._ways else self._delay_ms()
         delay_ms += self.distances_ms.get((sender, to.host.node), 0.0)
         arrival_ns = self.schedule.now_ns + int(delay_ms * MS)
-        if delay_ms > _STALL_MS:
-            link.stalled_until_ns = max(link.stalled_until_ns, arrival_ns)
-            link.stall_began_ns = self.schedule.now_ns
         slow_ms = self._slow_ms.get(((sender, to.host.node), lane))
         if slow_ms:
             self.counts["slowed"] += 1
@@ -534,20 +520,13 @@ class Network:
         """Return whether any direction is cut now."""
         return bool(self._cuts)
 
-    def has_stall_since(self, pair: Pair, since_ns: int) -> bool:
-        """Return whether a link has begun to hold up another message after this time."""
-        link = self._links.get(pair)
-        return link is not None and link.stall_began_ns > since_ns
-
     def is_disturbed(self, pair: Pair) -> bool:
         """Return whether a fault holds back, delays or loses messages of a link.
 
         A link that is only slow for chunks has no fault.
         """
-        link = self._links.get(pair)  # a network of real nodes has other links
-        is_stalled = link is not None and link.stalled_until_ns > self.schedule.now_ns
         is_thin = self.line_of(*pair) is not None
-        return bool(is_stalled or is_thin or self.drop_chance or self.datagrams) or any(
+        return bool(is_thin or self.drop_chance or self.datagrams) or any(
             direction in self._cuts or self._slow_ms.get((direction, lane))
             for direction in (pair, pair[::-1])
             for lane in (Lane.CONTROL, Lane.DATA)

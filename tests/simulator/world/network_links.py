@@ -112,8 +112,6 @@ class Link:
     number: int
     ends: dict[NodeId, LinkEnd]
     is_broken: bool = False
-    stalled_until_ns: int = 0  # a lost packet holds up its messages
-    stall_began_ns: int = 0  # when the latest stall began
 
     def other(self, node: NodeId) -> LinkEnd:
         """Return the end that is not at this node."""

@@ -55,8 +55,9 @@ def rows_are_damaged(nemesis: Nemesis, random: Random) -> Steps:
             finally:
                 scrub(host)  # the run may end the scenario early
             if not _is_repaired(nemesis, host):
-                cluster.recorder.alarm(host, "I7", f"is still damaged after {REPAIR_S_MAX:.0f} s")
-                return
+                text = f"{host.name} is still damaged after {REPAIR_S_MAX:.0f} s"
+                cluster.recorder.slow("I7", "damaged rows are repaired", text)
+                return  # if it stays so, the stores differ at the end
             yield control.wait(3.0)  # the last digests with the wrong hash arrive
         cluster.recorder.damaged = None
 

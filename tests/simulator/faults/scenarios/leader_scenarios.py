@@ -7,7 +7,7 @@ from random import Random
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.ids import DISK_BYTES, DiskId
 from tests.simulator.faults.nemesis import Nemesis
-from tests.simulator.faults.scenarios.scenario import Control, Steps, either
+from tests.simulator.faults.scenarios.scenario import Control, Steps
 
 
 def two_epochs(nemesis: Nemesis, random: Random) -> Steps:
@@ -75,8 +75,7 @@ def successor_dies(nemesis: Nemesis, random: Random) -> Steps:
             successor.disk.wipe(DiskId(random.randbytes(DISK_BYTES)))
         yield lambda: bool(outcomes)
         if outcomes[0] is not None and outcomes[0].ending is Ending.REFUSED:
-            yield either(control.wait(3.0), lambda: leader.serves)
-            if not leader.serves:
-                cluster.recorder.alarm(leader, "L", "refused a handover, but takes no writes")
+            what = "a leader takes writes after a refused handover"
+            yield from control.expect(leader, "L", what, 3.0, lambda: leader.serves)
         successor.start()
         yield control.wait(1.0)

@@ -19,6 +19,7 @@ from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
 from tests.simulator.faults.nemesis import Nemesis
 from tests.simulator.observers.store_inspection import namespaces_in
+from tests.simulator.verdicts import LONG_FACTOR, Verdict
 from tests.simulator.world.host import Host
 from tests.simulator.world.network_links import Direction
 from tests.simulator.world.virtual_time import SECOND
@@ -141,6 +142,19 @@ class Control:
     def wait(self, seconds: float) -> Condition:
         """Return a condition that becomes true after `seconds`."""
         return wait(self._nemesis, seconds)
+
+    def expect(
+        self, host: Host, claim: str, what: str, usual_s: float, condition: Condition
+    ) -> Steps:
+        """Wait for a condition. Record it as slow after `usual_s`, or as stuck long afterwards."""
+        recorder = self._nemesis.cluster.recorder
+        is_slow, is_stuck = self.wait(usual_s), self.wait(LONG_FACTOR * usual_s)
+        yield either(condition, is_stuck)
+        if not condition():
+            text = f"after {LONG_FACTOR * usual_s:g} s it is not true that {what}"
+            recorder.alarm(host, claim, text, Verdict.STUCK)
+        elif is_slow():
+            recorder.slow(claim, what, f"it took over {usual_s:g} s at {host.name}")
 
     def are_linked(self, one: Host, other: Host) -> bool:
         """Return whether two nodes have a link that is up at both ends."""

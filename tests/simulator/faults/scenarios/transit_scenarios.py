@@ -15,6 +15,7 @@ from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.ids import Version
 from tests.simulator.faults.nemesis import Nemesis
 from tests.simulator.faults.scenarios.scenario import (
+    Condition,
     Control,
     Steps,
     either,
@@ -65,19 +66,37 @@ def _check_service(nemesis: Nemesis, control: Control) -> Steps:
     for host in cluster.hosts[VOTERS:]:
         late = 0
         for _ in range(PROBES):
-            outcomes: list[Outcome | None] = []
-            cluster.write(host, _probe(nemesis), on_outcome=outcomes.append)
-            yield partial(bool, outcomes)
-            if outcomes[0] is None or not _is_from_leader(outcomes[0]):
-                cluster.recorder.alarm(host, "C18", f"a write in transit ended as {outcomes[0]}")
+            is_answered = _write_until_answered(nemesis, host)
+            what = "a write in transit reaches the leader"
+            yield from control.expect(host, "C18", what, RECOVERY_S, is_answered)
             yield control.wait(0.05)
             position = max(map(position_of, cluster.hosts))
             has_arrived = partial(_has, host, position)
             yield either(has_arrived, control.wait(ARRIVAL_S_MAX))
             late += not has_arrived()
         if 2 * late > PROBES:
-            text = f"{late} of {PROBES} entries took over {ARRIVAL_S_MAX} s to arrive"
-            cluster.recorder.alarm(host, "C18", text)
+            text = f"{late} of {PROBES} entries took over {ARRIVAL_S_MAX} s to reach {host.name}"
+            cluster.recorder.slow("C18", "an entry is pushed through transit members", text)
+
+
+def _write_until_answered(nemesis: Nemesis, host: Host) -> Condition:
+    """Write until the leader answers. A calm cluster usually needs one attempt."""
+    answers: list[Outcome] = []
+
+    def ended(outcome: Outcome | None) -> None:
+        if outcome is not None and _is_from_leader(outcome):
+            answers.append(outcome)
+        elif not nemesis.is_stopped:
+            text = f"one at {host.name} ended as {outcome}"
+            nemesis.cluster.recorder.slow("C18", "a write in transit succeeds at once", text)
+            nemesis.after(1.0, send)
+
+    def send() -> None:
+        if host.is_alive and not nemesis.is_stopped:
+            nemesis.cluster.write(host, _probe(nemesis), on_outcome=ended)
+
+    send()
+    return lambda: bool(answers)
 
 
 def _is_from_leader(outcome: Outcome) -> bool:

@@ -33,6 +33,7 @@ from tests.simulator.faults.all_faults import FAULTS
 from tests.simulator.features.bucket.hosts import KeeperHost
 from tests.simulator.features.feature import Stage
 from tests.simulator.observers.store_inspection import namespaces_in
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.virtual_time import SECOND
 
 LOCAL: Final = NamespaceId(b"is always local.")
@@ -121,7 +122,8 @@ class BucketClients:
         def ended(outcome: Outcome) -> None:
             self._promises.counts["writes"] += outcome.ending is Ending.ACKED
             if self._expects_acks and operation.namespace == LOCAL and outcome.code:
-                self._cluster.recorder.alarm(keeper.host, "L", f"a local write ends as {outcome}")
+                text = f"a local write ends as {outcome}"
+                self._cluster.recorder.alarm(keeper.host, "L", text, Verdict.STUCK)
 
         if not self.is_stopped:
             keeper.host.note(f"client sends {str(operation)[:200]}")

@@ -64,7 +64,7 @@ class Backups(Feature):
     def finish(self) -> None:
         for host in self.cluster.hosts:
             self.cluster.reach(
-                f"a backup of {host.name}", _WHOLE_S_MAX, partial(self._back_up, host)
+                "a member makes a backup", _WHOLE_S_MAX, partial(self._back_up, host)
             )
 
     def effects(self) -> dict[str, int]:

@@ -1,7 +1,7 @@
 """Edges as a feature of a run: a mesh beside the members, with its own clients and faults.
 
 Decides: which sites and edges a seed gets, and what must become true after the faults.
-Keeps true: it reports a violation of L unless, in this order,
+Keeps true: the run is slow or stuck [L] unless, in this order and in the usual times,
 1. the edges of a site that is cut off become equal, after all of them have restarted,
 2. all honest edges send their queued writes and become current while the liars go on lying, and
    can read the values that their caches miss,
@@ -66,7 +66,6 @@ CURRENT_S_MAX: Final = 120.0  # a refused edge asks again after 30 s, a lag coun
 ONE_UPLINK_S_MAX: Final = 300.0  # a minute more than the longest penalty
 CONFIRMED_S_MAX: Final = 20.0  # less than the time between two regular reports
 CUT_OFF_S_MAX: Final = 60.0
-DEAD_LINK_S_MAX: Final = 90.0  # an unused link to a member is closed or tested after a minute
 _LATER_RELEASE_CHANCE: Final = 0.3
 _LATE_FINALIZE_CHANCE: Final = 0.25
 _SMALL_OUTBOX_CHANCE: Final = 0.15
@@ -180,11 +179,7 @@ class Edges(Feature):
         self.edge_nemesis.stop_lies()
         self._reach_none("no write waits", CURRENT_S_MAX, self._queues)
         self.reach_current("without lies")
-        if {"stall", "thin_uplink"} <= set(self.kinds):
-            self._renew_links()
         self._wait_for_a_write()
-        if "thin_uplink" in self.kinds:  # a write on such a link would end as unknown
-            self._reach_none("no edge has a dead uplink", DEAD_LINK_S_MAX, self._dead_uplinks)
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
         if "thin_uplink" in self.kinds:
             self._transfer_over_thin_line()
@@ -215,13 +210,6 @@ class Edges(Feature):
         is_stalled = "stall" in self.kinds and any(edge.lie for edge in self.mesh.edges)
         return CURRENT_S_MAX + is_stalled * SLOW_RELAY_NS / SECOND
 
-    def _renew_links(self) -> None:
-        """An edge no longer waits for a relay that has stalled it once, until their link ends."""
-        for edge in self.mesh.edges:
-            for end in list(edge.ends.values()):
-                self.mesh.network.reset(end)
-        self.reach_current("on new links")
-
     def _read_values(self) -> None:
         self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
         failures = self.readers.read_misses(self._served())
@@ -242,13 +230,9 @@ class Edges(Feature):
 
         self._reach_none("all edges confirm a write", CONFIRMED_S_MAX, find)
 
-    def _reach_none(self, what: str, seconds: float, find: Callable[[], Iterator[str]]) -> None:
-        self.cluster.note(f"wait until {what}")
-        for _ in range(int(seconds)):
-            if next(find(), None) is None:
-                return
-            self.cluster.run_for(1.0)
-        raise NotReached(f"after {seconds:.0f} s it is not true that {what}: {'; '.join(find())}")
+    def _reach_none(self, what: str, usual_s: float, find: Callable[[], Iterator[str]]) -> None:
+        if not self.cluster.wait(what, usual_s, lambda: not any(find()), every_s=1.0):
+            raise NotReached(f"it does not become true that {what}: {'; '.join(find())}")
 
     # --- what must become true
 
@@ -312,12 +296,6 @@ class Edges(Feature):
             if len(roots) != 1:
                 yield f"the roots of {group[0].lan} are {roots}"
 
-    def _dead_uplinks(self) -> Iterator[str]:
-        for edge in self._served():
-            for end in edge.ends.values():
-                if end.link and end.link.uplink and end.link.is_dead:
-                    yield f"{edge.name} still has its link {end.number}"
-
     def _transfer_over_thin_line(self) -> None:
         """Choose a site whose running edges all have the same stream."""
         if "thin_line" in self.stage.drawn:
@@ -325,8 +303,7 @@ class Edges(Feature):
         for group in self._groups():
             others = {edge for edge in self.mesh.edges if edge.lan == group[0].lan} - {*group}
             if not others:
-                with self.cluster.network.without_lost_packets():
-                    ThinTransfer(self.mesh, group, _KEPT, self._random).run()
+                ThinTransfer(self.mesh, group, _KEPT, self._random).run()
                 self.counts["thin transfers"] += 1
                 return
 

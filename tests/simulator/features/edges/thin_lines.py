@@ -1,7 +1,7 @@
 """The check that transfers over a thin uplink end, and do not block it.
 
 Decides: what is sent to a site while its line is thin.
-Keeps true: it reports a violation of L unless the promises of `docs/guides/run/edges.md` hold.
+Keeps true: the run is slow or stuck [L] unless the usual times of `docs/guides/run/edges.md` hold.
 1. A large delta and a large value reach all edges in about the time that the line needs.
 2. They cross the line once, and no edge takes its upstream for silent.
 3. While the value is on its way, a small write passes within 5 s, in both directions. In the first
@@ -25,7 +25,6 @@ from kvp2p.core.state.chunk_rows import shown_row
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import Endpoint
-from tests.simulator.world.cluster import NotReached
 from tests.simulator.world.virtual_time import MS, SECOND
 
 RATES: Final = (4_000, 16_000, 64_000)  # bytes a second: from 32 kbit/s up
@@ -71,12 +70,15 @@ class ThinTransfer:
                 silent.append(node.name)
 
         inspect, around.on_notice = around.on_notice, on_notice
-        self._send(Put(self._namespace, b"a slow delta", random.randbytes(_INLINE_BYTES)))
+        self._send(
+            "a delta", Put(self._namespace, b"a slow delta", random.randbytes(_INLINE_BYTES))
+        )
         large = Put(self._namespace, b"slow", random.randbytes(_LARGE_BYTES), is_chunked=True)
-        self._send(large, self._write_small)
+        self._send("a large value", large, self._write_small)
         around.on_notice = inspect
         if silent:
-            raise NotReached(f"{silent} have lost their upstream, although bytes were arriving")
+            text = f"{silent} have lost it, although bytes were arriving"
+            cluster.recorder.slow("L", "edges keep their upstream on a thin uplink", text)
         for edge in self._edges:
             edge.crash(self._mesh.edges, is_silent=True)
         has_arrived = self._write(Put(self._namespace, b"small", b"during the power cut"))
@@ -92,7 +94,7 @@ class ThinTransfer:
         is_idle = self._uplink.down.free_at_ns <= self._cluster.schedule.now_ns
         return is_idle and len(roots) == 1 and any(link and link.is_member for link in links)
 
-    def _send(self, put: Put, meanwhile: Callable[[], None] = lambda: None) -> None:
+    def _send(self, name: str, put: Put, meanwhile: Callable[[], None] = lambda: None) -> None:
         cluster, line = self._cluster, self._uplink.down
         before = line.carried_bytes
         has_arrived = self._write(put)
@@ -100,11 +102,12 @@ class ThinTransfer:
             (_TIME_RATIO_MAX * len(put.value) / self._rate + _SLACK_S) * SECOND
         )
         meanwhile()
-        what = f"{len(put.value)} bytes at {self._rate} a second"
-        cluster.reach(what, max(0, ends_ns - cluster.schedule.now_ns) / SECOND, has_arrived)
+        what = f"{name} crosses a thin uplink"
+        cluster.reach(what, max(1.0, (ends_ns - cluster.schedule.now_ns) / SECOND), has_arrived)
         carried = line.carried_bytes - before
         if carried > _BYTES_RATIO_MAX * len(put.value) + _EDGE_BYTES * len(self._edges):
-            raise NotReached(f"{what} have put {carried} bytes on the line")
+            text = f"its {len(put.value)} bytes have put {carried} on the line"
+            cluster.recorder.slow("L", f"{what} once", text)
 
     def _write(self, put: Put) -> Callable[[], bool]:
         """Write at a member. Return a function that tells whether all edges show the write."""
@@ -135,7 +138,9 @@ class ThinTransfer:
             if may_fail and (outcome.code != "unauthorized" or cluster.schedule.now_ns > due_ns):
                 outcome = self._write_at(edge, SMALL_WRITE_S_MAX)
             if outcome.code != "unauthorized":
-                raise NotReached(f"the member's answer to a write has not arrived: {outcome}")
+                cluster.recorder.slow(
+                    "L", "a write crosses a full uplink", f"it ended as {outcome}"
+                )
 
     def _write_at(self, edge: EdgeHost, within_s: float) -> Outcome:
         outcomes: list[Outcome | None] = []

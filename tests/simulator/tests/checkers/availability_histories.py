@@ -26,10 +26,10 @@ def each_second(record: Health | StatusShown, first: int = 1, last: int = 10) ->
     return [replace(record, at_ns=second * SECOND) for second in range(first, last + 1)]
 
 
-def refused_writes(code: str = "no_leader") -> list[Record]:
-    """Return one refused write at n1 for each of ten seconds."""
+def refused_writes(code: str = "no_leader", last: int = 10) -> list[Record]:
+    """Return one refused write at n1 for each second."""
     records: list[Record] = []
-    for second in range(1, 11):
+    for second in range(1, last + 1):
         records.append(replace(invoked(second, put(RED)), at_ns=second * SECOND, node="n1"))
         records.append(replace(ended(second, "refused"), at_ns=second * SECOND + 1, code=code))
     return records
@@ -37,13 +37,23 @@ def refused_writes(code: str = "no_leader") -> list[Record]:
 
 FAILING = refused_writes()
 BAD: list[tuple[Checker, str, list[Record]]] = [
-    (check_writes_go_on, "n1, n2 had been", FAILING + each_second(replace(HEALTHY, down=("n3",)))),
-    # A link that stays poor is one fault. A stall of a link to a non-voter excuses nothing.
+    # After the usual time, a run is slow. Long afterwards, it fails.
+    (check_writes_go_on, "slow C20", FAILING + each_second(HEALTHY)),
+    (check_writes_go_on, "stuck C20", refused_writes(last=70) + each_second(HEALTHY, last=70)),
+    (check_status_reports_failing_writes, "slow C21", FAILING + each_second(WELL)),
     (
-        check_writes_go_on,
-        "n1, n3 had been",
-        FAILING + each_second(replace(POOR_LINK, new_stalls=(("n1", "n4"),))),
+        check_status_reports_failing_writes,
+        "unsafe C21",
+        refused_writes(last=20) + each_second(WELL, last=20),
     ),
+    (
+        check_status_promises_only_safe_losses,
+        "unsafe C21",
+        each_second(replace(HEALTHY, down=("n3",)), last=20) + each_second(PROMISE, last=20),
+    ),
+    (check_writes_go_on, "n1, n2 had been", FAILING + each_second(replace(HEALTHY, down=("n3",)))),
+    # A link that stays poor is one fault.
+    (check_writes_go_on, "n1, n3 had been", FAILING + each_second(POOR_LINK)),
     (check_writes_go_on, "n1, n2 had been", [*FAILING, SLOW_LEADER, *each_second(FALLEN_BEHIND)]),
     # The loss of a voter that is far behind excuses nothing if the others are a majority.
     (
@@ -62,7 +72,6 @@ BAD: list[tuple[Checker, str, list[Record]]] = [
         "although n1 had been",
         [*FAILING, replace(TWO_BEHIND, voters=(("n1",),)), *each_second(TWO_BEHIND)],
     ),
-    (check_status_reports_failing_writes, "exited with 0", FAILING + each_second(WELL)),
     # A new fault excuses nothing while most voters stay down.
     (
         check_status_reports_failing_writes,
@@ -110,9 +119,5 @@ HARMLESS: list[list[Record]] = [
     ],
     # After a new fault, the cluster has its time again.
     FAILING + each_second(HEALTHY, last=5) + each_second(replace(HEALTHY, down=("n3",)), first=6),
-    FAILING
-    + each_second(POOR_LINK, last=5)
-    + each_second(replace(POOR_LINK, new_stalls=POOR_LINK.poor_links), first=6, last=6)
-    + each_second(POOR_LINK, first=7),
     [HEALTHY, *each_second(replace(HEALTHY, down=("n3",)), first=9), *each_second(PROMISE)],
 ]

@@ -127,6 +127,16 @@ BAD: list[Bad] = [
     ),
     (
         check_nothing_is_shown_after_its_expiry,
+        "slow C7",
+        [*ONE_EXPIRING, expiring_read(EXPIRES_MS + 4_000)],
+    ),
+    (
+        check_nothing_is_shown_after_its_expiry,
+        "unsafe C7",
+        [*ONE_EXPIRING, expiring_read(EXPIRES_MS + 4_001)],
+    ),
+    (
+        check_nothing_is_shown_after_its_expiry,
         "1500 ms after",
         [*REAL_EXPIRING, replace(expiring_read(1), at_ns=62_500_000_000)],
     ),

@@ -177,6 +177,13 @@ BAD: list[Bad] = [
         "has lost or damaged chunk dddd",
         [with_chunks(chunks=((CHUNK, 1, False),))],
     ),
+    # A store that is behind is stuck. One that has passed a write has lost it.
+    (check_no_acknowledged_write_lost, "unsafe C2: n2", [*ONE_PUT, *both()]),
+    (
+        check_no_acknowledged_write_lost,
+        "stuck C2: n2",
+        [*ONE_PUT, state("n1", row(RED, 5)), replace(state("n2"), position=version(4))],
+    ),
     (check_no_alarm, "diverged", [Alarm(1, "n1", "I7", "diverged")]),
 ]
 

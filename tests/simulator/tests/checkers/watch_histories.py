@@ -82,7 +82,7 @@ ATOMIC: list[Record] = [
 ]
 SKIPPED_5 = got(event("skipped", 5))
 ALL_HISTORY: list[Record] = [
-    Expected((), 1, 0, keeps_history=True),
+    Expected((), 0, keeps_history=True),
     was_read(BLUE, 6),
     state("n1", row(BLUE, 6)),
 ]
@@ -94,7 +94,7 @@ EXPECTS_WATCHING: list[Record] = [
     *ONE_PUT,
     was_read(RED, 5),
     state("n1", row(RED, 5)),
-    Expected((), 1, 1, changes_min=1),
+    Expected((), 1, changes_min=1),
 ]
 
 BAD: list[Bad] = [
@@ -148,10 +148,14 @@ BAD: list[Bad] = [
         "no client wrote",
         [*ONE_PUT, *START, got(replace(event("put", 5), content=BLUE))],
     ),
-    (check_run_exercised_enough, "got 0 changes", [*EXPECTS_WATCHING, opened(), listed(5)]),
     (
         check_run_exercised_enough,
-        "no watcher resumed",
+        "no effect: watched changes",
+        [*EXPECTS_WATCHING, opened(), listed(5)],
+    ),
+    (
+        check_run_exercised_enough,
+        "no effect: resumed watches",
         [*EXPECTS_WATCHING, *START, PUT_5, opened("n2"), RESET, listed(5), READY],
     ),
 ]

@@ -58,20 +58,15 @@ BAD: list[Bad] = [
         [Measured(1, "n1", "writes in the queue", 11, 10)],
     ),
     # These runs tested too little.
-    (check_run_exercised_enough, "1 acknowledged writes", [*FULL_RUN, Expected((), 1, 2)]),
+    (check_run_exercised_enough, "slow harness: 1 acked writes", [*FULL_RUN, Expected((), 2)]),
     (
         check_run_exercised_enough,
-        "stall had 0 effects",
-        [*FULL_RUN, Expected(("stall",), 1, 1)],
+        "idle harness: no effect: stall",
+        [*FULL_RUN, Expected(("stall",), 1)],
     ),
-    (
-        check_run_exercised_enough,
-        "had 1 effects; the minimum is 3",
-        [*FULL_RUN, Expected(("cut",), 3, 1)],
-    ),
-    (check_run_exercised_enough, "all 1 writes", [*FIRST_UNKNOWN, Expected((), 1, 0)]),
-    (check_run_exercised_enough, "no client read", [*ONE_PUT, Expected((), 1, 1)]),
-    (check_run_exercised_enough, "no state of a store", [*FULL_RUN, Expected((), 1, 1)]),
+    (check_run_exercised_enough, "no effect: acked writes", [*FIRST_UNKNOWN, Expected((), 1)]),
+    (check_run_exercised_enough, "no effect: reads", [*ONE_PUT, Expected((), 1)]),
+    (check_run_exercised_enough, "no state of a store", [*FULL_RUN, Expected((), 1)]),
 ]
 
 HARMLESS: list[list[Record]] = [
@@ -85,5 +80,5 @@ HARMLESS: list[list[Record]] = [
     [Issued(1, "n1", version(7), put(RED)), Issued(2, "n1", version(6), put(BLUE), disk=1)],
     [Issued(1, "n1", version(7), put(RED)), Issued(2, "n2", version(6, 2), put(BLUE))],
     [Measured(1, "n1", "writes in the queue", 10, 10), Measured(1, "", "entries", 10_000, 0)],
-    [*FULL_RUN, Expected(("cut",), 1, 1), *both(row(RED, 5))],
+    [*FULL_RUN, Expected(("cut",), 1), *both(row(RED, 5))],
 ]

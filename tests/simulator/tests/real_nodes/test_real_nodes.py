@@ -72,7 +72,7 @@ def test_planted_bug_of_the_real_driver_is_found(
         simulate(seed, plan=plan, host_type=PLANTED_DRIVER_BUGS[name])
         for seed in range(first, first + FOUND_WITHIN)
     )
-    assert any(not report.is_good for report in reports)
+    assert any(report.failures for report in reports)
 
 
 def is_written_late(seed: int, host_type: type[RealHost]) -> bool:
