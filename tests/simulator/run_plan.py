@@ -69,9 +69,6 @@ LONG_NODES_MAX: Final = 5
 THIN_UPLINK_LOG_MS_MIN: Final = 30_000  # one delta takes up to 9 s at 32 kbit/s
 # The timed snapshot of a member takes 80 s at 32 kbit/s, and longer while archive and bucket write.
 THIN_LINE_LOG_MS_MIN: Final = 150_000
-# The line alone has the longest round trip that is promised. And a lost packet takes 20 times the
-# delay: with more, the other voters would lose their leader while the cluster counts as calm.
-_BESIDE_THIN_LINE_MS_MAX: Final = 5.0
 KIND_CHANCES: Final = (0.1, 0.25, 0.5)  # that a feature has a certain one of its own faults
 _OF_FEATURES: Final = (
     *FEATURES,
@@ -149,12 +146,7 @@ def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
     assert set(names) <= set(NAMES), f"unknown names: {set(names) - set(NAMES)}"
     kinds = [name for name in FAULTS if name in names]
     nodes = max([nodes, 1 + ("thin_line" in names), *(FAULTS[name].nodes_min for name in kinds)])
-    # These need a member with all writes of the leader. An only voter outruns a thin line.
-    needs_copy = not {"lose_leader_disk", "move_leader"}.isdisjoint(names)
-    voters_min = 3 if needs_copy and "thin_line" in names else 1
-    nodes = max(nodes, voters_min)
     plan = _draw_swarm(seeds, nodes, tuple(_draw_rhythm(seeds, name, len(kinds)) for name in kinds))
-    plan = replace(plan, cluster=replace(plan.cluster, voters=max(plan.cluster.voters, voters_min)))
     plan = replace(plan, features=tuple(name for name in _OF_FEATURES if name in names))
     if _is_long(names):
         plan = _lengthen(plan)
@@ -230,7 +222,7 @@ def _fit_to_timed_transfers(plan: RunPlan) -> RunPlan:
 
 def fit_to_thin_line(plan: RunPlan) -> RunPlan:
     """Use the settings for which the documents promise that a thin line works: the default
-    timeouts, and a log that outlasts a snapshot.
+    timeouts, a log that outlasts a snapshot, and no vote for the last node.
     """
     plan = _fit_to_timed_transfers(plan)
     drawn = plan.cluster.settings
@@ -240,13 +232,11 @@ def fit_to_thin_line(plan: RunPlan) -> RunPlan:
         log_age_ms=drawn.log_age_ms,
         leader_skew_ms_max=drawn.leader_skew_ms_max,
     )
-    network = replace(
-        plan.cluster.network,
-        delay_ms=min(plan.cluster.network.delay_ms, _BESIDE_THIN_LINE_MS_MAX),
-        jitter_ms=min(plan.cluster.network.jitter_ms, _BESIDE_THIN_LINE_MS_MAX),
-        timeout_ms=NetworkProfile().timeout_ms,
+    network = replace(plan.cluster.network, timeout_ms=NetworkProfile().timeout_ms)
+    voters = max(
+        size for size in VOTERS if size <= min(plan.cluster.voters, plan.cluster.nodes - 1)
     )
-    cluster = replace(plan.cluster, settings=settings, network=network)
+    cluster = replace(plan.cluster, settings=settings, network=network, voters=voters)
     # With longer values, a run would need an hour of the line.
     return replace(plan, cluster=cluster, workload=replace(plan.workload, large_bytes=6_000))
 

@@ -70,8 +70,9 @@ def change_voters(nemesis: Nemesis, random: Random) -> None:
             _slow_chunks(nemesis, random, others)
 
     def change() -> None:
-        size = random.choice([size for size in (1, 3, 3, 3, 3, 5, 7) if size <= len(cluster.hosts)])
-        named = tuple(host.node for host in random.sample(cluster.hosts, size))
+        able = [host for host in cluster.hosts if host.node not in cluster.network.lines]
+        size = random.choice([size for size in (1, 3, 3, 3, 3, 5, 7) if size <= len(able)])
+        named = tuple(host.node for host in random.sample(able, size))
         _set_voters(nemesis, named if random.random() < 0.4 else size)
 
     def change_back() -> None:

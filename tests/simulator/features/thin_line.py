@@ -1,13 +1,13 @@
-"""A thin line as a feature of a run: one member is behind it, from the first fault to the end.
+"""A thin line as a feature of a run: a member without a vote is behind it, until the end.
 
-Decides: the member and the rate, and which transfer crosses the line after the other faults.
+Decides: the rate, and which transfer crosses the line after the other faults.
 Keeps true: the run is slow or stuck [L] unless every transfer ends in a time that follows from its
 bytes and the rate. For what the faults have left behind, that bound is wide (`backlog_s`). In a
 calm cluster it is tight:
 1. Entries, a large value in either direction, a snapshot and a repair take about the line's time.
 2. Their bytes cross the line once, its queue stays short, and no link of the member closes.
 3. Small writes pass chunks within SMALL_WRITE_S_MAX, in both directions.
-C20 checks meanwhile that a thin voter does not stop the writes of the others.
+Nothing is promised for a voter behind a thin line.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
+from kvp2p.core.data.admission import admission
 from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put
 from kvp2p.core.data.row import Kind, encode_row, row_chunks, row_version
 from kvp2p.core.ids import DISK_BYTES, SYSTEM_NAMESPACE, DiskId, NamespaceId
@@ -41,8 +42,6 @@ _DIGEST_BYTES_PER_S: Final = 130  # for each peer of an idle cluster: a digest e
 _BUSY_BYTES_PER_S: Final = 350
 _SLACK_S: Final = 15.0  # for handshakes, the first round trips, and the rounds of a repair
 _QUEUE_S_MAX: Final = 4.0  # a quiet link ends if its ping takes longer
-_THIN_FAULTS_S_MAX: Final = 120.0  # by then, almost all runs have ended their faults
-_FAST_RATE: Final = 1_000_000
 _FEW_BYTES: Final = 2_000  # the small writes of this feature
 _ROW_BYTES: Final = 30_000
 _ROWS: Final = 8  # more than one part of a snapshot
@@ -53,7 +52,7 @@ class ThinLine(Feature):
     """The member behind the line, and the transfers."""
 
     NAME = "thin_line"
-    CHANCE = 0.12
+    CHANCE = 0.1
 
     def __init__(self, stage: Stage, seeds: Seeds) -> None:
         super().__init__(stage, seeds)
@@ -63,28 +62,26 @@ class ThinLine(Feature):
         if self.transfer == "repair" and "archive" in stage.drawn:
             # Its wrong rows have valid checksums. See "rows_are_damaged" in `run_plan.py`.
             self.transfer = "snapshot"
-        self.place = self._random.randrange(len(self.cluster.hosts))
+        self._member = self.cluster.hosts[-1]
         self._down, self._up = Line(self.rate), Line(self.rate)
-        self._has_faults = True
         self._entry_bytes = Counter[Host]()
         self._chunk_bytes = Counter[Host]()
         self._namespace = NamespaceId(self._random.randbytes(16))
         self.cluster.for_each_host(self._attach)
 
-    @property
-    def _member(self) -> Host:
-        return self.cluster.hosts[self.place]
-
     def _attach(self, host: Host) -> None:
         host.after_each_batch(partial(self._count_stored, host))
-        if host is self._member and self.cluster.network.lines:  # it replaces a lost node
-            self.cluster.network.lines[host.node] = (self._up, self._down)
 
     def _count_stored(self, host: Host, batch: Batch) -> None:
         if isinstance(batch, ApplyBatch | AppendBatch):
             self._entry_bytes[host] += sum(entry.size() for entry in batch.entries)
         elif isinstance(batch, ChunkBatch):
             self._chunk_bytes[host] += sum(len(content) for _, content in batch.contents)
+
+    def boot(self) -> None:
+        """Admit the member as a join token with `--no-vote` does."""
+        assert self.cluster.plan.voters < self.cluster.plan.nodes, "the last node is no voter"
+        self.cluster.commit(admission(self._member.node, b"public key", no_vote=True))
 
     def start(self) -> None:
         if self.transfer == "snapshot":
@@ -93,33 +90,10 @@ class ThinLine(Feature):
             self.cluster.chunk_bytes = CHUNK_BYTES
         self.cluster.note(f"the line of {self._member.name} carries {self.rate} bytes a second")
         self.cluster.network.lines[self._member.node] = (self._up, self._down)
-        self.cluster.schedule.after(_THIN_FAULTS_S_MAX * SECOND, self._speed_up)
-
-    def _speed_up(self) -> None:
-        """The run waits for a fault that may need a current member. But clients outrun the line."""
-        if self._has_faults:
-            self.cluster.note(f"the line of {self._member.name} is fast until the faults end")
-            self._up.bytes_per_s = self._down.bytes_per_s = _FAST_RATE
-
-    def stop(self) -> None:
-        self._has_faults = False
-        self._follow_role()
-
-    def _follow_role(self) -> None:
-        """The documents require the rate once for each peer while the member leads."""
-        machine = self._member.machine
-        copies = len(self.cluster.hosts) - 1 if machine and machine.shared.leads else 1
-        self._up.bytes_per_s = self._down.bytes_per_s = copies * self.rate
-        self.cluster.schedule.after(SECOND, self._follow_role)
 
     def backlog_s(self) -> float:
-        """Return the time for all data of the run.
-
-        A member that has a gap drops the entries that the leader pushes, and pulls them later. So
-        entries count twice: the documents allow the writes only half of the line.
-        """
-        crossing_bytes = self._entry_bytes + self._entry_bytes + self._chunk_bytes
-        return _RATIO_MAX * max(crossing_bytes.values()) / self.rate
+        """Return the time that the line needs for all data of the run."""
+        return _RATIO_MAX * max((self._entry_bytes + self._chunk_bytes).values()) / self.rate
 
     def effects(self) -> Mapping[str, int]:
         return {self.NAME: int(self._down.carried_bytes > 0)}
@@ -128,22 +102,13 @@ class ThinLine(Feature):
 
     def recover(self) -> None:
         cluster = self.cluster
+        if self._member not in cluster.hosts:
+            return  # it was lost, and the new machine has a fast line
         self._rest()
-        if self._is_needed():
-            return  # each write and its copies then wait for the line
         cluster.commit(CreateNamespace(self._namespace, cluster.account, "behind a thin line"))
         self._rest()
         TRANSFERS[self.transfer](self)
         self.counts[self.transfer] += 1
-
-    def _is_needed(self) -> bool:
-        """Return whether the member leads, or the other voters are no majority."""
-        leader = self.cluster.running_leader()
-        if leader is None or leader is self._member or leader.machine is None:
-            return True
-        voters = leader.machine.shared.voters
-        others = {voter for voter in voters.voter_ids() if voter.node != self._member.node}
-        return not voters.is_majority(others)
 
     def _rest(self) -> None:
         self.cluster.reach("the member has all data", 60 + self.backlog_s(), self._has_all)

@@ -16,20 +16,20 @@ from tests.simulator.tests.bug_runs import needs
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 WITHOUT_CLIENTS = Part(1.0, frozenset(), frozenset())
-VOTERS = fit_to_thin_line(needs("thin_line", nodes=3, voters=3))
+VOTERS = fit_to_thin_line(needs("thin_line", nodes=4, voters=3))
 OFFICE = fit_to_thin_line(needs("thin_line", nodes=3, voters=1))
 
 
 def assert_ends(simulation: Simulation, transfer: str) -> None:
     feature = simulation.features[ThinLine.NAME]
     assert isinstance(feature, ThinLine)
-    feature.transfer, feature.place = transfer, 2
+    feature.transfer = transfer
     report = simulation.run()
     assert (report.violations, report.features[ThinLine.NAME]) == ((), {transfer: 1})
 
 
 @pytest.mark.parametrize("transfer", sorted(TRANSFERS.keys() - {"entries"}))  # a snapshot has them
-def test_transfer_of_a_voter_ends_at_32_kbits(
+def test_transfer_ends_beside_three_voters_at_32_kbits(
     transfer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(thin_line, "RATES", (4_000,))

@@ -63,6 +63,7 @@ from tests.simulator.world.network_links import Direction, NetworkProfile
 from tests.simulator.world.virtual_time import MS, SECOND
 
 FIRST_TERM = 1
+_QUEUE_MS_PER_PEER = 2_000  # on a thin line, as `guides/run/members.md` says
 COMMIT_S = 30.0  # usually enough for an election and a large value; guess
 
 
@@ -455,8 +456,7 @@ class Cluster:
         is_known = host.machine is not None and host.machine.shared.clock.is_known
         least_ms = self.recorder.leader_clocks.least_ms(self.schedule.now_ns) if is_known else 0
         if host.node in self.network.lines:
-            _, down = self.network.lines[host.node]
-            least_ms -= down.longest_wait_ns // MS
+            least_ms -= _QUEUE_MS_PER_PEER * (len(self.hosts) - 1)
         return max(0, least_ms)
 
     # --- questions about processes and stores

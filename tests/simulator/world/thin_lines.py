@@ -36,14 +36,12 @@ class Line:
     bytes_per_s: int
     carried_bytes: int = 0
     free_ns: int = 0  # when its queue will be empty
-    longest_wait_ns: int = 0  # in its queue, so far
 
     def carry(self, size: int, now_ns: int) -> int:
         """Queue the bytes of one write to a socket, and return when they arrive."""
         size += _RECORD_BYTES + _PACKET_HEAD_BYTES * (1 + size // _PACKET_BYTES)
         self.carried_bytes += size
         self.free_ns = max(self.free_ns, now_ns) + size * SECOND // self.bytes_per_s
-        self.longest_wait_ns = max(self.longest_wait_ns, self.free_ns - now_ns)
         return self.free_ns + ONE_WAY_MS * MS
 
 
