@@ -31,6 +31,7 @@ from tests.simulator.observers.store_inspection import state_of
 from tests.simulator.verdicts import Verdict
 
 WAIT_SECONDS_MAX = 60.0  # for each step
+ANSWER_MS_MAX = 5_000  # from the stamp of a write to its answer
 EQUAL_AFTER = "equal after ms"  # the name of a `Measured` record
 EDGE_ROWS = "rows of an edge compared"  # another one
 
@@ -67,7 +68,9 @@ async def wait_for_final_state(
     leader = ""
     with suppress(CannotError):  # then the journal has an alarm already
         leader, _ = await target.leader()
-    for issued in issued_positions(journal.records, target.clock_ahead_ms):
+    # A wrong clock excuses early expiries only as far as the cluster has followed it.
+    ahead_ms = min(target.clock_ahead_ms, journal.stamps_ahead_ms() + ANSWER_MS_MAX)
+    for issued in issued_positions(journal.records, ahead_ms):
         journal.add(issued)
     states: list[StoreState] = []
     with trio.move_on_after(WAIT_SECONDS_MAX):

@@ -39,6 +39,7 @@ class Journal:
         self.counts: Counter[type[Record]] = Counter()
         self.disks: Counter[str] = Counter()
         self._are_clocks_right = are_clocks_right
+        self._began_unix_ms = time.time_ns() // 1_000_000
         self._stream = stream
         self._began_ns = time.monotonic_ns()
         self._writes = 0
@@ -50,6 +51,16 @@ class Journal:
     def clock_ms(self) -> int:
         """Return a lower bound of the leader's clock, or 0 when a fault may have changed it."""
         return time.time_ns() // 1_000_000 if self._are_clocks_right else 0
+
+    def stamps_ahead_ms(self) -> int:
+        """Return how far the cluster's clock was ahead at most, by the versions of the writes."""
+        leads_ms = (
+            (stamp_of(version) >> 16) - self._began_unix_ms - record.at_ns // 1_000_000
+            for record in self.records
+            if isinstance(record, Ended)
+            for version in record.versions
+        )
+        return max([0, *leads_ms])
 
     def next_write(self) -> int:
         """Return the number of a new write."""

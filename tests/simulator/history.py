@@ -372,6 +372,15 @@ class Issued:
 
 
 @dataclass(frozen=True, slots=True)
+class Purged:
+    """A Purge at `version` became durable. The leader's clock showed `clock_ms` when it began."""
+
+    at_ns: int
+    version: str
+    clock_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Alarm:
     """A node violated a claim, and the run itself noticed it, before any checker.
 
@@ -418,8 +427,7 @@ class StoreState:
 
     `state_hash` is the hash that the store keeps, and `recount` the same hash computed from the
     rows. `namespaces` lists the namespaces that are not deleted. `clock_ms` is the node's estimate
-    of the leader's clock, or that clock itself if the node `leads`. `peak_clock_ms` is the greatest
-    time that any leader has read in the run, or 0 if that is unknown. C22 limits it.
+    of the leader's clock, or that clock itself if the node `leads`.
 
     `tombstones` and `expiring` count the entries of the table of tombstones and of the expiry
     index. `is_purged` is true if the run waited until nothing was left to purge.
@@ -444,7 +452,6 @@ class StoreState:
     log: tuple[StoredPosition, ...]
     journal: tuple[StoredPosition, ...] = ()
     clock_ms: int = 0
-    peak_clock_ms: int = 0
     leads: bool = False
     tombstones: int = 0
     expiring: int = 0
@@ -466,6 +473,7 @@ Record = (
     | WatchFinished
     | Measured
     | Issued
+    | Purged
     | Alarm
     | FaultEffect
     | Health

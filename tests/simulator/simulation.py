@@ -27,6 +27,7 @@ from tests.simulator.clients.chunked_uploads import UPLOAD_MS_MAX
 from tests.simulator.clients.client_habits import count_habits
 from tests.simulator.clients.watchers import Watchers
 from tests.simulator.clients.workload import Act, Workload
+from tests.simulator.exemptions import Exemption, recording_exemptions
 from tests.simulator.faults.all_faults import FAULTS, SCENARIOS
 from tests.simulator.faults.nemesis import Nemesis, Strike
 from tests.simulator.features.all_features import FEATURES
@@ -79,6 +80,7 @@ class Report:
 
     seed: int
     violations: tuple[Violation, ...]
+    exemptions: frozenset[Exemption]  # those that have applied
     acked: int
     unknown: int
     refused: int
@@ -148,6 +150,11 @@ class Simulation:
     def run(self) -> Report:
         """Run all phases and all checkers."""
         began = time.perf_counter()
+        with recording_exemptions() as exemptions:
+            self._run_and_check()
+        return self._report(time.perf_counter() - began, frozenset(exemptions))
+
+    def _run_and_check(self) -> None:
         try:
             self._run_phases()
             self._check()
@@ -158,7 +165,6 @@ class Simulation:
             self._violations.append(Violation("machine", f"{failure}\n{where}"))
         except EndlessRun as failure:
             self._violations.append(Violation("C10", str(failure), Verdict.STUCK))
-        return self._report(time.perf_counter() - began)
 
     def _run_phases(self) -> None:
         try:
@@ -344,7 +350,7 @@ class Simulation:
             ),
         )
 
-    def _report(self, real_s: float) -> Report:
+    def _report(self, real_s: float, exemptions: frozenset[Exemption]) -> Report:
         cluster = self.cluster
         ended_ns = (
             cluster.schedule.now_ns if self._safety_ended_ns is None else self._safety_ended_ns
@@ -357,6 +363,7 @@ class Simulation:
         return Report(
             seed=self.seed,
             violations=worst_first(self._violations),
+            exemptions=exemptions,
             acked=cluster.recorder.acked,
             unknown=endings.count("unknown") + endings.count("lost"),
             refused=endings.count("refused"),

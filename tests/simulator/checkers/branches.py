@@ -29,6 +29,7 @@ from tests.simulator.checkers.violations import (
     show_key,
     states_of,
 )
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import (
     Abandoned,
     Ended,
@@ -43,7 +44,6 @@ from tests.simulator.history import (
     Watched,
 )
 
-# Each epoch has its own archive, bucket, version and sessions, as `recover/new-epoch.md` says.
 _OF_ONE_EPOCH = (ARCHIVE_KEY, BUCKET_KEY, CLUSTER_VERSION_KEY)
 
 
@@ -80,7 +80,7 @@ def _final_branch(history: Sequence[Record]) -> Sequence[Record]:
             events = tuple(event for event in record.events if event.version not in abandoned)
             kept += [replace(record, events=events)] if events else []
         elif isinstance(record, Read) and record.at_least and copy_ns <= record.at_ns < reunited_ns:
-            pass  # in an epoch with two logs, a node cannot tell which of them has a version
+            Exemption.EPOCH_WITH_TWO_LOGS.applies()
         elif not (isinstance(record, Read) and {record.version, record.at_least} & abandoned):
             kept.append(record)
     return kept
@@ -93,7 +93,7 @@ def check_final_branch_is_serializable(history: Sequence[Record]) -> Iterator[Vi
     another branch.
     """
     reunited = next((record for record in history if isinstance(record, Reunited)), None)
-    if reunited is None or not reunited.is_exact:
+    if reunited is None or Exemption.EPOCH_BEGAN_WITH_FOREIGN_ROWS.applies(not reunited.is_exact):
         return
     early = {
         record.write
@@ -143,11 +143,15 @@ def check_nothing_vanishes_in_silence(history: Sequence[Record]) -> Iterator[Vio
         for operation, version in zip(invoked[end.write].operations, end.versions, strict=True):
             position = abandoned.get(version)
             key = _row_key(operation)
-            if position is None or not position.has_disk or (version, key) in journal:
+            if position is None or (version, key) in journal:
                 continue
             later = list(_later(version, following))
             row = rows.get(key)
-            if position.is_kept or _is_of_one_epoch(key) or any(map(_replaces(operation), later)):
+            if position.is_kept or any(map(_replaces(operation), later)):
+                continue
+            if Exemption.ROW_OF_ONE_EPOCH.applies(_is_of_one_epoch(key)):
+                continue
+            if Exemption.ALL_COPIES_LOST.applies(not position.has_disk):
                 continue
             if _has_purged_namespace(operation, later, hides):
                 continue

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.acknowledged_writes import (
+    Acked,
     greatest_acked,
     keys_maybe_gone,
     namespaces_deleted,
@@ -26,7 +27,8 @@ from tests.simulator.checkers.violations import (
     states_of,
     verdict_of_difference,
 )
-from tests.simulator.history import Issued, Read, Record, StoreState
+from tests.simulator.exemptions import Exemption
+from tests.simulator.history import Purged, Read, Record
 
 
 def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Violation]:
@@ -34,11 +36,10 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
     acked = greatest_acked(history)
     maybe_deleted = namespaces_maybe_deleted(history)
     maybe_gone = keys_maybe_gone(history)
-    # A value stays expired if a leader's clock was ahead, and was corrected before a restart.
-    clocks = (record.clock_ms for record in history if isinstance(record, StoreState | Issued))
-    peaks = (state.peak_clock_ms for state in states_of(history))
-    clock_ms = max((*clocks, *peaks), default=0)
+    purges = [record for record in history if isinstance(record, Purged)]
     states = states_of(history)
+    leaders = [state for state in states if state.leads] or states
+    clock_ms = max((state.clock_ms for state in leaders), default=0)
     for state in states:
         verdict = verdict_of_difference(state, states)
         versions = {(row.namespace, row.key): row.version for row in state.rows}
@@ -49,7 +50,7 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
                 continue
             version = versions.get(key)
             may_be_gone = greatest.is_delete or key in maybe_gone or greatest.has_expired(clock_ms)
-            if version is None and may_be_gone:
+            if version is None and (may_be_gone or _was_purged_early(greatest, purges)):
                 continue
             if version is None or version < greatest.version:
                 yield Violation(
@@ -65,6 +66,14 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
                     f"{state.node} has namespace {namespace[:8]}, which write {write} deleted",
                     verdict,
                 )
+
+
+def _was_purged_early(write: Acked, purges: Sequence[Purged]) -> bool:
+    """Return whether a value had expired by the clock of a Purge that follows it in the log."""
+    clocks_ms = (purge.clock_ms for purge in purges if purge.version > write.version)
+    return Exemption.PURGED_BY_A_CLOCK_THAT_WAS_AHEAD.applies(
+        any(map(write.has_expired, clocks_ms))
+    )
 
 
 def check_no_resurrection(history: Sequence[Record]) -> Iterator[Violation]:

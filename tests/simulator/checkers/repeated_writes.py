@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import SYSTEM, Violation, has_fork, show_key, states_of
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import NO_DEADLINE_MS, Invoked, Issued, Read, Record
 
 _Content = tuple[str, str, str]  # namespace, key, content
@@ -57,7 +58,7 @@ def _positions(history: Sequence[Record]) -> dict[_Content, set[str]]:
             positions[namespace, key, content].add(position)
 
     # A new epoch writes the shown value of a key again, if the key's row lacks chunks.
-    is_exact = not has_fork(history)
+    is_exact = not Exemption.AFTER_A_FORK.applies(has_fork(history))
     for record in history:
         if is_exact and isinstance(record, Read) and record.version is not None:
             note(record.namespace, record.key, record.content, record.version)

@@ -18,6 +18,7 @@ from tests.simulator.checkers.possible_changes import (
     may_remove,
 )
 from tests.simulator.checkers.violations import Key, Violation, show_key, show_time
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Ended, Invoked, Read, Record
 
 _Place = tuple[int, str, int, Key]  # session, node, number of the node's disk, key
@@ -39,7 +40,9 @@ def check_sessions_go_forward(history: Sequence[Record]) -> Iterator[Violation]:
         removals.add(record)
         if isinstance(record, Invoked):
             writes[record.write] = record
-        elif isinstance(record, Ended) and record.ending == "acked" and record.visible:
+        elif isinstance(record, Ended) and record.ending == "acked":
+            if Exemption.WRITE_NOT_YET_VISIBLE.applies(not record.visible):
+                continue
             invoked = writes[record.write]
             for operation, version in zip(invoked.operations, record.versions, strict=True):
                 key = (operation.namespace, operation.key)

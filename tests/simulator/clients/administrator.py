@@ -13,6 +13,7 @@ from typing import Final
 
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.data.voters import VoterId
+from tests.simulator.exemptions import Exemption
 from tests.simulator.world.cluster import Cluster
 from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import SECOND
@@ -51,7 +52,9 @@ class Administrator:
             self._preferred = None
         elif self._looks_to_rejoin:
             self._looks_to_rejoin -= 1
-        elif leaders and not cluster.has_unnoticed_fork():
+        elif leaders and not Exemption.NO_FAULT_BEFORE_TWO_LOGS_MEET.applies(
+            cluster.has_unnoticed_fork()
+        ):
             self._rejoin(leaders)
 
     def _rejoin(self, leaders: list[Host]) -> None:

@@ -29,6 +29,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version,
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Await, Write
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import (
     ABSENT_CONTENT,
     NAMESPACES,
@@ -161,7 +162,9 @@ class Readers:
         is_known = host.machine is not None and host.machine.shared.clock.is_known
         if clock_ms < expires_ms:
             return False
-        if is_known and leader_ms and leader_ms < expires_ms:
+        if 0 < leader_ms < expires_ms and not Exemption.OWN_CLOCK_AFTER_A_START.applies(
+            not is_known
+        ):
             early = f"{expires_ms - leader_ms} ms before it expires by the leader's clock"
             self._recorder.alarm(host, "I7", f"hides {row_version(row).hex()} {early}")
         self.hidden += 1
@@ -212,14 +215,16 @@ class Readers:
         write up to this version that readers of the node do not see.
         """
         with host.disk.store.read() as txn:
-            # In an epoch with two logs, a node cannot tell which of them has a version.
-            is_known = not self._recorder.ledger.may_branch(version_epoch(version))
-            if is_known and not self._has(txn, version):
+            has_two_logs = self._recorder.ledger.may_branch(version_epoch(version))
+            if not self._has(txn, version) and not Exemption.EPOCH_WITH_TWO_LOGS.applies(
+                has_two_logs
+            ):
                 self._recorder.alarm(
                     host, "I3", f"told a reader that {version.hex()} is visible, and lacks it"
                 )
-            # A fault damages only system rows. Until their repair, nothing is promised of them.
-            spoilt = SYSTEM_NAMESPACE if host is self._recorder.damaged else None
+            # That fault damages only system rows.
+            is_spoilt = Exemption.DAMAGE_WITHOUT_A_CHECKSUM.applies(host is self._recorder.damaged)
+            spoilt = SYSTEM_NAMESPACE if is_spoilt else None
             for write in self._acked:
                 if (
                     write.version <= version

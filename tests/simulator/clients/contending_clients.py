@@ -73,7 +73,7 @@ class ContendingClients:
     def check_total(self) -> None:
         """Raise an alarm if the total of the accounts has changed. All nodes must be equal."""
         cluster = self._cluster
-        if self._bank is None or not cluster.recorder.ledger.is_exact:
+        if self._bank is None or cluster.recorder.ledger.is_state_unknown():
             return
         found = [self._read_account(cluster.hosts[0], key) for key in ACCOUNTS]
         total = sum(account[0] for account in found if account)

@@ -22,6 +22,7 @@ from kvp2p.core.limits import WATCH_STEP_ROWS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import require_namespace
 from kvp2p.store.reads.watch import Event, Position, StopReason, Watch, encode_position
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Watched, WatchEvent, WatchFinished, WatchOpened
 from tests.simulator.observers.store_inspection import served_content
 from tests.simulator.seeds import Seeds
@@ -196,9 +197,10 @@ class _Client:
 
     def _check_reset(self, watch: Watch, txn: ReadTransaction, now_s: float) -> None:
         recorder, seen = self._cluster.recorder, watch.position
-        if watch.progress is not StopReason.LOST or seen is None or recorder.ledger.may_fork:
+        if watch.progress is not StopReason.LOST or seen is None:
             return
-        if not recorder.watch_resets.has_reason(txn, seen, now_s):
+        has_reason = recorder.watch_resets.has_reason(txn, seen, now_s)
+        if not has_reason and not Exemption.AFTER_A_FORK.applies(recorder.ledger.may_fork):
             recorder.alarm(self._host, "C23", f"resets watcher {self._number} without a reason")
 
     def _is_served(self, txn: ReadTransaction) -> bool:

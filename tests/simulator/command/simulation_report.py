@@ -12,6 +12,7 @@ from scripts.programs import ROOT
 from tests.simulator.checkers.watch_streams import describe_watching
 from tests.simulator.command.run_seeds import AnyReport
 from tests.simulator.command.tally import seeds_by_subject
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.all_features import FEATURES
 from tests.simulator.observers.atomic_views import PART_IN_SNAPSHOT, PART_WITHOUT_HISTORY, WHOLE
 from tests.simulator.pairs import describe_pairs
@@ -96,6 +97,7 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         "simulated": f"{hours:.2f} cluster-hours, {node_hours:.2f} node-hours in {seconds:.1f} s: "
         f"{hours / seconds * 60:.2f} cluster-hours ({node_hours / seconds * 60:.2f} node-hours) "
         f"per minute, {hours / processor_s * 60:.2f} per minute of one process",
+        "exemptions": _describe_exemptions(reports),
         "idle": _describe_subjects(reports, Verdict.IDLE),
         "slow": _describe_subjects(reports, Verdict.SLOW),
         "seeds": f"{len(reports)} ({reports[0].seed} to {reports[-1].seed}), {len(bad)} "
@@ -106,6 +108,20 @@ def show_totals(reports: Sequence[Report], seconds: float) -> None:
         lines = {"pairs": "\n  ".join(describe_pairs(NAMES, runs, can_meet)), **lines}
     for name, text in lines.items():
         print(f"{name:<12} {text}")
+
+
+def _describe_exemptions(reports: Sequence[Report]) -> str:
+    """Return in how many runs each exemption has applied, the most frequent one first."""
+    runs = {kind: sum(kind in report.exemptions for report in reports) for kind in Exemption}
+    lines = [
+        f"{kind.name}: {runs[kind]} of {len(reports)} runs"
+        for kind in sorted(runs, key=lambda kind: -runs[kind])
+        if runs[kind]
+    ]
+    unused = sum(not count for count in runs.values())
+    return _NEXT_LINE.join(
+        [*lines, f"{unused} others in no run; see tests/simulator/exemptions.py"]
+    )
 
 
 def _describe_subjects(reports: Sequence[Report], verdict: Verdict) -> str:

@@ -14,6 +14,8 @@ from typing import Final
 from kvp2p.core.ids import VERSION_BYTES, Version
 from kvp2p.core.member.raft.log import chunks_of_entry
 from kvp2p.store.tables.layout import CHUNKS, JOURNAL, TAIL
+from scripts.programs.cluster.bit_flips import Flip
+from tests.simulator.exemptions import Exemption
 from tests.simulator.faults.nemesis import Nemesis
 from tests.simulator.world.host import Host
 
@@ -38,11 +40,14 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
     file = store.move_to_file(alarm, is_encrypted=random.random() < 0.3)
     for flip in islice(file.flip_some_bits(random), 1 if is_only_voter else None):
         victim.on_flipped(file, flip)
-        if flip.table == TAIL or (flip.table == CHUNKS and _has_chunks_in_tail(victim)):
-            cluster.before_disk_loss(victim)  # a cut tail counts as a lost disk
         if flip.table == JOURNAL:  # its keys begin with the version
             cluster.recorder.ledger.on_journal_damage(store, Version(flip.key[:VERSION_BYTES]))
         nemesis.count_effect("flip_bits")
+
+    def before_salvage() -> None:
+        is_cut = any(_is_in_tail(victim, flip) for flip in file.flips)
+        if Exemption.CUT_TAIL_OF_THE_ONLY_VOTER.applies(is_cut and cluster.is_only_voter(victim)):
+            cluster.recorder.on_fork()
 
     def poll() -> None:
         if victim.disk.store.file is file and victim in cluster.hosts:
@@ -50,10 +55,15 @@ def flip_bits(nemesis: Nemesis, random: Random) -> None:
                 victim.end_at_damage()
             nemesis.after(_POLL_S, poll)
 
+    file.before_salvage = before_salvage
     nemesis.after(_POLL_S, poll)
     nemesis.repair_after(6 * random.random(), file.scrub)
 
 
-def _has_chunks_in_tail(host: Host) -> bool:
+def _is_in_tail(host: Host, flip: Flip) -> bool:
+    """Return whether a bit has flipped in the tail, or in a chunk that the tail names."""
+    if flip.table != CHUNKS:
+        return flip.table == TAIL
     with host.disk.store.read() as txn:
-        return any(map(chunks_of_entry, txn.tail.entries))
+        chunks = (chunk for entry in txn.tail.entries for chunk in chunks_of_entry(entry))
+        return any(flip.key.startswith(chunk) for chunk in chunks)

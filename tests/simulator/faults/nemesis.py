@@ -16,6 +16,7 @@ from random import Random
 
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import DiskId
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import FaultEffect
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.cluster import Cluster
@@ -201,8 +202,8 @@ class Nemesis:
         may lose its disk only if another disk has all its data.
         """
         cluster = self.cluster
-        if cluster.has_unnoticed_fork():
-            return False  # the new disk would get a snapshot, and no log that shows the fork
+        if Exemption.NO_FAULT_BEFORE_TWO_LOGS_MEET.applies(cluster.has_unnoticed_fork()):
+            return False
         others = self._others_of_epoch(victim)
         whole = {
             VoterId(host.node, disk) for host in others if (disk := _disk_of(host)) is not None

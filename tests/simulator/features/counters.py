@@ -76,8 +76,8 @@ class Counters(Feature):
     def recover(self) -> None:
         host = self.cluster.hosts[0]
         recorder = self.cluster.recorder
-        if not recorder.ledger.is_exact:
-            return  # an epoch began with rows of which its log knows nothing
+        if recorder.ledger.is_state_unknown():
+            return
         self._read_all(host)
         amounts = {
             (put.row_key, bytes.fromhex(record.version)): int(put.value)

@@ -28,6 +28,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.feature import Feature, Stage
 from tests.simulator.history import Ended, Invoked
 from tests.simulator.observers.store_inspection import is_namespace_shown, namespaces_in
@@ -107,18 +108,20 @@ class Quotas(Feature):
             if txn.position <= before.position or txn.uncovered != VERSION_ZERO:
                 return
             row = txn.row(SYSTEM_NAMESPACE, self._key)
-            if row is None or recorder.ledger.may_branch(txn.epoch.id):
+            has_two_logs = recorder.ledger.may_branch(txn.epoch.id)
+            if row is None or Exemption.EPOCH_WITH_TWO_LOGS.applies(has_two_logs):
                 return
             look = self._newest[txn.epoch.id] = _Look(txn.position, row, _count_usage(txn))
             usage = txn.usage(self.cluster.account)
         quota = system_rows.decode_quota(row[row_value_at(row) :])
         terms = range(version_term(before.position), version_term(look.position) + 1)
-        is_bound = row == before.account_row and self._terms_with_losses.isdisjoint(terms)
+        has_losses = not self._terms_with_losses.isdisjoint(terms)
         for unit, used in look.used.items():
             limit, reported = getattr(quota, unit), getattr(usage, unit)
             if reported != used:
                 recorder.alarm(host, "I4", f"reports a usage of {reported} {unit}, but has {used}")
-            if is_bound and limit and used > max(limit, before.used[unit]):
+            has_grown = row == before.account_row and limit and used > max(limit, before.used[unit])
+            if has_grown and not Exemption.LOST_KEYS_AND_QUOTAS.applies(has_losses):
                 recorder.alarm(host, "I5", f"has grown to {used} {unit}; the quota is {limit}")
 
     def stop(self) -> None:

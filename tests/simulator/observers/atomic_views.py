@@ -27,12 +27,17 @@ from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import is_namespace_deleted
+from tests.simulator.exemptions import Exemption
 from tests.simulator.world.host import Host
 
 # The names of the counts.
 WHOLE: Final = "atomic writes shown whole"
 PART_IN_SNAPSHOT: Final = "atomic writes shown in part during a snapshot"
 PART_WITHOUT_HISTORY: Final = "atomic writes shown in part for lack of history"
+_EXEMPTIONS: Final = {
+    PART_IN_SNAPSHOT: Exemption.ATOMIC_WRITE_IN_A_SNAPSHOT,
+    PART_WITHOUT_HISTORY: Exemption.ATOMIC_WRITE_WITHOUT_HISTORY,
+}
 
 
 class AtomicViews:
@@ -63,6 +68,7 @@ class AtomicViews:
             if not older:
                 self.counts[WHOLE] += 1
             elif excuse:
+                _EXEMPTIONS[excuse].applies()
                 self.counts[excuse] += 1
             else:
                 yield f"shows the atomic write {version.hex()}, but not its key {older[0][1]!r}"

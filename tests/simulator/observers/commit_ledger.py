@@ -39,6 +39,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, SnapshotBatch
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import voters_in, voters_of
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Abandoned
 from tests.simulator.world.memory_store import MemoryStore
 
@@ -101,6 +102,10 @@ class CommitLedger:
         """Return whether an unmarked copy may have given an epoch a second log."""
         return self._logs[epoch].may_branch
 
+    def is_state_unknown(self) -> bool:
+        """Return whether a check must be left out because no log explains the state."""
+        return Exemption.EPOCH_BEGAN_WITH_FOREIGN_ROWS.applies(not self.is_exact)
+
     def on_applied(self, store: MemoryStore, batch: Batch) -> Iterator[Problem]:
         """Look at a store that has just applied a batch. Yield the violations."""
         with store.read() as txn:
@@ -124,7 +129,9 @@ class CommitLedger:
         term = txn.term_vote.term
         # A later term may have committed more while the votes were on their way.
         last = next(ancestor for ancestor in self.branch(log.last) if version_term(ancestor) < term)
-        if not log.may_branch and not self.is_on_branch(last, txn.tail.last):
+        if not self.is_on_branch(last, txn.tail.last) and not Exemption.EPOCH_WITH_TWO_LOGS.applies(
+            log.may_branch
+        ):
             yield Problem("I2", f"leads without {last.hex()}, which is committed")
 
     def is_on_branch(self, version: Version, position: Version) -> bool:
@@ -229,7 +236,8 @@ class CommitLedger:
         if not new:
             yield Problem("I5", f"applied {position.hex()}, which no leader has written")
             return
-        if self._positions[new[-1]].after != log.last and not log.may_branch:
+        is_aside = self._positions[new[-1]].after != log.last
+        if is_aside and not Exemption.EPOCH_WITH_TWO_LOGS.applies(log.may_branch):
             text = f"applied {position.hex()}, but the log of its epoch went to {log.last.hex()}"
             yield Problem("I5", text)
         log.positions.update(new)

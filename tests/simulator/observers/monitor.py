@@ -32,6 +32,7 @@ from kvp2p.net.clocks import WallClock
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import status_document
 from tests.simulator.checkers.availability import healthy_majority
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import NOTICE_MS_MAX, PAUSE_MS_MAX, Health, StatusShown
 from tests.simulator.world.cluster import Cluster
 from tests.simulator.world.host import Host
@@ -170,7 +171,10 @@ class Monitor:
         lives, self._lives = self._lives, {host: host.life for host in hosts}
         syncs, self._syncs = self._syncs, {host: host.disk.syncs for host in hosts}
         ledger = cluster.recorder.ledger
-        if not cluster.has_one_epoch() or ledger.may_branch(cluster.epoch_of(hosts[0])):
+        has_two_logs = Exemption.EPOCH_WITH_TWO_LOGS.applies(
+            ledger.may_branch(cluster.epoch_of(hosts[0]))
+        )
+        if has_two_logs or Exemption.AFTER_A_FORK.applies(not cluster.has_one_epoch()):
             return Health(now_ns, voters=())
         stored = {host: _stored_at(host) for host in hosts}
         committed = max(disk.committed for disk in stored.values())

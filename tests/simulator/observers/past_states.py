@@ -21,6 +21,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp, Version, version_stamp, with
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.key_history import keys_at
+from tests.simulator.exemptions import Exemption
 from tests.simulator.observers.commit_ledger import CommitLedger
 from tests.simulator.world.host import Host
 
@@ -46,13 +47,17 @@ class PastStates:
             for stamp, index in entry.positions:  # the first disk has it from the leader
                 self._written.setdefault(with_stamp(entry.position, stamp), entry.rows[index])
         self._batches += 1
-        # After an inexact fork, the state of the cluster does not follow from any log.
-        if self._batches < self._due_at or is_damaged or not self._ledger.is_exact:
+        if self._batches < self._due_at:
+            return
+        if (
+            Exemption.DAMAGE_WITHOUT_A_CHECKSUM.applies(is_damaged)
+            or self._ledger.is_state_unknown()
+        ):
             return
         self._due_at = self._batches + max(_BATCHES_BETWEEN, len(self._written))
         errors = (StoreCorrupt,) if host.disk.store.is_damaged else ()
         with suppress(*errors), host.disk.store.read_as_node() as txn:
-            if not self._ledger.may_branch(txn.epoch.id):
+            if not Exemption.EPOCH_WITH_TWO_LOGS.applies(self._ledger.may_branch(txn.epoch.id)):
                 yield from self._compare(txn)
 
     def _compare(self, txn: StoreReadTransaction) -> Iterator[str]:

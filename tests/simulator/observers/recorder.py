@@ -35,6 +35,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, moved_version
 from kvp2p.core.member.events import Effect, Event, Judged, Notice, Received, Send
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, BatchResult
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import (
     ABSENT_CONTENT,
     Alarm,
@@ -43,6 +44,7 @@ from tests.simulator.history import (
     Invoked,
     Issued,
     Measured,
+    Purged,
     Record,
     Requested,
     content_of,
@@ -158,6 +160,7 @@ class Recorder:
         # by position: the entries that leaders have made, and that no disk has yet. A leader whose
         # disk is full uses their versions again. The set has the versions of queued writes
         self._judged: dict[Version, tuple[LogEntry, list[Issued], set[Version]]] = {}
+        self._purge_clocks_ms: dict[Version, int] = {}  # of such entries that are a Purge
         self._terms: dict[EpochId, int] = {}  # the latest term of each epoch
         # by process: the term and the time of the latest heartbeat of a healthy leader
         self._heard: dict[tuple[str, int], tuple[int, int]] = {}
@@ -248,6 +251,10 @@ class Recorder:
             if judged is not None and judged[0] == entry:
                 del self._judged[entry.position]
                 self._positions["issued"] += len(entry.positions)
+                if entry.purge is not None:
+                    clock_ms = self._purge_clocks_ms.pop(entry.position)
+                    now_ns = self._schedule.now_ns
+                    self.history.append(Purged(now_ns, entry.position.hex(), clock_ms))
                 self.history += [
                     replace(record, at_ns=self._schedule.now_ns) for record in judged[1]
                 ]
@@ -309,6 +316,8 @@ class Recorder:
                 if entry.after < version <= entry.position
             ]
             self._judged[entry.position] = (entry, issued, {at for at, _ in queued})
+            if entry.purge is not None:
+                self._purge_clocks_ms[entry.position] = group.wall_ms
 
     def _on_received(
         self, host: Host, shared: SharedState, event: Received, effects: Sequence[Effect]
@@ -329,7 +338,8 @@ class Recorder:
         elif isinstance(message, Vote):
             vote = (shared.store.epoch.id, message.term, VoterId(event.peer, message.disk))
             other = self._votes.setdefault(vote, host.name)
-            if other != host.name and not self.ledger.may_branch(vote[0]):
+            has_two_logs = self.ledger.may_branch(vote[0])
+            if other != host.name and not Exemption.EPOCH_WITH_TWO_LOGS.applies(has_two_logs):
                 self.alarm(host, "I2", f"got the vote that {other} has in term {message.term}")
         elif isinstance(message, RequestVote) and shared.leader is not None:
             term, heard_ns = self._heard.get(process, (0, 0))
@@ -341,7 +351,7 @@ class Recorder:
 
     def on_notice(self, host: Host, notice: Notice) -> None:
         """Record an alarm if the notice reports a broken rule, or an election without a reason."""
-        if notice.kind in ALARMS and self.damaged is None:
+        if notice.kind in ALARMS and not Exemption.DAMAGE_WITHOUT_A_CHECKSUM.applies(self.damaged):
             self.alarm(host, ALARMS[notice.kind], f"{notice.kind} {notice.fields}")
         elif notice.kind in ("asks_for_votes", "voted", "leading"):
             if notice.kind == "asks_for_votes":

@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvp2p.core.ids import NodeId, stamp_wall_ms
+from kvp2p.core.limits import LEADER_SKEW_MS_MAX
 from kvp2p.core.member.events import Event, Start
 from kvp2p.core.state.batches import Batch, ForkBatch, LogTrim
+from tests.simulator.exemptions import Exemption
 from tests.simulator.world.host import EPOCH_MS, Host
 from tests.simulator.world.virtual_time import MS, SECOND, Schedule
 
@@ -65,6 +67,7 @@ class TrueTime:
             yield from self._check(host, "trims its history", clock_ms, self._ever_excused_ms)
 
     def _excuse(self, ahead_ms: int) -> None:
+        Exemption.MAJORITY_OF_CLOCKS_AHEAD.applies(ahead_ms > LEADER_SKEW_MS_MAX)
         self._excused_ms = max(self._excused_ms, ahead_ms)
         self._ever_excused_ms = max(self._ever_excused_ms, ahead_ms)
 

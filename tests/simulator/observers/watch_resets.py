@@ -10,6 +10,7 @@ from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.member.events import Judged
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.watch import Position, expiries_upto
+from tests.simulator.exemptions import Exemption
 from tests.simulator.world.host import Host
 
 
@@ -34,4 +35,8 @@ class WatchResets:
             seen.version < position <= txn.position and seen.expired_upto < expiries_upto(upto_s)
             for position, upto_s in self._purged_upto_s.items()
         )
-        return seen.version < txn.log_start or is_from_fast_clock or was_away_too_long
+        return (
+            seen.version < txn.log_start
+            or was_away_too_long
+            or Exemption.POSITION_FROM_A_FAST_CLOCK.applies(is_from_fast_clock)
+        )

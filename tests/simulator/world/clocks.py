@@ -53,7 +53,6 @@ class LeaderClocks:
         self._read: dict[tuple[str, int], tuple[int, int, Oscillator]] = {}
         # How far a leader's clock was ahead of `_slow_ns`: the smallest value of all readings.
         self._least_ahead_ns: int | None = None
-        self.peak_ms = 0  # the greatest reading
 
     def note(
         self, name: str, life: int, oscillator: Oscillator, clock_ms: int, true_ns: int
@@ -64,7 +63,6 @@ class LeaderClocks:
         clock may be different after a restart.
         """
         self._read[name, life] = (clock_ms, true_ns, oscillator)
-        self.peak_ms = max(self.peak_ms, clock_ms)
         ahead_ns = clock_ms * MS - _slow_ns(true_ns)
         self._least_ahead_ns = (
             ahead_ns if self._least_ahead_ns is None else min(ahead_ns, self._least_ahead_ns)

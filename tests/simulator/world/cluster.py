@@ -49,6 +49,7 @@ from tests.simulator.clients.chunked_uploads import (
     is_chunked,
 )
 from tests.simulator.clients.client_reads import AckedOperation, Readers
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Read, Record, Reunited, StoreState
 from tests.simulator.observers.recorder import Recorder, operation_versions
 from tests.simulator.observers.store_inspection import has_all_chunks, state_of
@@ -59,7 +60,7 @@ from tests.simulator.world.clocks import Oscillator
 from tests.simulator.world.disk import Disk
 from tests.simulator.world.host import EPOCH_MS, Host, World
 from tests.simulator.world.memory_store import MemoryStore
-from tests.simulator.world.network_links import Direction, NetworkProfile
+from tests.simulator.world.network_links import Direction, NetworkProfile, pair_of
 from tests.simulator.world.virtual_time import MS, SECOND
 
 FIRST_TERM = 1
@@ -325,13 +326,27 @@ class Cluster:
     def force_leader(self, host: Host, on_outcome: Callable[[Outcome | None], None]) -> None:
         """Order a node to lead without the other voters. Its process must be running.
 
-        As the documents advise, the operator scrubs first, and forces no damaged node.
+        The operator heeds the warning of `kvp2p leader force` about rows that would stay lost.
         """
         self.recorder.on_fork()
-        if host.disk.store.is_damaged:
-            on_outcome(refused("bad_request", "the store is damaged"))
+        would_lose_rows = host.disk.store.has_lost_rows and not self._can_fetch_rows(host)
+        if Exemption.NO_FORCED_LEADER_WITH_LOST_ROWS.applies(would_lose_rows):
+            on_outcome(refused("bad_request", "the store has lost rows"))
             return
         host.request(ForceLeader, on_outcome)
+
+    def _can_fetch_rows(self, host: Host) -> bool:
+        """Return whether a node has a good link to an intact member with all its data."""
+        with host.disk.store.read() as txn:
+            epoch, position = txn.epoch.id, max(txn.position, txn.uncovered)
+        links = {pair for pair in self.network.links_up() if not self.network.is_disturbed(pair)}
+        for peer in self.hosts:
+            if pair_of(host.node, peer.node) in links and not peer.disk.store.is_damaged:
+                with peer.disk.store.read() as txn:
+                    is_whole = txn.bootstrapped and next(txn.pending_rows(), None) is None
+                    if is_whole and txn.epoch.id == epoch and txn.position >= position:
+                        return True
+        return False
 
     def move_leader(
         self, leader: Host, successor: Host, on_outcome: Callable[[Outcome | None], None]
@@ -455,7 +470,7 @@ class Cluster:
         """
         is_known = host.machine is not None and host.machine.shared.clock.is_known
         least_ms = self.recorder.leader_clocks.least_ms(self.schedule.now_ns) if is_known else 0
-        if host.node in self.network.lines:
+        if Exemption.EXPIRY_BEHIND_A_THIN_LINE.applies(host.node in self.network.lines):
             least_ms -= _QUEUE_MS_PER_PEER * (len(self.hosts) - 1)
         return max(0, least_ms)
 
@@ -580,5 +595,4 @@ class Cluster:
             with host.disk.store.read() as txn:
                 state = state_of(txn, host.name, clock_ms)
             states.append(replace(state, leads=host is leader, is_purged=is_purged))
-        peak_ms = self.recorder.leader_clocks.peak_ms
-        return [replace(state, peak_clock_ms=peak_ms) for state in states]
+        return states

@@ -31,6 +31,7 @@ from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES, WritableTables
 from kvp2p.store.tables.store_format import begin_upgrade, format_in
 from kvp2p.store.tables.upgrade_steps import added_tables, known_tables
 from scripts.programs.cluster.bit_flips import Flip, flip_random_bit
+from tests.simulator.exemptions import Exemption
 
 _MAP_BYTES: Final = 1 << 30
 _MEMORY: Final = Path("/dev/shm")  # noqa: S108  syncs take no time there
@@ -58,6 +59,8 @@ class DamagedFile:
             directory / "store", intact.identity, bootstrapped=True, map_bytes=_MAP_BYTES
         )
         self.remove = weakref.finalize(self, _remove, self.store)
+        self.flips: list[Flip] = []
+        self.before_salvage: Callable[[], None] = lambda: None
         self._alarm = alarm
         self._is_scrubbed = False
         if is_encrypted:
@@ -75,7 +78,8 @@ class DamagedFile:
         """Flip one bit or several, in these tables or in any, and yield each."""
         tables = tables or (*_TABLES, *added_tables(self._format))
         for _ in range(random.choice((1, 1, 2, 4, 12))):
-            yield flip_random_bit(self.store.directory, random, tables)
+            self.flips.append(flip_random_bit(self.store.directory, random, tables))
+            yield self.flips[-1]
 
     def scrub(self) -> None:
         """Run `kvp2p scrub`, unless the file is gone. The node salvages it soon in any case."""
@@ -101,10 +105,12 @@ class DamagedFile:
         self, intact: StoreReadTransaction, disk: DiskId
     ) -> dict[str, dict[bytes, bytes]] | None:
         """Salvage the store, and return its tables. Return None if it is beyond repair."""
+        self.before_salvage()
         try:
             self._compare(intact)
             salvage(self.store, disk)
         except StoreBeyondRepair:
+            Exemption.OWN_STATE_DAMAGED.applies()
             return None
         self._compare(intact)
         with self.store.read() as txn:

@@ -21,7 +21,7 @@ from kvp2p.core.ids import DiskId
 from kvp2p.core.limits import BACKLOG_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.read_transaction import StoreReadTransaction
-from kvp2p.store.tables.layout import TABLE_KEY_BYTES_MAX
+from kvp2p.store.tables.layout import CHUNKS, ROWS, TABLE_KEY_BYTES_MAX
 from kvp2p.store.tables.meta import Decoded
 from kvp2p.store.tables.upgrade_steps import known_tables
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
@@ -296,6 +296,16 @@ class MemoryStore:
             return self.has_had_damage
         with self.read() as txn:
             return txn.recount is not None
+
+    @property
+    def has_lost_rows(self) -> bool:
+        """Whether the store is damaged, and needs rows or chunks of another member."""
+        if not self.is_damaged:
+            return False
+        if self.file is not None and any(flip.table in (ROWS, CHUNKS) for flip in self.file.flips):
+            return True
+        with self.read() as txn:
+            return bool(txn.lost_ranges) or next(txn.pending_rows(), None) is not None
 
     def reader_check(self) -> int:
         """Return 0, because there are no reader slots in memory."""

@@ -34,6 +34,7 @@ from kvp2p.core.state.batches import Batch
 from kvp2p.core.state.store_port import Identity, ReadTransaction
 from kvp2p.runtime.objects.archive_reader import ArchiveReader
 from kvp2p.store.checks.consistency import StoreCheck
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.archive.bucket import MemoryBucket
 from tests.simulator.features.archive.hosts import KEY
 from tests.simulator.features.copies.committed_rows import CommittedRows
@@ -89,23 +90,26 @@ class RestoreChecker:
         is_shortened = archive.retention_s < earlier.retention_s
         is_shortened |= earlier.is_append_only and not archive.is_append_only
         has_consent = archive.key_place != earlier.key_place
-        if is_shortened and not has_consent and not self._ledger.may_branch(epoch):
+        if is_shortened and not has_consent and not self._was_put_back(epoch):
             yield Problem("B11", "has shortened the retention without a question")
         self.counts["gaps"] += bool(progress.gap_since_ms and not before.gap_since_ms)
-        if "older copy" in progress.problem and not self._ledger.may_branch(epoch):
+        if "older copy" in progress.problem and not self._was_put_back(epoch):
             yield Problem("A4", "reports another log in the bucket, although no disk was put back")
         has_moved = 0 != before.earliest_ms != progress.earliest_ms
         self.counts["removals"] += has_moved
         allowed_ms = version_ms(version) - 1_000 * archive.retention_s
-        is_allowed = 0 < progress.earliest_ms <= allowed_ms or self._ledger.may_branch(epoch)
-        if has_moved and not is_allowed:
+        is_allowed = 0 < progress.earliest_ms <= allowed_ms
+        if has_moved and not is_allowed and not self._was_put_back(epoch):
             yield Problem("A6", f"shows {progress.earliest_ms} as the earliest time")
+
+    def _was_put_back(self, epoch: EpochId) -> bool:
+        return Exemption.PUT_BACK_DISK_FORGETS_COPIES.applies(self._ledger.may_branch(epoch))
 
     def check(
         self, bucket: MemoryBucket, epoch: EpochId, at_ms: int, *, is_damaged: bool = False
     ) -> Iterator[Problem]:
         """Restore an epoch at a time. If objects are damaged, it may fail, or miss the end."""
-        if self._ledger.may_branch(epoch):  # a disk was put back by hand, so nothing is promised
+        if self._was_put_back(epoch):
             return
         _, progress = self.promises.get(epoch, (b"", ArchiveProgress()))
         try:

@@ -37,11 +37,12 @@ from kvp2p.core.data.row import (
     row_expires_at,
     row_object_id,
 )
-from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
+from kvp2p.core.ids import VERSION_ZERO, EpochId, Version, version_epoch
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.archive.bucket import MemoryBucket
 from tests.simulator.features.feature import Stage
 from tests.simulator.observers.store_inspection import namespaces_in
@@ -126,8 +127,8 @@ class BucketPromises:
 
     def _check_removal(self, host: Host, epoch: _EpochState, object_id: bytes) -> None:
         self.counts["removals"] += 1
-        if self._cluster.recorder.ledger.may_branch(version_epoch(epoch.position)):
-            return  # a disk that was put back by hand has forgotten its promises
+        if self._was_put_back(version_epoch(epoch.position)):
+            return
         now_ns = self._cluster.schedule.now_ns
         since_ns = epoch.named_until_ns.get(object_id, self._uploaded_ns[object_id])
         unused_ns = -math.inf if object_id in epoch.named else now_ns - since_ns
@@ -154,7 +155,7 @@ class BucketPromises:
             return
         folder = epoch_folder(txn.identity.cluster, txn.epoch.id)
         epoch = self._epochs.setdefault(folder, _EpochState())
-        if txn.position <= epoch.position or self._cluster.recorder.ledger.may_branch(txn.epoch.id):
+        if txn.position <= epoch.position or self._was_put_back(txn.epoch.id):
             return
         archive = archive_of(txn)
         namespaces = namespaces_in(txn)
@@ -216,6 +217,10 @@ class BucketPromises:
         if entry.kind is not Kind.VALUE:
             value = b"".join(self._chunks.get(chunk, b"") for chunk in listed_chunks(row).ids)
         return _Content(value, entry.metadata, entry.expires_at)
+
+    def _was_put_back(self, epoch: EpochId) -> bool:
+        may_branch = self._cluster.recorder.ledger.may_branch(epoch)
+        return Exemption.PUT_BACK_DISK_FORGETS_COPIES.applies(may_branch)
 
     def _alarm(self, host: Host, claim: str, text: str) -> None:
         self._cluster.recorder.alarm(host, claim, text)

@@ -15,6 +15,7 @@ from kvp2p.core.ids import version_epoch
 from kvp2p.core.state.batches import Batch, SnapshotBatch
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.whole_state import why_store_is_not_whole
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.bucket.feature import Bucket
 from tests.simulator.features.copies.committed_rows import CommittedRows
 from tests.simulator.features.feature import Feature, Stage
@@ -77,9 +78,10 @@ class Backups(Feature):
             if self._command.is_refused(txn):
                 self.counts["refused"] += 1
                 return False
-            # A backup copies the damage that no checksum shows. And after an unmarked copy of a
-            # disk, an epoch has two logs.
-            if host is recorder.damaged or recorder.ledger.may_branch(version_epoch(txn.position)):
+            if Exemption.DAMAGE_WITHOUT_A_CHECKSUM.applies(host is recorder.damaged):
+                return True
+            has_two_logs = recorder.ledger.may_branch(version_epoch(txn.position))
+            if Exemption.PUT_BACK_DISK_FORGETS_COPIES.applies(has_two_logs):
                 return True
             self.counts["made"] += 1
             if wrong := self._rows.wrong_key(txn, is_swept=False):

@@ -37,6 +37,7 @@ from kvp2p.core.member.events import Await, EndUpload, StageChunk
 from kvp2p.core.state.chunk_rows import shown_row
 from tests.simulator.clients.chunked_uploads import split_in_chunks
 from tests.simulator.clients.title_clients import titles_in
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.committed_log import grant_of
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.inspector import Inspector, as_at_members, visible_namespaces
@@ -141,7 +142,8 @@ class EdgeClients:
                     pending.version <= version and pending.namespace in visible
                     for pending in txn.pending_rows()
                 )
-            if is_behind and not self._cluster.recorder.ledger.may_fork:
+            may_fork = self._cluster.recorder.ledger.may_fork
+            if is_behind and not Exemption.AFTER_A_FORK.applies(may_fork):
                 problem = Problem("I3", "lets a reader go on before it shows an acknowledged write")
                 self._inspector.alarm(edge.name, [problem])
 
@@ -274,7 +276,7 @@ class EdgeClients:
         first = VERSION_ZERO if has_old_disk else write.known
         log = self._inspector.log
         states = [log.states[first], *(state for _, state in log.between(first, version))]
-        if self._cluster.recorder.ledger.may_fork:
+        if Exemption.AFTER_A_FORK.applies(self._cluster.recorder.ledger.may_fork):
             states = list(log.states.values())
         if token and token.unknown != _CRITICAL and token.allows(Permission.WRITE, namespace, None):
             for state in states:

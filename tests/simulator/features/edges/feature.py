@@ -35,6 +35,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
 from kvp2p.core.limits import CACHE_WAIT_SECONDS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.version import CLUSTER_VERSIONS
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.clients import EdgeClients
 from tests.simulator.features.edges.committed_log import CommittedLog, Grant, State, grant_of
 from tests.simulator.features.edges.faults import (
@@ -206,9 +207,11 @@ class Edges(Feature):
         self._reach_none(f"all edges are current {when}", self._current_s_max(), self._behind)
 
     def _current_s_max(self) -> float:
-        """A relay that claims a slow line is believed for a time, as the documents say."""
         is_stalled = "stall" in self.kinds and any(edge.lie for edge in self.mesh.edges)
-        return CURRENT_S_MAX + is_stalled * SLOW_RELAY_NS / SECOND
+        return (
+            CURRENT_S_MAX
+            + Exemption.RELAY_CLAIMS_A_SLOW_LINE.applies(is_stalled) * SLOW_RELAY_NS / SECOND
+        )
 
     def _read_values(self) -> None:
         self.cluster.run_for(CACHE_WAIT_SECONDS)  # the fetches that began during the faults end
@@ -298,8 +301,8 @@ class Edges(Feature):
 
     def _transfer_over_thin_line(self) -> None:
         """Choose a site whose running edges all have the same stream."""
-        if "thin_line" in self.stage.drawn:
-            return  # the data may have to cross that line first, which `ThinLine` times
+        if Exemption.TWO_THIN_LINES.applies("thin_line" in self.stage.drawn):
+            return
         for group in self._groups():
             others = {edge for edge in self.mesh.edges if edge.lan == group[0].lan} - {*group}
             if not others:

@@ -53,6 +53,7 @@ from kvp2p.core.state.batches import HashBatch
 from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import ReadTransaction
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.committed_log import CommittedLog, State
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.mesh import Mesh
@@ -161,8 +162,8 @@ class Inspector:
         if txn.position not in self.log.states or head not in self.log.states:
             yield Problem("E1", f"is at {show_version(head)}, which is not committed")
             return
-        if not self.mesh.cluster.recorder.ledger.is_exact:
-            return  # an epoch began with rows of which its log knows nothing
+        if self.mesh.cluster.recorder.ledger.is_state_unknown():
+            return
         for keyed_row in stored:
             if as_at_members(keyed_row) not in self.log.rows and not keyed_row[1].startswith(
                 TOKEN_PREFIX
@@ -178,7 +179,7 @@ class Inspector:
             and ledger.may_branch(version_epoch(head))
             and not ledger.is_on_branch(seen.position, head)
         ):
-            # A disk was put back by hand, and the edge copies the second log of this epoch.
+            Exemption.EDGE_MIXES_TWO_LOGS.applies()
             # A pending row may still show a row of the first log. And an edge that has got the
             # second log as deltas keeps rows of the first, until the state hash shows them.
             self._mixing_logs.add(edge)
@@ -266,14 +267,17 @@ class Inspector:
         if notice.kind == "repaired":
             # Until now, it may have kept tombstones and tokens of the first log, unseen by readers.
             self._mixing_logs.discard(node)
-        is_exact = self.mesh.cluster.recorder.ledger.is_exact and node not in self._mixing_logs
-        if notice.kind == "edge_diverged" and is_exact:
+        if (
+            notice.kind == "edge_diverged"
+            and not self.mesh.cluster.recorder.ledger.is_state_unknown()
+            and not Exemption.EDGE_MIXES_TWO_LOGS.applies(node in self._mixing_logs)
+        ):
             self.alarm(node.name, [Problem("C1", "has another state hash than a member")])
         if notice.kind != "edge_link_rejected" or node.name in self.liars:
             return
         peer, reason = str(notice.fields["peer"]), str(notice.fields["reason"])
-        # A member that lacks the newest signing key looks like a removed one.
-        if peer not in self.liars and "proved that it is a member" not in reason:
+        has_old_key = "proved that it is a member" in reason
+        if peer not in self.liars and not Exemption.MEMBER_WITH_AN_OLD_KEY.applies(has_old_key):
             self.alarm(node.name, [Problem("I9", f"rejects {peer}, which is honest: {reason}")])
 
     def _check_rights(
@@ -289,7 +293,9 @@ class Inspector:
             for concerned_namespace in concerned:
                 limit = allowed_upto(concerned_namespace, keys=needs_keys)
                 is_leaked = limit > VERSION_ZERO and (edge.name, (namespace, key, row)) in leaked
-                if row_version(row) > limit and not is_leaked:
+                if row_version(row) > limit and not Exemption.LIAR_PASSES_ON_ITS_ROWS.applies(
+                    is_leaked
+                ):
                     yield Problem("E3", f"gets {_name((namespace, key))}, but may not have it")
 
     # --- lag
@@ -297,7 +303,9 @@ class Inspector:
     def _look(self) -> None:
         cluster = self.mesh.cluster
         cluster.schedule.after(_LOOK_MS * MS, self._look)
-        if not self.checks_lag or cluster.recorder.ledger.may_fork:
+        if Exemption.LAG_AND_CLOCK_STEPS.applies(not self.checks_lag):
+            return
+        if Exemption.AFTER_A_FORK.applies(cluster.recorder.ledger.may_fork):
             return
         if (leader := cluster.leader()) is not None:
             self._clock_offsets_ms.add(leader.clock_offset_ms)
@@ -321,7 +329,8 @@ class Inspector:
         """The lag counts from when all members had a write. Their own lag is not judged here."""
         lag_ms = edge.lag_ms()
         state = edge.machine.state
-        if edge in self.blind and edge.life >= self.blind[edge] and not state.clock.is_known:
+        is_blind = edge in self.blind and edge.life >= self.blind[edge]
+        if Exemption.LAG_AND_CLOCK_STEPS.applies(is_blind and not state.clock.is_known):
             return
         with edge.store.read() as txn:
             visible = visible_namespaces(txn)
@@ -352,7 +361,9 @@ class Inspector:
         if visible and first in self._everywhere_ns:
             true_ms = (self.mesh.cluster.schedule.now_ns - self._everywhere_ns[first]) // MS
             allowed_ms = UNNOTICED_MS if lag_ms == 0 else 500 + true_ms // 500
-            if lag_ms < true_ms - allowed_ms - self._unseen_jump_ms(edge):
+            missing_ms = true_ms - allowed_ms - lag_ms
+            is_unseen = 0 < missing_ms <= self._unseen_jump_ms(edge)
+            if missing_ms > 0 and not Exemption.LAG_AND_CLOCK_STEPS.applies(is_unseen):
                 yield Problem("E5", f"reports a lag of {lag_ms} ms, but it is {true_ms} ms")
 
     def _unseen_jump_ms(self, edge: EdgeHost) -> int:

@@ -35,6 +35,7 @@ from kvp2p.core.edges.outbox.store import (
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.runtime.outbox_listing import entries_in, state_of_entry
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.committed_log import State, grant_of
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.inspector import Inspector
@@ -128,7 +129,8 @@ class OutboxPromises:
 
     def _share_a_log(self, version: Version, other: Version) -> bool:
         """An epoch may begin with rows of which its log knows nothing. It then counts by itself."""
-        is_known = self._ledger.is_exact or version_epoch(version) == version_epoch(other)
+        is_known = version_epoch(version) == version_epoch(other)
+        is_known = is_known or not self._ledger.is_state_unknown()
         return is_known and self._ledger.is_on_branch(min(version, other), max(version, other))
 
     def _check_commit(self, write: Queued, version: Version) -> Iterator[Problem]:
@@ -141,12 +143,12 @@ class OutboxPromises:
         for later in () if write.states else write.followers:
             if any(self._share_a_log(version, other) for other in later.commits):
                 yield Problem("O2", f"{text}, behind {later}")
-        if self._ledger.is_exact and not _is_permitted(write, self._log.states[version]):
+        if not (self._ledger.is_state_unknown() or _is_permitted(write, self._log.states[version])):
             yield Problem("E6", f"{text}, but its site may not queue it")
 
     def _check_counters(self, write: Queued, version: Version) -> Iterator[Problem]:
         for put in write.operations:
-            if isinstance(put, Put) and put.is_increment and self._ledger.is_exact:
+            if isinstance(put, Put) and put.is_increment and not self._ledger.is_state_unknown():
                 amounts = self._amounts[put.row_key]
                 amounts[version] = int(put.value)
                 total = sum(amounts.get(at, 0) for at in self._ledger.branch(version))
@@ -199,7 +201,10 @@ class OutboxPromises:
 
     def _check_applied(self, write: Queued, min_version: Version) -> Iterator[Problem]:
         ledger = self._ledger
-        is_one_log = ledger.is_exact and not ledger.may_branch(version_epoch(min_version))
+        has_two_logs = Exemption.EPOCH_WITH_TWO_LOGS.applies(
+            ledger.may_branch(version_epoch(min_version))
+        )
+        is_one_log = not (has_two_logs or ledger.is_state_unknown())
         if not any(ledger.is_on_branch(at, min_version) or not is_one_log for at in write.commits):
             yield Problem("O3", f"calls {write} applied, but {show_version(min_version)} lacks it")
 
@@ -213,7 +218,7 @@ class OutboxPromises:
             if any(self._share_a_log(receipt, at) for at in write.commits):
                 yield Problem("O3", f"calls {write} rejected, but it is committed")
             has_reason = entry.code in _FINAL_CODES
-            if entry.code == "forbidden" and self._ledger.is_exact:
+            if entry.code == "forbidden" and not self._ledger.is_state_unknown():
                 has_reason = any(
                     state.committed_ns >= write.sent_ns and not _is_permitted(write, state)
                     for _, state in reversed(self._log.between(VERSION_ZERO, receipt))
@@ -227,7 +232,7 @@ class OutboxPromises:
         refusals = sum(x.edge.public_key == key and not x.commits for x in self.writes.values())
         has_gap = self._ledger.may_fork or any(x.has_had_damage for x in self._copies[key])
         is_beyond = max(len(self._sessions[key]), refusals) > REMEMBERED
-        return bool(self._copies[key]) and (is_beyond or has_gap)
+        return Exemption.COPIED_OUTBOX.applies(self._copies[key] and (is_beyond or has_gap))
 
     # --- the history
 

@@ -22,6 +22,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.chunk_rows import shown_row
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import Endpoint
@@ -135,7 +136,8 @@ class ThinTransfer:
             may_fail = is_early and not has_link
             due_ns = cluster.schedule.now_ns + SMALL_WRITE_S_MAX * SECOND
             outcome = self._write_at(edge, _TIMED_OUT_S_MAX if may_fail else SMALL_WRITE_S_MAX)
-            if may_fail and (outcome.code != "unauthorized" or cluster.schedule.now_ns > due_ns):
+            has_failed = outcome.code != "unauthorized" or cluster.schedule.now_ns > due_ns
+            if Exemption.FIRST_WRITE_ON_A_FULL_UPLINK.applies(may_fail and has_failed):
                 outcome = self._write_at(edge, SMALL_WRITE_S_MAX)
             if outcome.code != "unauthorized":
                 cluster.recorder.slow(

@@ -24,6 +24,7 @@ from kvp2p.core.data.row import (
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.state.chunk_rows import shown_of, shown_row
 from kvp2p.store.reads.cached_values import needs_cache
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.features.edges.inspector import Inspector, visible_namespaces
 from tests.simulator.observers.commit_ledger import Problem
@@ -87,7 +88,8 @@ class ValueReaders:
         if "does not have this version" in failure:
             with edge.store.read() as txn:
                 is_shown = at[0] in visible_namespaces(txn) and shown_row(txn, *at) == row
-            if is_shown and not self._mesh.cluster.recorder.ledger.may_fork:
+            may_fork = self._mesh.cluster.recorder.ledger.may_fork
+            if is_shown and not Exemption.AFTER_A_FORK.applies(may_fork):
                 yield Problem("B7", f"gives up {at[1]!r} before it shows the newer row")
 
     def read_misses(self, edges: list[EdgeHost]) -> dict[str, str]:

@@ -26,6 +26,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import ReadTransaction
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.committed_log import grant_of
 from tests.simulator.features.edges.hosts import EdgeHost, PublisherHost
 from tests.simulator.features.edges.inspector import Inspector, visible_namespaces
@@ -117,7 +118,7 @@ class Waiters:
                 for name, report in api.judge.reports_in(answers).items()
                 if api.judge.is_current(txn, report, txn.position, clock_ms)
             ]
-            if self._cluster.recorder.ledger.is_exact:
+            if not self._cluster.recorder.ledger.is_state_unknown():
                 self._inspector.alarm(host.name, self._check(txn, awaited, verdict, current))
         return verdict
 
@@ -171,13 +172,15 @@ class Waiters:
                     yield from self._lacks(edge, held, txn.position, "a list calls current")
         unconfirmed = {member.node for member, _ in verdict.missing_members}
         counted = {member.node for member in txn.members} - unconfirmed
+        may_fork = self._cluster.recorder.ledger.may_fork
         for host in self._cluster.hosts:
-            if host.node in counted and not self._cluster.recorder.ledger.may_fork:
+            if host.node in counted and not Exemption.AFTER_A_FORK.applies(may_fork):
                 yield from self._lacks(host, namespace, version, "a wait counts")
 
     def _must_hold(self, txn: ReadTransaction, edge: EdgeHost) -> set[NamespaceId]:
         """Return what an honest edge holds by this store, and by all later states."""
-        if edge.name in self._inspector.liars | self._inspector.unreliable:
+        is_unreliable = edge.name in self._inspector.liars | self._inspector.unreliable
+        if Exemption.REPORT_OF_AN_UNRELIABLE_EDGE.applies(is_unreliable):
             return set()
         with edge.store.read() as own:
             is_elsewhere = own.epoch.id != txn.epoch.id or not own.bootstrapped

@@ -15,7 +15,7 @@ from tests.simulator.checkers.uncollected_garbage import (
     check_garbage_is_collected,
 )
 from tests.simulator.checkers.write_outcomes import check_no_alarm, check_outcomes_are_honest
-from tests.simulator.history import Alarm, Issued, Record
+from tests.simulator.history import Alarm, Issued, Purged, Record
 from tests.simulator.tests.checkers.record_builders import (
     BLUE,
     CHUNK,
@@ -103,8 +103,20 @@ BAD: list[Bad] = [
         "at version None",
         [
             *ONE_EXPIRING,
-            replace(state("n1"), clock_ms=EXPIRES_MS - 1, peak_clock_ms=EXPIRES_MS - 1),
+            Purged(2, version(STAMP + 1), EXPIRES_MS - 1),
+            replace(state("n1"), clock_ms=EXPIRES_MS - 1),
         ],
+    ),
+    # A clock that was ahead before a write excuses nothing, and neither does that of a follower.
+    (
+        check_no_acknowledged_write_lost,
+        "at version None",
+        [Purged(0, version(STAMP - 1), 2 * EXPIRES_MS), *ONE_EXPIRING, state("n1")],
+    ),
+    (
+        check_no_acknowledged_write_lost,
+        "at version None",
+        [*ONE_EXPIRING, state("n1"), replace(state("n2"), clock_ms=2 * EXPIRES_MS)],
     ),
     (
         check_no_acknowledged_write_lost,  # no disk has stored the write, so its expiry is unknown
@@ -206,7 +218,7 @@ HARMLESS: list[list[Record]] = [
     # A value may be gone if it has expired. It may also be gone after a write of unknown outcome
     # that deletes it, or replaces it by a value that has expired since.
     [*ONE_EXPIRING, replace(state("n1"), clock_ms=EXPIRES_MS)],
-    [*ONE_EXPIRING, replace(state("n1"), peak_clock_ms=EXPIRES_MS)],
+    [*ONE_EXPIRING, Purged(2, version(STAMP + 1), EXPIRES_MS), state("n1")],
     [*ONE_PUT, invoked(2, delete()), ended(2, "unknown"), *both()],
     [*ONE_PUT, invoked(2, replace(put(BLUE), expires_in_s=60)), ended(2, "lost"), *both()],
     [replace(state("n1"), clock_ms=EXPIRES_MS), replace(state("n2"), clock_ms=EXPIRES_MS - 1_000)],

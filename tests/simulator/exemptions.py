@@ -1,0 +1,122 @@
+"""All cases in which a check accepts what it would otherwise report, each with its reason.
+
+Keeps true: a check that makes an exception calls `applies`. So `scripts/simulate` counts the runs
+in which each one has applied. An exemption that applies in most runs is too wide.
+In and out: conditions in; the same conditions, and the set of exemptions of a run, out.
+
+Prefer to mend the product. A new exemption needs its sentence in the documents for users, unless
+it only concerns what the simulator can know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import Enum, unique
+
+
+@unique
+class Exemption(Enum):
+    """The value of each member is its reason."""
+
+    # --- Weaknesses of kvp2p. `explanation/guarantees.md` and `guides/run/edges.md` name them.
+
+    EPOCH_WITH_TWO_LOGS = (
+        "The only voter's disk was put back by hand. Until the members meet, it may use a term "
+        "again, and no node can tell which log has a version."
+    )
+    PUT_BACK_DISK_FORGETS_COPIES = (
+        "Such a disk has forgotten what it has promised for the bucket, the archive and backups."
+    )
+    EDGE_MIXES_TWO_LOGS = (
+        "Edges do not notice such a disk. They keep rows of the lost log until their repair."
+    )
+    NO_FAULT_BEFORE_TWO_LOGS_MEET = (
+        "A member that gets a snapshot before the two logs meet would miss the fork, and lose "
+        "writes without a journal. So no disk is lost meanwhile, and no node rejoins."
+    )
+    FIRST_WRITE_ON_A_FULL_UPLINK = (
+        "An edge needs seconds to open its link to a member, so its first write may fail."
+    )
+
+    # --- Forks
+
+    AFTER_A_FORK = (
+        "A leader was forced, or the only voter lost its disk. Versions, positions, tokens and "
+        "clocks of two epochs cannot be compared."
+    )
+    EPOCH_BEGAN_WITH_FOREIGN_ROWS = (
+        "A forced leader had rows beyond its log, so its state is the result of no order of writes."
+    )
+    ROW_OF_ONE_EPOCH = (
+        "Each epoch has its own archive, bucket, version and sessions. These need no journal."
+    )
+    ALL_COPIES_LOST = "Each disk that had an abandoned write was lost, or its row was damaged."
+
+    # --- Damage
+
+    CUT_TAIL_OF_THE_ONLY_VOTER = (
+        "A bit has flipped in its tail, or in a chunk that its tail names. That is a lost disk."
+    )
+    NO_FORCED_LEADER_WITH_LOST_ROWS = (
+        "Rows and chunks that a forced leader cannot fetch stay lost. So the operator does not "
+        "force a node that lacks some, unless it has a link to an intact member that is current."
+    )
+    LOST_KEYS_AND_QUOTAS = "Keys that a leader has lost do not count until their repair."
+    DAMAGE_WITHOUT_A_CHECKSUM = (
+        "Wrong rows with valid checksums are shown and copied until a state hash finds them."
+    )
+    OWN_STATE_DAMAGED = (
+        "A real node would stop for good. The simulated one goes on without that damage."
+    )
+
+    # --- Clocks
+
+    MAJORITY_OF_CLOCKS_AHEAD = "The cluster's clock follows a majority of the voters."
+    PURGED_BY_A_CLOCK_THAT_WAS_AHEAD = (
+        "The cluster's clock was ahead when it removed this value, and was corrected afterwards."
+    )
+    OWN_CLOCK_AFTER_A_START = "A node hides values by its own clock until it learns the cluster's."
+    POSITION_FROM_A_FAST_CLOCK = "A watcher gets `reset` if its node's clock was over 5 s ahead."
+    EXPIRY_BEHIND_A_THIN_LINE = "The readings of the leader's clock wait in the queue of the line."
+    LAG_AND_CLOCK_STEPS = "An edge cannot see each step of its own clock, or of the cluster's."
+
+    # --- Readers
+
+    WRITE_NOT_YET_VISIBLE = "Its answer had `KV-Visible: pending`, so its client may not read it."
+    ATOMIC_WRITE_IN_A_SNAPSHOT = "A node shows the parts of a snapshot as they arrive."
+    ATOMIC_WRITE_WITHOUT_HISTORY = "The sender lacked a replaced row, and sent the newest one."
+
+    # --- Edges
+
+    LIAR_PASSES_ON_ITS_ROWS = "A lying edge can give the rows that it holds to any other edge."
+    REPORT_OF_AN_UNRELIABLE_EDGE = (
+        "An edge that lies, or was copied or damaged, may report wrongly."
+    )
+    RELAY_CLAIMS_A_SLOW_LINE = "An edge believes that claim for two minutes, once for each link."
+    MEMBER_WITH_AN_OLD_KEY = "A member that lacks the newest signing key looks like a removed one."
+    COPIED_OUTBOX = "A copy of a directory may ask for more than the cluster remembers."
+    TWO_THIN_LINES = "An uplink is not timed while its member may be behind a thin line, too."
+
+    def applies(self, condition: object = True) -> bool:
+        """Return the truth of `condition`, and count this exemption if it is true.
+
+        Call it last in an expression, so that it counts only cases that it has decided.
+        """
+        if condition:
+            for applied in _records:
+                applied.add(self)
+        return bool(condition)
+
+
+_records: list[set[Exemption]] = []
+
+
+@contextmanager
+def recording_exemptions() -> Iterator[set[Exemption]]:
+    """Provide a set that gets each exemption that applies within the `with` block."""
+    _records.append(set())
+    try:
+        yield _records[-1]
+    finally:
+        _records.pop()
