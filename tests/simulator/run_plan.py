@@ -69,6 +69,7 @@ LONG_NODES_MAX: Final = 5
 THIN_UPLINK_LOG_MS_MIN: Final = 30_000  # one delta takes up to 9 s at 32 kbit/s
 # The timed snapshot of a member takes 80 s at 32 kbit/s, and longer while archive and bucket write.
 THIN_LINE_LOG_MS_MIN: Final = 150_000
+_NODES_MIN: Final = {"thin_line": 2, "broken_minority": 3}
 KIND_CHANCES: Final = (0.1, 0.25, 0.5)  # that a feature has a certain one of its own faults
 _OF_FEATURES: Final = (
     *FEATURES,
@@ -145,7 +146,8 @@ def plan_with(seeds: Seeds, names: Collection[str], nodes: int = 3) -> RunPlan:
     """
     assert set(names) <= set(NAMES), f"unknown names: {set(names) - set(NAMES)}"
     kinds = [name for name in FAULTS if name in names]
-    nodes = max([nodes, 1 + ("thin_line" in names), *(FAULTS[name].nodes_min for name in kinds)])
+    least = (_NODES_MIN.get(name, 1) for name in names)
+    nodes = max([nodes, *least, *(FAULTS[name].nodes_min for name in kinds)])
     plan = _draw_swarm(seeds, nodes, tuple(_draw_rhythm(seeds, name, len(kinds)) for name in kinds))
     plan = replace(plan, features=tuple(name for name in _OF_FEATURES if name in names))
     if _is_long(names):
@@ -177,7 +179,7 @@ def _draw_scenario(random: Random, needs: Collection[str]) -> str:
 def _draw_features(seeds: Seeds, needs: Collection[str]) -> Iterator[str]:
     """Yield the names of some features, and of some faults of each."""
     # Features come together more often than by chance. So more pairs meet at the same cost.
-    richness = seeds.random("richness").choice((0.2, 0.6, 2.2))
+    richness = seeds.random("richness").choice((0.2, 0.8, 2.0))
     for name, feature in FEATURES.items():
         random = seeds.random(f"lot of {name}")
         is_needed = not {name, *feature.KINDS}.isdisjoint(needs)

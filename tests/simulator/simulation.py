@@ -44,7 +44,7 @@ from tests.simulator.world.virtual_time import SECOND, EndlessRun
 ACKED_MIN = 200
 CHANGES_MIN = 10  # that watchers receive; usually they receive some hundred
 SAFETY_S_MAX = 600.0  # a run waits until then for its writes and changes
-IDLE_S_MAX = 90  # it waits this long for the effects of its faults, and for a watcher that resumes
+IDLE_S_MAX = 60  # it waits this long for the effects of its faults, and for a watcher that resumes
 CHECK_EVERY_S = 20  # between checks while the safety phase is extended
 # The next times are the usual ones.
 END_WRITES_S_MAX = 15.0 + UPLOAD_MS_MAX / 1_000

@@ -103,6 +103,7 @@ class _Client:
         self._namespace = NamespaceId(b"")
         self._prefix = b""
         self._position: str | None = None
+        self._seen: Position | None = None  # the same, decoded
         # its connection
         self._watch: Watch | None = None
         self._host: Host = cluster.hosts[0]
@@ -133,7 +134,7 @@ class _Client:
         cluster, random = self._cluster, self._random
         if not self._number or self._namespace not in self._namespaces:
             self._number = 0
-            self._position = None
+            self._position = self._seen = None
             self._watch = None
             if not self._namespaces:
                 return
@@ -172,8 +173,10 @@ class _Client:
                 self._watch = None
                 return
             clock_ms = cluster.estimated_clock_ms(host)
+            if watch.position is None:  # the node may have rejected the position at once
+                self._check_reset(watch, self._seen, txn, clock_ms / 1_000)
             groups = host.read_watch(watch, txn, clock_ms / 1_000)
-            self._check_reset(watch, txn, clock_ms / 1_000)
+            self._check_reset(watch, watch.position, txn, clock_ms / 1_000)
             if breaks:
                 groups = groups[: self._random.randint(0, len(groups))]
             for events, position in groups:
@@ -195,8 +198,10 @@ class _Client:
         elif self._random.random() < HEARTBEAT_CHANCE:
             self._remember(watch.position)
 
-    def _check_reset(self, watch: Watch, txn: ReadTransaction, now_s: float) -> None:
-        recorder, seen = self._cluster.recorder, watch.position
+    def _check_reset(
+        self, watch: Watch, seen: Position | None, txn: ReadTransaction, now_s: float
+    ) -> None:
+        recorder = self._cluster.recorder
         if watch.progress is not StopReason.LOST or seen is None:
             return
         has_reason = recorder.watch_resets.has_reason(txn, seen, now_s)
@@ -212,6 +217,7 @@ class _Client:
         return self._host in self._cluster.hosts and self._host.disk.generation == self._disk
 
     def _remember(self, position: Position | None) -> None:
+        self._seen = position
         self._position = encode_position(position, self._namespace, self._prefix)
 
     def catch_up(self, *, reconnects: bool) -> bool:

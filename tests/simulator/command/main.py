@@ -3,6 +3,7 @@
     scripts/simulate --seed 7 --trace     one run, with a line for each event
     scripts/simulate --seeds 0..199       many runs; the processor cores share them
     scripts/simulate --minutes 20         run after run, for 20 minutes
+    scripts/simulate --ci                 the 50 seeds that CI runs with this code
     scripts/simulate --release            1 000 seeds that have never run, judged for a release
     scripts/simulate --weeks 3            clusters that live for weeks, with days between events
     scripts/simulate --grade              how many seeds it takes to find each planted bug
@@ -43,6 +44,7 @@ from pathlib import Path
 
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.limits import EDGES_MAX
+from tests.simulator.command.content_seeds import CI_SEEDS, content_seeds
 from tests.simulator.command.edge_figures import show_figures
 from tests.simulator.command.grading import GRADE_SEEDS, RANGE_STEP, grade
 from tests.simulator.command.run_seeds import run_seed, run_seeds, seeds_for, with_progress
@@ -93,6 +95,12 @@ def parse() -> argparse.Namespace:
         "--minutes",
         type=float,
         help="simulate seed after seed for this many minutes, beginning with --first",
+    )
+    which.add_argument(
+        "--ci",
+        action="store_true",
+        help=f"simulate {CI_SEEDS} seeds that follow from the content of kvp2p/core and of the "
+        "simulator",
     )
     which.add_argument(
         "--release",
@@ -213,6 +221,8 @@ def seeds_of(options: argparse.Namespace) -> Iterable[int]:
     """Return the seeds that the options name."""
     if options.seed is not None:
         return (options.seed,)
+    if options.ci:
+        return content_seeds()
     first = options.first if options.first is not None else time.time_ns() // 1_000_000
     if options.minutes is not None:
         return seeds_for(options.minutes, first)

@@ -205,9 +205,7 @@ class Nemesis:
         if Exemption.NO_FAULT_BEFORE_TWO_LOGS_MEET.applies(cluster.has_unnoticed_fork()):
             return False
         others = self._others_of_epoch(victim)
-        whole = {
-            VoterId(host.node, disk) for host in others if (disk := _disk_of(host)) is not None
-        }
+        whole = _intact_voters(others)
         for host in (victim, *others):
             for voter_ids in cluster.voters_of(host):
                 if {voter_id.node for voter_id in voter_ids} == {victim.node}:
@@ -238,6 +236,17 @@ class Nemesis:
                 ):
                     return True
         return False
+
+
+def are_intact_majority(cluster: Cluster, hosts: list[Host]) -> bool:
+    """Return whether the intact disks of these nodes are a majority of the voters of each node."""
+    whole = _intact_voters(hosts)
+    sets = (voter_ids for host in cluster.hosts for voter_ids in cluster.voters_of(host))
+    return all(2 * len(voter_ids & whole) > len(voter_ids) for voter_ids in sets)
+
+
+def _intact_voters(hosts: list[Host]) -> set[VoterId]:
+    return {VoterId(host.node, disk) for host in hosts if (disk := _disk_of(host)) is not None}
 
 
 def _disk_of(host: Host) -> DiskId | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.simulator.features.archive.feature import Archive
+from tests.simulator.features.broken_minority import BrokenMinority
 from tests.simulator.features.bucket.feature import Bucket
 from tests.simulator.features.copies.backups import Backups
 from tests.simulator.features.counters import Counters
@@ -17,5 +18,5 @@ from tests.simulator.features.thin_line import ThinLine
 # The archive is last, because it ends with a wait until nothing is written any more.
 FEATURES: Final[dict[str, type[Feature]]] = {
     feature.NAME: feature
-    for feature in (Quotas, ThinLine, Counters, Bucket, Backups, Edges, Archive)
+    for feature in (Quotas, BrokenMinority, ThinLine, Counters, Bucket, Backups, Edges, Archive)
 }

@@ -245,8 +245,8 @@ class ThinLine(Feature):
     def send_repair(self) -> None:
         """Damage long system rows of the member, which no client reads."""
         cluster, member = self.cluster, self._member
-        if len(cluster.hosts) < 3:
-            return  # a repair needs a majority with intact rows
+        if 2 * (len(cluster.hosts) - 1) <= cluster.plan.nodes:
+            return  # a repair needs a majority of all members with intact rows
         keys = self._write_rows(SYSTEM_NAMESPACE)
         self._rest()
         cluster.recorder.damaged = member

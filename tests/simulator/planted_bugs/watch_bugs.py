@@ -91,7 +91,7 @@ class GroupSplit(Host):
 
 
 class AlwaysReset(Host):
-    """A node answers every position with `reset` [C15]."""
+    """A node answers every position with `reset` [C23]."""
 
     def open_watch(
         self, namespace: NamespaceId, prefix: bytes, after: str | None, step_rows: int

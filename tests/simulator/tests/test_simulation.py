@@ -44,7 +44,7 @@ PLAN = RunPlan(ClusterPlan(nodes=1), WorkloadPlan(think_ms=100.0), (), 8.0)
 LONG_RUNS = (
     *(([name], 3) for name in SCENARIOS),
     *((list(FAULTS)[first::7], nodes) for first, nodes in enumerate((3, 3, 3, 4, 5, 5, 7))),
-    ([*FEATURES, *HABITS, "crash_leader"], 3),
+    ([*FEATURES, *HABITS, "crash_leader"], 4),
     (["cut"], MANY_NODES),
 )
 
@@ -77,6 +77,18 @@ def test_cluster_keeps_all_promises_with_these_features_and_faults(
     assert not any(damage_of(host) for host in simulation.cluster.hosts)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_majority_recovers_while_a_minority_stays_broken(seed: int) -> None:
+    plan = replace(PLAN, cluster=ClusterPlan(nodes=3, voters=3), features=("broken_minority",))
+    simulation = Simulation(seed, plan=plan)
+    everyone = list(simulation.cluster.hosts)
+    report = simulation.run()
+    assert not report.violations, explain(report)
+    assert len(simulation.cluster.hosts) == 2
+    assert not simulation.cluster.are_equal(everyone)
+
+
 def damage_of(host: Host) -> list[Damage]:
     """Return what the scrub of a real node would find on this disk [I4]."""
     with host.disk.store.read() as reader:
@@ -88,6 +100,7 @@ def test_seeds_draw_every_feature_fault_and_cluster_size() -> None:
     plans = [draw_plan(Seeds(seed)) for seed in range(2_000)]
     assert {name for plan in plans for name in plan.names} == {*NAMES} - {*HABITS}
     assert any(plan.names.issuperset(FEATURES) for plan in plans)
+    assert 0.47 < sum("edges" in plan.names for plan in plans) / len(plans) < 0.53
     assert any(plan.names.isdisjoint(FEATURES) for plan in plans)
     assert {plan.cluster.nodes for plan in plans} == {*NODES, MANY_NODES}
     assert {plan.cluster.network.is_encoded for plan in plans} == {True, False}

@@ -87,7 +87,7 @@ class Edges(Feature):
     """The edges of a run."""
 
     NAME = "edges"
-    CHANCE = 0.18
+    CHANCE = 0.5
     KINDS = (*EDGE_FAULTS, *LIES)
     HOST_TYPES = (EdgeHost, PublisherHost)
 
