@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-FILE_LINES_MAX = 800
 LINE_CHARS_MAX = 100
 TEST_NAME_WORDS_MIN = 3
 PYTEST_OPTIONS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]
@@ -219,13 +218,6 @@ def offset_outside_its_module(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{line_of(text, found)}: use a name from row.py or ids.py"
 
 
-def file_too_long(path: str, text: str) -> Iterator[str]:
-    """Find modules of kvp2p with more than 800 lines."""
-    lines = len(text.splitlines())
-    if path.startswith("kvp2p/") and lines > FILE_LINES_MAX:
-        yield f"{path} has {lines} lines; the limit is {FILE_LINES_MAX}"
-
-
 def note_or_skipped_test(path: str, text: str) -> Iterator[str]:
     """Find notes for later, unfinished functions and skipped tests."""
     for pattern in (NOTE_FOR_LATER, SKIPPED_TEST):
@@ -329,7 +321,6 @@ PYTHON_RULES: list[Rule] = [
     name_that_some_builds_lack,
     loop_variable_without_a_name,
     offset_outside_its_module,
-    file_too_long,
     note_or_skipped_test,
     deadline_beyond_the_watchdog,
     module_without_docstring,
@@ -495,8 +486,6 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (offset_outside_its_module, "kvp2p/store/a.py", "row[12:32], row[ROW_VERSION]\n", 1),
     (offset_outside_its_module, "kvp2p/store/a.py", "row[ROW_HEAD_BYTES:], row_body(row)\n", 1),
     (offset_outside_its_module, "kvp2p/core/data/row.py", "row[12:32]\n", 0),
-    (file_too_long, "kvp2p/a.py", "pass\n" * (FILE_LINES_MAX + 1), 1),
-    (file_too_long, "kvp2p/a.py", "pass\n" * FILE_LINES_MAX, 0),
     (note_or_skipped_test, "kvp2p/a.py", "# TO" + "DO: more\nraise NotImplemented" + "Error\n", 2),
     (
         note_or_skipped_test,

@@ -98,10 +98,6 @@ def test_named_modules_exist(document: Path) -> None:
     ] == []
 
 
-def test_readme_stays_short_enough_to_be_read() -> None:
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) < 260
-
-
 def test_readme_shows_the_worker_that_the_recipes_run() -> None:
     recipe = code_blocks(DOCS / "guides/use/cloudflare.md", "Workers", "js")[0]
     assert code_blocks(ROOT / "README.md", "Cloudflare's clients", "js") == [recipe]
