@@ -21,6 +21,7 @@ import pytest
 from kvp2p import Client
 from kvp2p.cli.main import main
 from kvp2p.cli.standard_streams import parts_of
+from tests.waiting import WAIT_S
 
 Run = Callable[..., Any]
 Node = Any
@@ -226,7 +227,7 @@ def test_ctrl_c_that_interrupts_no_system_call_ends_the_wait_for_stdin(
             if sys._current_frames()[command].f_code is parts_of.__code__:
                 _thread.interrupt_main()
                 break
-        if not has_ended.wait(10):
+        if not has_ended.wait(WAIT_S):
             was_stuck.set()
             os.write(ours, b"\x04")  # Ctrl-D ends the command, so that the test fails
 

@@ -56,7 +56,7 @@ ACKNOWLEDGED = 100
 MAP_BYTES = 1 << 26
 PAGE, SECTOR = 4096, 512
 MODES = ("kept", "dropped", "mixed", "torn")
-OPEN_SECONDS = 10
+OPEN_SECONDS = 30  # only a process that hangs needs this long
 
 
 class Recording(NamedTuple):

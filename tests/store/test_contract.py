@@ -26,6 +26,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import CHUNKS, EXPIRY, HISTORY_INDEX, LONG_KEYS, ROWS, TABLE_NAMES
 from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import at
+from tests.waiting import WAIT_S
 
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]
@@ -399,7 +400,7 @@ def test_readers_in_other_threads_see_complete_transactions(
     finally:
         done.set()
         for thread in threads:
-            thread.join(10)
+            thread.join(WAIT_S)
     assert inconsistent == []
 
 

@@ -26,6 +26,7 @@ from kvp2p.store.tables.meta import FIELDS
 from kvp2p.store.tables.records import with_checksums
 from kvp2p.store.tables.store_format import FORMAT_KEY
 from tests.store.batches import at
+from tests.waiting import WAIT_S
 
 MakeRow = Callable[..., bytes]
 
@@ -235,7 +236,7 @@ def test_slot_of_a_killed_reader_is_freed_by_reader_check(directory: Path) -> No
             assert line_of(process, "stay").startswith("-")
             assert store.reader_check() == 0
             process.send_signal(signal.SIGKILL)
-            process.wait(10)
+            process.wait(WAIT_S)
         assert store.reader_check() == 1
         assert store.reader_check() == 0
 

@@ -24,7 +24,7 @@ from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
 from tests.http.gateway.rig import ADMIN, Writer, make_store
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 CODE = """
 import sys
@@ -78,7 +78,7 @@ def directory(short_tmp_path: Path) -> Path:
 
 def read(port: int) -> bytes:
     """Return the value of the key k, read on a new connection."""
-    connection = HTTPConnection("127.0.0.1", port, timeout=15)
+    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_S)
     try:
         connection.request("GET", "/v1/words/k", headers={"Authorization": f"Bearer {ADMIN}"})
         return connection.getresponse().read()
@@ -92,7 +92,7 @@ def test_gateway_reads_without_a_node_and_ends_on_sigterm(directory: Path) -> No
     with gateway_process(directory, port) as (process, parent):
         assert read(port) == b"v"
         process.send_signal(signal.SIGTERM)
-        assert process.wait(timeout=15) == 0
+        assert process.wait(WAIT_S) == 0
         os.close(parent)
 
 
@@ -116,7 +116,7 @@ def test_gateway_ends_when_its_supervisor_is_gone(directory: Path) -> None:
     (port,) = choose_ports(1)
     with gateway_process(directory, port) as (process, parent):
         os.close(parent)
-        assert process.wait(timeout=15) == EXIT_ORPHANED
+        assert process.wait(WAIT_S) == EXIT_ORPHANED
 
 
 async def test_gateways_of_a_node_share_its_limits(

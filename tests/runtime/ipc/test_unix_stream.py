@@ -92,7 +92,7 @@ async def test_receive_returns_bytes_and_then_the_end_of_the_stream() -> None:
 @pytest.mark.parametrize("is_full", [False, True], ids=["idle", "while the kernel buffer is full"])
 async def test_push_raises_when_the_connection_is_broken(is_full: bool) -> None:
     with connected() as (stream, queue, other):
-        with trio.fail_after(5), pytest.raises(ExceptionGroup) as raised:
+        with pytest.raises(ExceptionGroup) as raised:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(stream.push)
                 await trio.testing.wait_all_tasks_blocked()

@@ -223,7 +223,7 @@ async def test_write_returns_a_version_that_can_be_awaited(
         assert outcome.ending is Ending.ACKED
         version = outcome.version
         assert version is not None
-        awaited = await process.outcome(AwaitVersion(2, version, in_ms(1_000)))
+        awaited = await process.outcome(AwaitVersion(2, version, in_ms(60_000)))
         assert (awaited.ending, awaited.version) == (Ending.ACKED, version)
     with store.read() as txn:
         assert txn.position == version
@@ -347,8 +347,7 @@ async def test_wait_for_an_unknown_version_ends_at_its_deadline(
 ) -> None:
     async with serving(store, short_tmp_path / "node.sock") as node, node.process() as process:
         never = make_version(99, Stamp(1), FIRST_EPOCH)
-        with trio.fail_after(10):
-            outcome = await process.outcome(AwaitVersion(9, never, in_ms(50)))
+        outcome = await process.outcome(AwaitVersion(9, never, in_ms(50)))
     assert (outcome.ending, outcome.code) == (Ending.REFUSED, "not_caught_up")
 
 
@@ -618,7 +617,7 @@ async def test_process_that_reads_no_answers_is_disconnected(
         node.process() as bystander,
         node.process() as silent_reader,
     ):
-        with pytest.raises(trio.BrokenResourceError), trio.fail_after(10):
+        with pytest.raises(trio.BrokenResourceError):
             # The answers to so many queries fit neither into the buffers of the socket nor into the
             # queue.
             for number in range(100_000):

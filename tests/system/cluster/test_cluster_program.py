@@ -319,7 +319,7 @@ def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
             method=method,
             headers={"Authorization": f"Bearer {before['admin_token']}"},
         )
-        with urllib.request.urlopen(asked, timeout=10) as answer:  # noqa: S310  as above
+        with urllib.request.urlopen(asked, timeout=SECONDS_MAX) as answer:  # noqa: S310  as above
             content: bytes = answer.read()
         return content
 

@@ -12,7 +12,7 @@ import pytest
 
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.disks.nodes import RESERVE_BYTES, ROOT, Answer, Nodes, request, running_nodes
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -209,7 +209,7 @@ def ways_to_fill() -> list[Callable[[Path, list[int]], AbstractContextManager[Fi
     trial = ["unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", "/mnt"]
     try:
         is_allowed = (
-            subprocess.run(trial, capture_output=True, timeout=10, check=False).returncode == 0
+            subprocess.run(trial, capture_output=True, timeout=WAIT_S, check=False).returncode == 0
         )
     except OSError:
         is_allowed = False
