@@ -18,6 +18,8 @@ from kvp2p.cli.nodes import url_of
 from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
 from kvp2p.client.admin_documents import Finalization, MemberInfo, NodeStatus
+from kvp2p.client.client import Client
+from kvp2p.client.status.members import ANSWER_TIMEOUT_S
 from kvp2p.client.status.report import is_edge_well, remarks_about_edge
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.cli.test_leader import add_members
@@ -518,11 +520,14 @@ def test_status_gives_up_when_the_api_process_hangs(kvp2p: Run, node: Node) -> N
 
 
 @pytest.mark.slow
-def test_status_gives_up_when_the_node_accepts_connections_but_never_answers(kvp2p: Run) -> None:
+def test_status_gives_up_when_the_node_accepts_connections_but_never_answers(
+    kvp2p: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.client.client.Client", clients := Mock(wraps=Client))
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        begun = time.monotonic()
         result = kvp2p("status", "--url", f"http://127.0.0.1:{silent.getsockname()[1]}")
-    assert time.monotonic() - begun < 8
+    waits = [(call.kwargs["timeout_s"], call.kwargs["retry_s"]) for call in clients.call_args_list]
+    assert waits == [(ANSWER_TIMEOUT_S, 0)]
     assert (result.status, result.out) == (3, b"")
     assert "no answer from" in result.err
     assert "Ask another node" in result.err

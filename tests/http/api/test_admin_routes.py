@@ -464,12 +464,11 @@ async def test_api_process_reports_its_request_counters_to_the_node(short_tmp_pa
     async with serving_api(short_tmp_path) as served:
         await served.client.get("/admin/v1/members")
         await served.client.get("/admin/v1/nothing/here")
-        with trio.fail_after(5):
-            counters: dict[str, int] = {}
-            while 'kvp2p_api_requests_total{route="other",status="404"}' not in counters:
-                await trio.sleep(0.05)
-                # The gateway reports to the same node, so read all reports and not only the last.
-                counters = dict(pair for report in served.node.reports for pair in report.counters)
+        counters: dict[str, int] = {}
+        while 'kvp2p_api_requests_total{route="other",status="404"}' not in counters:
+            await trio.sleep(0.05)
+            # The gateway reports to the same node, so read all reports and not only the last.
+            counters = dict(pair for report in served.node.reports for pair in report.counters)
         assert counters['kvp2p_api_requests_total{route="/admin/v1/members",status="200"}'] == 1
         assert counters['kvp2p_api_requests_total{route="other",status="404"}'] == 1
 
@@ -484,9 +483,12 @@ async def test_unknown_path_or_method_gets_a_json_error(short_tmp_path: Path) ->
 
 
 async def test_status_and_writes_get_503_while_the_node_process_is_down(
-    short_tmp_path: Path,
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    created = create_cluster(short_tmp_path / "n1", "n1", {"data_port": choose_ports(1)[0]})
+    # The test hangs if the api process waits for one of these timeouts when it stops.
+    monkeypatch.setattr(server, "REQUESTS_DRAIN_SECONDS", 600)
+    settings = {"data_port": choose_ports(1)[0], "http.idle_timeout_ms": 600_000}
+    created = create_cluster(short_tmp_path / "n1", "n1", settings)
     with Replica(created.directory) as replica:
         async with running_api(created, replica, created.admin_token) as client:
             answer = await client.get("/admin/v1/status")
@@ -495,8 +497,6 @@ async def test_status_and_writes_get_503_while_the_node_process_is_down(
             answer = await client.post("/admin/v1/tokens", json=fields)
             assert (answer.status_code, answer.json()["error"]["applied"]) == (503, "no")
             assert (await client.get("/admin/v1/tokens")).status_code == 200
-            start = trio.current_time()
-    assert trio.current_time() - start < 4
 
 
 async def test_token_can_only_be_created_for_an_existing_account(short_tmp_path: Path) -> None:

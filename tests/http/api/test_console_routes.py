@@ -18,6 +18,7 @@ from kvp2p.core.ids import NamespaceId, NodeId
 from kvp2p.core.limits import MEMBERS_MAX
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import NodeStateBatch
+from kvp2p.http.api.admin.other_nodes import AdminNodes
 from kvp2p.http.api.traffic_history import INTERVALS_MAX, Intervals
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.runtime.ipc.member_documents import first_that_fits
@@ -131,9 +132,19 @@ async def test_order_is_sent_once_and_only_to_the_named_member(short_tmp_path: P
 
 
 @pytest.mark.slow
-async def test_silent_members_delay_the_status_by_two_seconds_in_total(
-    short_tmp_path: Path,
+async def test_silent_members_are_asked_for_their_status_at_the_same_time(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    ask = AdminNodes._report
+    events: list[str] = []
+
+    async def ask_and_note(*arguments: Any) -> object:
+        events.append("asked")
+        report = await ask(*arguments)
+        events.append("ended")
+        return report
+
+    monkeypatch.setattr(AdminNodes, "_report", ask_and_note)
     with socket.create_server(("127.0.0.1", 0), backlog=MEMBERS_MAX) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         members = tuple(
@@ -145,8 +156,8 @@ async def test_silent_members_delay_the_status_by_two_seconds_in_total(
             status = {"node_id": members[0].node.hex(), "position": "00" * 20}
             for member in members[:2]:  # the second one claims to be the first
                 served.node.documents[f"{member.node.hex()}/status"] = first_that_fits([status])
-            with trio.fail_after(15):
-                cluster = (await served.client.get("/admin/v1/cluster", timeout=15)).json()
+            cluster = (await served.client.get("/admin/v1/cluster")).json()
+    assert events == ["asked"] * len(members) + ["ended"] * len(members)
     assert [member["name"] for member in cluster["members"] if member["status"]] == ["n0"]
     assert cluster["members"][1]["error"] == f"no answer over the links, nor from {url}"
 

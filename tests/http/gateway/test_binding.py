@@ -92,7 +92,7 @@ async def test_value_comes_back_with_metadata_and_expiry(short_tmp_path: Path) -
         )
         (submitted,) = r.node.submitted
         assert submitted.operations[0].expires_in == 60  # type: ignore[union-attr]
-        assert 55 <= expiration - time.time() <= 61
+        assert 60 <= expiration - r.writer.wall_ms // 1_000 <= 61
 
 
 async def test_missing_key_is_404_and_missing_namespace_is_400(short_tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.http import port_certificate
+from kvp2p.http.gateway import server
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.tls.authority import Issued, create_private_key, issue
 from kvp2p.runtime.config import HttpSettings
@@ -130,17 +131,20 @@ def test_setting_decides_who_may_use_plain_http(plain_http: str, allowed: str | 
     assert found == (addresses if allowed is None else allowed.split())
 
 
-async def test_slow_handshakes_end_and_delay_nobody(short_tmp_path: Path) -> None:
-    settings = HttpSettings(head_timeout_ms=300, connections_max=60)
+async def test_slow_handshakes_end_and_delay_nobody(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "TICK_SECONDS", 0.02)
+    settings = HttpSettings(head_timeout_ms=100_000, idle_timeout_ms=600_000, connections_max=60)
     async with rig(short_tmp_path, settings) as r:
         renew(r)
         slow = [await trio.open_tcp_stream("127.0.0.1", r.port) for _ in range(50)]
         for stream in slow:
             await stream.send_all(b"\x16\x03\x01\x02")
         await until(lambda: len(r.gateway._new_clients) == 50)
-        began = trio.current_time()
         assert (await r.ask("GET", "/healthz", token=None)).status == 200
-        assert trio.current_time() - began < 0.2
+        assert len(r.gateway._new_clients) == 50
+        monkeypatch.setattr(server, "monotonic", lambda: trio.current_time() + 100)
         for stream in slow:
             assert await stream.receive_some() == b""
             await stream.aclose()

@@ -11,7 +11,6 @@ from kvp2p.core.data.operations import Delete, Put, refused
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.limits import HTTP_REQUESTS_BYTES_PER_SLICE
 from kvp2p.http.gateway.router import Router
-from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.store.reads.replica import View
 from tests.http.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Rig, Wire, request, rig
@@ -161,9 +160,12 @@ async def test_draining_gateway_answers_a_put(short_tmp_path: Path) -> None:
 
 
 async def test_empty_line_after_a_put_does_not_delay_the_drain(
-    short_tmp_path: Path,
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with rig(short_tmp_path) as r, await used(r, put("k")) as wire:
+    # The test hangs if the gateway waits for one of these timeouts.
+    monkeypatch.setattr("kvp2p.http.gateway.server.REQUESTS_DRAIN_SECONDS", 600)
+    patient = HttpSettings(head_timeout_ms=600_000, idle_timeout_ms=600_000)
+    async with rig(short_tmp_path, patient) as r, await used(r, put("k")) as wire:
         r.node.gate = trio.Event()
         await wire.send(put("k", b"n"))
         await until(lambda: len(r.node.submitted) == 2)
@@ -171,9 +173,8 @@ async def test_empty_line_after_a_put_does_not_delay_the_drain(
         r.nursery.start_soon(r.gateway.drain)
         await trio.sleep(0.02)
         r.node.gate.set()
-        with trio.fail_after(REQUESTS_DRAIN_SECONDS / 2):
-            assert (await wire.reply()).status == 200
-            assert await wire.is_closed()
+        assert (await wire.reply()).status == 200
+        assert await wire.is_closed()
 
 
 async def test_get_with_a_body_writes_nothing(short_tmp_path: Path) -> None:

@@ -134,8 +134,8 @@ async def test_write_of_a_large_value_has_its_metadata_expiry_and_condition(
             True,
         )
         assert r.node.submitted[0].acknowledge is Acknowledge.ALL
-        deadline_ms = (r.node.submitted[0].deadline_ns - began_ns) // 1_000_000
-        assert 6_000 <= deadline_ms < 20_000, "5 s, and one more for the MiB"
+        counted_from_ns = r.node.submitted[0].deadline_ns - 6 * 10**9
+        assert began_ns <= counted_from_ns <= time.monotonic_ns(), "5 s, and one more for the MiB"
         reply = await wire.ask(
             request("PUT", "/v1/words/k", os.urandom(MIB), headers={"If-None-Match": "*"})
         )

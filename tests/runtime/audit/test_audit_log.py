@@ -8,7 +8,6 @@ import select
 import socket
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -330,10 +329,9 @@ def test_blocked_pipe_does_not_delay_requests(
     reader, writer = os.pipe()
     with opened(tmp_path, to="stdout") as log:
         monkeypatch.setattr(log._output, "_descriptor", writer)
-        began = time.monotonic()
         for _ in range(2_000):  # a pipe holds only 64 KiB
             log.record(PUT_KEY, "done", key=b"k")
-        assert time.monotonic() - began < 5
+        assert log.samples()["kvp2p_audit_lines_total"] < 2_000, "the pipe is still blocked"
     os.close(reader)  # now the write of the thread fails, and the thread ends
     assert log._thread is not None
     log._thread.join()

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from kvp2p.core.data.operations import Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import RequestError
@@ -146,7 +147,7 @@ async def test_two_writes_of_many_keys_overlap_and_none_is_sent_after_a_failure(
             await until(lambda: len(node.submitted) == 2)
             for write, outcome in zip(node.submitted, outcomes, strict=True):
                 await node._send(node._streams[0], LocalOutcome(write.request, outcome))
-                await trio.sleep(0.01)
+                await trio.testing.wait_all_tasks_blocked()
 
         async def put(*outcomes: Outcome) -> Any:
             node.submitted.clear()
@@ -177,7 +178,7 @@ async def test_bulk_put_ends_after_the_current_write_if_the_client_disconnects(
                 nursery.start_soon(lambda: rest.client.put(f"{rest.here}/bulk", json=items))
                 await until(lambda: len(rest.node.submitted) == 1)
                 request_scope.cancel()
-        await trio.sleep(0.2)  # the server notices the disconnect meanwhile
+        await trio.testing.wait_all_tasks_blocked(0.01)  # the server notices the disconnect
         rest.node.gate.set()
         await put_one(rest, "later", "v")
         assert len(rest.node.submitted) == 2, "one write of the bulk put, and the later put"
@@ -328,9 +329,9 @@ async def test_invalid_body_of_100_mb_writes_nothing_and_does_not_block_other_re
 
         async def read_beside() -> None:
             while True:
-                began = trio.current_time()
+                began = time.process_time()
                 assert (await rest.client.get("/healthz")).status_code == 200
-                waits.append(trio.current_time() - began)
+                waits.append(time.process_time() - began)
                 await trio.sleep(0.02)
 
         async with trio.open_nursery() as nursery:
