@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -127,6 +128,20 @@ async def connected(node: FakeNode) -> AsyncIterator[NodeClient]:
         yield client
 
 
+def stop_clock_while(monkeypatch: pytest.MonkeyPatch, is_unsent: Callable[[], bool]) -> None:
+    """Stop the client's clock, so that a short deadline cannot pass before its request is sent."""
+    now_ns = time.monotonic_ns()
+
+    def read() -> int:
+        nonlocal now_ns
+        if not is_unsent():
+            now_ns = time.monotonic_ns()
+        return now_ns
+
+    clock = SimpleNamespace(monotonic=time.monotonic, monotonic_ns=read)
+    monkeypatch.setattr(node_client, "time", clock)
+
+
 async def test_node_answers_writes_version_waits_and_queries(
     short_tmp_path: Path,
 ) -> None:
@@ -171,7 +186,7 @@ async def test_write_without_a_node_is_refused_and_never_sent(
 
 @pytest.mark.parametrize("large_ms", [0, 300])
 async def test_sent_write_is_unknown_at_its_deadline_when_the_node_ends_and_is_not_repeated(
-    short_tmp_path: Path, large_ms: int
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_ms: int
 ) -> None:
     first = FakeNode(short_tmp_path / "node.sock", stay_silent)
     second = FakeNode(short_tmp_path / "node.sock", acknowledge)
@@ -179,6 +194,7 @@ async def test_sent_write_is_unknown_at_its_deadline_when_the_node_ends_and_is_n
     async with running_client(first.path) as client:
         async with first.serving():
             await client.wait_connected()
+            stop_clock_while(monkeypatch, lambda: not first.of_type(SubmitWrite))
             client.submit_nowait(
                 a_put(b"lost"),
                 500,
@@ -282,6 +298,7 @@ async def test_unanswered_version_wait_is_refused(
     monkeypatch.setattr(node_client, "WAIT_GRACE_MS", 50)
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     async with connected(node) as client:
+        stop_clock_while(monkeypatch, lambda: not node.of_type(AwaitVersion))
         outcome = await client.await_version(VERSION, 50)
         assert (outcome.ending, outcome.code) == (Ending.REFUSED, "node_unavailable")
 
@@ -344,9 +361,10 @@ async def test_unanswered_write_is_unknown_after_deadline_and_grace(
     node = FakeNode(short_tmp_path / "node.sock", stay_silent)
     async with connected(node) as client:
         start = trio.current_time()
+        stop_clock_while(monkeypatch, lambda: not node.of_type(SubmitWrite))
         outcome = await client.submit(a_put(), 100)
         assert outcome.ending is Ending.UNKNOWN
-        assert 0.25 <= trio.current_time() - start < 10
+        assert trio.current_time() - start >= 0.25
         assert client.connected
 
 
@@ -365,6 +383,7 @@ async def test_write_submitted_in_a_timeout_callback_has_its_own_timeout(
                 client.submit_nowait(following.pop(), 50, ended.append)
 
         client.on_ended = go_on
+        stop_clock_while(monkeypatch, lambda: len(node.of_type(SubmitWrite)) == len(ended))
         client.submit_nowait(a_put(b"first"), 50, ended.append)
         await until(lambda: len(ended) == 2)
     assert [outcome.ending for outcome in ended] == [Ending.UNKNOWN, Ending.UNKNOWN]

@@ -31,6 +31,7 @@ from tests.runtime.ipc.test_node_client import (
     connected,
     running_client,
     stay_silent,
+    stop_clock_while,
 )
 from tests.waiting import until
 
@@ -125,6 +126,7 @@ async def test_number_of_chunks_at_the_node_is_limited(
         uploads = [client.open_upload() for _ in range(5)]
         for upload in uploads:
             stage(client, upload, outcomes, b"small")
+        await until(lambda: len(node.of_type(LocalStageChunk)) >= 3)
         # While this write waits for its timeout, the client could send more chunks.
         assert await client.submit(a_put(), 100) is not None
         staged = node.of_type(LocalStageChunk)
@@ -215,6 +217,7 @@ async def test_chunk_that_is_not_stored_in_time_is_refused(
     async with connected(node) as client:
         upload = client.open_upload()
         began_ns = time.monotonic_ns()
+        stop_clock_while(monkeypatch, lambda: not node.of_type(LocalStageChunk))
         stage(client, upload, sent_outcomes, b"sent")
         stage(client, upload, unsent_outcomes, b"never sent")
         await until(lambda: bool(sent_outcomes))
@@ -241,6 +244,7 @@ async def test_large_write_has_a_longer_deadline(
     outcomes: list[Outcome] = []
     async with connected(node) as client:
         began_ns = time.monotonic_ns()
+        stop_clock_while(monkeypatch, lambda: not node.of_type(SubmitWrite))
         client.submit_nowait(a_put(), 100, outcomes.append, large_ms=200)
         submitted_ns = time.monotonic_ns()
         await until(lambda: bool(outcomes))

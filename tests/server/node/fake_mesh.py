@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import trio
 import trio.testing
@@ -38,11 +39,12 @@ from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import Identity
+from kvp2p.net.clocks import MonotonicClock
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.simulator.observers.store_inspection import chunk_states
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 ACCOUNT = AccountId(b"a" * 16)
 NAMESPACE = NamespaceId(b"s" * 16)
@@ -77,7 +79,7 @@ class GatedStore(LmdbStore):
     @contextmanager
     def write(self, **options: Any) -> Iterator[StoreWriteTransaction]:
         self.began += 1
-        assert self.gate.wait(10), "the test never opened the gate"
+        assert self.gate.wait(WAIT_S), "the test never opened the gate"
         if self.failure is not None:
             raise self.failure
         with super().write(**options) as txn:
@@ -127,6 +129,13 @@ def member_of(node: NodeId) -> Member:
 
 def a_put(key: bytes, value: bytes = b"value") -> tuple[Operation, ...]:
     return (Put(NAMESPACE, key, value),)
+
+
+@contextmanager
+def stopped_clock() -> Iterator[None]:
+    """Stop the clock of all drivers, so that no deadline passes on a busy machine."""
+    with patch.object(MonotonicClock, "mono_ns", return_value=time.monotonic_ns()):
+        yield
 
 
 def in_ms(milliseconds: int) -> int:

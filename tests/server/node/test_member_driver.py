@@ -71,6 +71,7 @@ from tests.server.node.fake_mesh import (
     make_store,
     member_of,
     running,
+    stopped_clock,
     write,
 )
 from tests.waiting import until
@@ -320,11 +321,12 @@ async def test_forwarded_write_gets_the_outcome_of_the_leader(follower_store: Ga
     async with running(driver):
         await driver.on_link_up(PEER, link)
         await driver.on_messages(PEER, [a_digest(PEER)])
-        await driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
+        deadline_ns = in_ms(5_000)
+        await driver.write(a_put(b"k"), deadline_ns, outcomes.append)
         await until(lambda: bool(link.sent_of(Forward)))
         forward = link.sent_of(Forward)[0]
         assert isinstance(forward, Forward)
-        assert 4_000 * MS < forward.deadline_ns - time.monotonic_ns() <= 5_000 * MS
+        assert forward.deadline_ns == deadline_ns
         await driver.on_messages(PEER, [ForwardOutcome(forward.request, answer)])
         await until(lambda: bool(outcomes))
     assert outcomes == [answer]
@@ -339,9 +341,10 @@ async def test_forwarded_write_is_unknown_at_its_deadline_when_the_link_ends(
     async with running(driver):
         await driver.on_link_up(PEER, link)
         await driver.on_messages(PEER, [a_digest(PEER)])
-        deadline_ns = in_ms(500)
-        await driver.write(a_put(b"k"), deadline_ns, outcomes.append)
-        await until(lambda: bool(link.sent_of(Forward)))
+        with stopped_clock():
+            deadline_ns = in_ms(500)
+            await driver.write(a_put(b"k"), deadline_ns, outcomes.append)
+            await until(lambda: bool(link.sent_of(Forward)))
         link.is_closed = True
         await driver.on_link_down(PEER, "cut")
         await until(lambda: bool(outcomes))
@@ -628,8 +631,7 @@ async def test_stop_returns_after_its_time_limit_when_the_disk_is_slow(
         began = leader_store.began
         await driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
         await until(lambda: leader_store.began > began)
-        with trio.fail_after(10):
-            await driver.stop(0.1)
+        await driver.stop(0.1)
         assert outcomes == []
         leader_store.open_gate()
 

@@ -31,6 +31,7 @@ from tests.server.node.fake_mesh import (
     make_namespace,
     make_store,
     state_of,
+    stopped_clock,
     upload,
     write,
     write_large,
@@ -152,10 +153,11 @@ async def test_write_is_acknowledged_as_pending_when_its_entry_is_lost_with_the_
     async with cluster(tmp_path, B, settings=short_hold) as (mesh, (leader, follower)):
         mesh.loses = entries_are_lost
         outcomes: list[Outcome] = []
-        await follower.driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
-        await until(lambda: has_delivered(mesh, ForwardOutcome, B))
-        await mesh.stop(leader)
-        early_outcomes = list(outcomes)
+        with stopped_clock():
+            await follower.driver.write(a_put(b"k"), in_ms(5_000), outcomes.append)
+            await until(lambda: has_delivered(mesh, ForwardOutcome, B))
+            await mesh.stop(leader)
+            early_outcomes = list(outcomes)
         await until(lambda: bool(outcomes))
         assert not has_key(follower.store, b"k")
         assert has_key(leader.store, b"k"), "an acknowledged write is synced at the leader [I5]"
@@ -169,8 +171,9 @@ async def test_write_is_unknown_when_the_leader_ends_before_its_answer(
     async with cluster(tmp_path, B) as (mesh, (leader, follower)):
         leader.store.close_gate()
         outcomes: list[Outcome] = []
-        await follower.driver.write(a_put(b"k"), in_ms(1_000), outcomes.append)
-        await until(lambda: has_delivered(mesh, Forward, A))
+        with stopped_clock():
+            await follower.driver.write(a_put(b"k"), in_ms(1_000), outcomes.append)
+            await until(lambda: has_delivered(mesh, Forward, A))
         leader.is_up = False
         mesh.cut(A, B)
         await until(lambda: bool(outcomes))
@@ -336,8 +339,9 @@ async def test_large_write_leaves_no_chunks_when_the_leader_is_lost(
         number = await upload(follower.driver, chunks)
         leader.store.close_gate()
         outcomes: list[Outcome] = []
-        await follower.driver.write(operations, in_ms(1_000), outcomes.append)
-        await until(lambda: has_delivered(mesh, Forward, A))
+        with stopped_clock():
+            await follower.driver.write(operations, in_ms(1_000), outcomes.append)
+            await until(lambda: has_delivered(mesh, Forward, A))
         mesh.cut(A, B)
         await until(lambda: bool(outcomes))
         assert outcomes[0].ending is Ending.UNKNOWN
