@@ -51,6 +51,7 @@ from kvp2p.version import CLUSTER_VERSIONS, __version__
 from scripts.programs.cluster.bit_flips import flip_random_bit
 from tests.store.batches import NAMESPACES, append, draw_whole_store, write
 from tests.store.whole_check import check_store
+from tests.waiting import WAIT_S
 
 SPACE = NamespaceId(b"1" * 16)
 BLOCK = 512
@@ -208,7 +209,7 @@ def test_backup_during_writes_is_one_committed_state(node: Created, tmp_path: Pa
     """Each write transaction gives two rows the same number. So in a backup that mixes two states,
     the numbers would differ.
     """
-    stop, begun = threading.Event(), threading.Event()
+    stop, has_written = threading.Event(), threading.Event()
     value = b"\x01" + bytes(60_000)
     with LmdbStore.open(node.directory / "store") as store:
 
@@ -221,16 +222,16 @@ def test_backup_during_writes_is_one_committed_state(node: Created, tmp_path: Pa
                     writer.put_row(SPACE, b"row %d" % (number % 50), value)
                     writer.set_log_start(make_version(9, Stamp(number), FIRST_EPOCH))
                 number += 1
-                begun.set()
+                has_written.set()
 
         thread = threading.Thread(target=keep_writing)
         thread.start()
-        begun.wait(10)
+        files = []
         try:
-            files = [
-                make_backup(node.directory, tmp_path / f"backup-{number}").file
-                for number in range(5)
-            ]
+            for number in range(5):
+                assert has_written.wait(WAIT_S)
+                has_written.clear()
+                files.append(make_backup(node.directory, tmp_path / f"backup-{number}").file)
         finally:
             stop.set()
             thread.join()

@@ -1,6 +1,6 @@
 """The master key: its places, and the errors for a missing, invalid or changed key."""
 
-import time
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -15,6 +15,7 @@ from kvp2p.store.encryption.master_key import (
     restart_problem,
     setting_of,
 )
+from tests.waiting import wait_until
 
 KEY = "5f" * 32
 
@@ -76,14 +77,17 @@ def test_missing_key_is_an_error_that_a_retry_can_solve(
 
 def test_slow_command_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(master_key, "COMMAND_SECONDS_MAX", 0.1)
-    started = time.monotonic()
+    child, communicate = tmp_path / "child", subprocess.Popen.communicate
+
+    def once_the_child_runs(process: subprocess.Popen[bytes], timeout: float) -> object:
+        wait_until(lambda: child.exists() and child.read_text())
+        return communicate(process, timeout=timeout)
+
+    monkeypatch.setattr(subprocess.Popen, "communicate", once_the_child_runs)
     with pytest.raises(MasterKeyUnavailable, match=r"did not end within 0\.1 s"):
-        read_master_key("command:sh -c 'echo $$ > child; exec sleep 30' | cat", tmp_path)
-    assert time.monotonic() - started < 10
-    child = int((tmp_path / "child").read_text())
-    while read_process(child) is not None:  # it was killed, too, and ends soon
-        assert time.monotonic() - started < 10
-        time.sleep(0.01)
+        read_master_key("command:sh -c 'echo $$ > child; sleep 30; : > ended' | cat", tmp_path)
+    wait_until(lambda: read_process(int(child.read_text())) is None)
+    assert not (tmp_path / "ended").exists(), "the child was killed, too"
 
 
 def test_command_is_not_shown(tmp_path: Path) -> None:

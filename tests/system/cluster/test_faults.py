@@ -304,6 +304,7 @@ async def test_versions_keep_growing_while_clocks_step_by_an_hour(cluster: Clust
             # digests. A node reads the leader's clock from each digest, and the greatest of the
             # last eight readings counts, because the reading of a late digest is too low.
             await until(lambda: abs(cluster.status_of("n3")["skew_ms"] + HOUR_MS) < 60_000)
+            await until(lambda: all(len(issued) > 10 for issued in versions.values()))
             nursery.cancel_scope.cancel()
         # The leader restarts while its clock is an hour behind. The versions that it issues now
         # must still be greater than all earlier ones.
@@ -312,7 +313,6 @@ async def test_versions_keep_growing_while_clocks_step_by_an_hour(cluster: Clust
         assert cluster.status_of("n1")["clock_offset_ms"] == -HOUR_MS
         versions["n2"].append(await until_acked(nodes["n2"], "clocks", "n2", b"last"))
         for name, issued in versions.items():
-            assert len(issued) > 10
             assert issued == sorted(set(issued)), name
         await until_equal(cluster)
 
