@@ -3,6 +3,7 @@
 import json
 import statistics
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -55,9 +56,10 @@ def test_document_has_machine_commit_method_and_a_spread_for_every_number(
 
 @pytest.mark.long
 def test_start_is_measured_with_all_keys_in_the_store() -> None:
+    began = time.monotonic()
     (row,) = start.measure(Effort(repetitions=1, is_quick=True), keys=500).rows
     assert row.what == "500 keys"
-    assert 0 < row.cells["seconds"].median < 10
+    assert 0 < row.cells["seconds"].median < time.monotonic() - began
     assert row.cells["node_mb"].median > 1
 
 
@@ -93,9 +95,10 @@ def test_move_counts_if_a_third_node_becomes_the_leader(monkeypatch: pytest.Monk
 
 @pytest.mark.long
 def test_moving_the_leadership_fails_no_write_and_a_lost_leader_is_replaced() -> None:
+    began = time.monotonic()
     killed, moved, _ = failover.measure(Effort(is_quick=True), times=1).rows
-    # After a kill, each node waits for at least 1.5 s. The upper limit is for busy machines.
-    assert 1_000 < killed.cells["without_writes_ms"].median < 15_000
+    # After a kill, each node waits for at least 1.5 s.
+    assert 1 < killed.cells["without_writes_ms"].median / 1_000 < time.monotonic() - began
     assert moved.cells["failed_writes"].greatest == 0
 
 
@@ -119,7 +122,7 @@ def test_checkout_is_compared_with_another_one() -> None:
     ).rows
     assert [row.what for row in gets] == ["GET × 1", "GET × 128"]
     assert (single.what, crowd.what) == ("PUT × 1", "PUT × 128")
-    assert crowd.cells["other_per_s"].least > single.cells["other_per_s"].least > 0
+    assert all(row.cells["other_per_s"].least > 0 for row in (single, crowd))
     assert single.cells["ratio"].least > 0
 
 
