@@ -13,9 +13,11 @@ import os
 import subprocess
 import sys
 import time
+from bisect import bisect
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -52,12 +54,11 @@ from scripts.programs.load_generator import percentile
 from tests.system.bad_input.certificates import AdmittedNodes
 from tests.system.bad_input.honest_client import CLIENTS
 from tests.system.bad_input.rows import Large, Message
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 ROOT = Path(__file__).resolve().parents[3]
 WORDS, OTHERS, HONEST = NamespaceId(b"w" * 16), NamespaceId(b"o" * 16), NamespaceId(b"h" * 16)
 FOREIGN_ACCOUNT = AccountId(b"f" * 16)
-WAIT_S = 15.0
 WINDOW_S_MIN = 1.5  # enough for 60 requests of the witness
 
 HEAD_TIMEOUT_S = 1.5
@@ -98,6 +99,7 @@ class NodeState:
 class Figures:
     """What the witness saw within a window of time.
 
+    A latency excludes the time for which processes of the nodes waited for a processor meanwhile.
     `grown_kib` maps each process to the greatest growth of its memory since the start of the
     window.
     """
@@ -242,10 +244,11 @@ class Cluster:
                 break
             assert time.monotonic() < deadline, "a client of the witness records no requests"
             time.sleep(0.02)
-        memory = [row[2] for row in rows if row[0] == "memory" and since <= row[1] <= until]
+        samples = [row for row in rows if row[0] == "memory"]
+        memory = [row[2] for row in samples if since <= row[1] <= until]
         within = [row for row in asked if row[1] <= until and row[1] + row[2] / 1_000 >= since]
         return Figures(
-            latencies_ms=tuple(row[2] for row in within),
+            latencies_ms=tuple(row[2] - _queued_ms(samples, row[1], row[2]) for row in within),
             wrong=tuple(f"{row[0]}: {row[3]}" for row in within if row[3]),
             grown_kib={
                 name: max(sample[name] for sample in memory) - memory[0][name] for name in self.pids
@@ -267,6 +270,13 @@ class Cluster:
         assert figures.p99_ms <= P99_MS_MAX
         grown = {name: kib / 1024 for name, kib in figures.grown_kib.items()}
         assert max(grown.values()) <= grown_mib_max, grown
+
+
+def _queued_ms(samples: list[Any], due: float, latency_ms: float) -> float:
+    """Return for how long the nodes waited for a processor between the samples around a request."""
+    before = max(0, bisect(samples, due, key=itemgetter(1)) - 1)
+    after = min(len(samples) - 1, bisect(samples, due + latency_ms / 1_000, key=itemgetter(1)))
+    return float(samples[after][3] - samples[before][3])
 
 
 def _dial_also(path: Path, trap_url: str) -> None:

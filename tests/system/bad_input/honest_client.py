@@ -10,7 +10,7 @@ delays.
 The program writes one JSON array per line, and ends when its standard input is closed:
 
     [kind, due time by CLOCK_MONOTONIC, latency in ms, error or "", number of the client]
-    ["memory", CLOCK_MONOTONIC, {process: RssAnon in KiB}]
+    ["memory", CLOCK_MONOTONIC, {process: RssAnon in KiB}, sum of their `queued_ms`]
 """
 
 from __future__ import annotations
@@ -42,6 +42,14 @@ def rss_anon_kib(process_id: int) -> int:
         return 0
     found = re.search(r"^RssAnon:\s+(\d+) kB$", status, re.MULTILINE)
     return int(found.group(1)) if found else 0
+
+
+def queued_ms(process_id: int) -> float:
+    """Return for how long a process has waited for a processor, or 0 if that is unknown."""
+    try:
+        return int(Path(f"/proc/{process_id}/schedstat").read_bytes().split()[1]) / 1e6
+    except OSError:
+        return 0
 
 
 class Connection:
@@ -172,7 +180,8 @@ def main() -> None:
     threading.Thread(target=lambda: (sys.stdin.read(), os._exit(0)), daemon=True).start()
     while True:
         memory = {name: rss_anon_kib(process_id) for name, process_id in place["processes"].items()}
-        record.write("memory", time.monotonic(), memory)
+        queued = sum(map(queued_ms, place["processes"].values()))
+        record.write("memory", time.monotonic(), memory, queued)
         time.sleep(MEMORY_S)
 
 
