@@ -1,6 +1,7 @@
 """Connections from any program to the mesh port: none of them ends the listener or keeps memory."""
 
 import json
+import os
 import socket
 import ssl
 import struct
@@ -16,15 +17,17 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
-from kvp2p.net.link_security import EdgeHandover
+from kvp2p.net.link_security import EdgeHandover, secure_outgoing
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog
 from kvp2p.net.tcp import TcpStream
-from kvp2p.net.tls.contexts import edge_client_context
+from kvp2p.net.tls.contexts import edge_client_context, joining_context
 from kvp2p.net.websocket_transport import upgrade_server
 from tests.net.hosts import CLUSTER, DATA_URL, KEY, Node, node_id, numbered, running, until
+from tests.net.test_joining import Security
+from tests.net.tls.connections import contexts
 
 HASTY = MeshSettings(
     ping_interval_ms=100,
@@ -33,6 +36,7 @@ HASTY = MeshSettings(
     backoff_ms_min=10,
     backoff_ms_max=20,
 )
+PATIENT = MeshSettings(handshake_timeout_ms=600_000)  # a test fails if the node waits for this
 UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -58,7 +62,7 @@ def reset(stream: trio.SocketStream | TcpStream) -> None:
     stream.socket.close()
 
 
-async def ended(stream: trio.SocketStream) -> bytes:
+async def ended(stream: trio.abc.ReceiveStream) -> bytes:
     """Read until the remote end closes the connection. Return what it has sent."""
     received = b""
     with trio.fail_after(5):
@@ -140,7 +144,7 @@ async def test_http_client_is_told_where_the_data_port_is(body_bytes: int) -> No
 
 
 async def test_number_of_unauthenticated_connections_is_limited() -> None:
-    a, b = Node("a", settings=MeshSettings()), Node("b", settings=HASTY)
+    a, b = Node("a", settings=PATIENT), Node("b", settings=HASTY)
     async with running(a, b):
         waiting = [
             await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
@@ -154,6 +158,29 @@ async def test_number_of_unauthenticated_connections_is_limited() -> None:
             await stream.aclose()
         b.mesh.connect(a.id, a.url)
         await a.host.until_up(b.id)
+
+
+async def test_garbage_in_tls_ends_the_connection_before_its_timeout() -> None:
+    sent = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        joining_context().wrap_bio(ssl.MemoryBIO(), sent).do_handshake()
+    hello = sent.read()
+    a = Node("a", settings=PATIENT, security=Security())
+    async with running(a):
+        for data in (hello + bytes(1_000), hello * 2, hello[:5] + b"\xff" * len(hello)):
+            async with await trio.open_tcp_stream("127.0.0.1", a.mesh.port) as plain:
+                await plain.send_all(data)
+                await ended(plain)
+        for context in (joining_context(), contexts(node_id("b"))[1]):
+            for is_encrypted in (False, True):
+                plain = await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
+                async with await secure_outgoing(plain, context) as stream:
+                    assert isinstance(stream, TcpStream)
+                    if is_encrypted:
+                        await stream.send_all(b"\x00garbage" * 100)
+                    else:  # write past the TLS library, into the same connection
+                        os.write(stream.socket.fileno(), b"\x00garbage" * 100)
+                    await ended(stream)
 
 
 async def test_edge_is_handed_over_unread_also_if_its_hello_comes_in_pieces() -> None:
@@ -177,8 +204,7 @@ async def test_edge_is_handed_over_unread_also_if_its_hello_comes_in_pieces() ->
 async def test_silent_connections_make_room_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.net.members.mesh.SILENT_CONNECTIONS_MAX", 1)
     with closing(EdgeHandover()) as edges:
-        patient = MeshSettings(handshake_timeout_ms=60_000)
-        a, b = Node("a", settings=patient, edges=edges), Node("b", settings=HASTY)
+        a, b = Node("a", settings=PATIENT, edges=edges), Node("b", settings=HASTY)
         async with running(a, b), await trio.open_tcp_stream("127.0.0.1", a.mesh.port) as silent:
             await until(lambda: a.mesh._silent)
             b.mesh.connect(a.id, a.url)

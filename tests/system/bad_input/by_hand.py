@@ -31,14 +31,14 @@ from kvp2p.net.members.flow_control import FragmentJoiner
 from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import joining_context
-from tests.system.bad_input.cluster import LINK_TIMEOUT_S, Cluster
+from tests.system.bad_input.cluster import Cluster
 from tests.waiting import until
 
 UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
 )
-ENDS_WITHIN_S = 3 * LINK_TIMEOUT_S
+ENDS_WITHIN_S = 25.0  # only a node that hangs needs this long
 MESSAGE_BYTES_MAX = 1 << 24  # the longest message that this client accepts
 PROOF, REFUSE, REFUSE_VERSION, REFUSE_COPY = 2, 4, 13, 14  # kinds of messages of a handshake
 AnyMessage = TypeVar("AnyMessage")

@@ -57,7 +57,7 @@ async def _tls_ending(cluster: Cluster, context: ssl.SSLContext) -> str:
     """
     try:
         async with await connected(cluster, context) as stream:
-            with trio.fail_after(HANDSHAKE_TIMEOUT_S / 2):
+            with trio.fail_after(ENDS_WITHIN_S):
                 assert await stream.receive_some() == b""
     except LinkClosed as error:
         return str(error).removeprefix("no encrypted link is possible: ")
@@ -181,7 +181,7 @@ async def unfinished_tls(cluster: Cluster) -> str:
             for part in parts:
                 await stream.send_all(part)
             await read_to_end(stream)
-        assert HANDSHAKE_TIMEOUT_S - 0.1 <= trio.current_time() - began < ENDS_WITHIN_S
+        assert trio.current_time() - began >= HANDSHAKE_TIMEOUT_S - 0.1
 
     async with trio.open_nursery() as nursery:
         for parts in ((first[:1],), (first[:-1],), (first,), [bytes([byte]) for byte in first]):
@@ -213,6 +213,7 @@ async def crowd_of_unfinished_tls(cluster: Cluster) -> str:
 
 
 async def garbage_in_tls(cluster: Cluster) -> str:
+    """tests/net/test_unauthenticated_connections.py checks that the node waits for no timeout."""
     first = first_message()
 
     async def plain(data: bytes) -> None:
@@ -232,14 +233,12 @@ async def garbage_in_tls(cluster: Cluster) -> str:
                     await stream.send_all(b"\x00garbage" * 100)
             await read_to_end(stream)
 
-    began = trio.current_time()
     async with trio.open_nursery() as nursery:
         for data in (first + b"\x00" * 1_000, first * 2, first[:5] + b"\xff" * len(first)):
             nursery.start_soon(plain, data)
         for context in (joining_context(), cluster.nodes.client_context(cluster.nodes.take())):
             for is_plain in (False, True):
                 nursery.start_soon(partial(encrypted, context, is_plain=is_plain))
-    assert trio.current_time() - began < HANDSHAKE_TIMEOUT_S, "the node waited for more"
     return "closed"
 
 

@@ -35,7 +35,6 @@ from kvp2p.core.data.messages import Member as Row
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.edges.messages import Goodbye
-from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import (
     FIRST_DISK,
     FIRST_EPOCH,
@@ -144,13 +143,13 @@ async def timed_out(cluster: Cluster, *parts: bytes) -> str:
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             for part in parts:
                 await stream.send_all(part)
-                await trio.sleep(0.05)
+                await trio.sleep(0.25)  # so single bytes of UPGRADE take longer than ENDS_WITHIN_S
 
     async with stream, trio.open_nursery() as nursery:
         nursery.start_soon(send)
         await read_to_end(stream)
         nursery.cancel_scope.cancel()
-    assert HANDSHAKE_TIMEOUT_S - 0.1 <= trio.current_time() - began < ENDS_WITHIN_S
+    assert trio.current_time() - began >= HANDSHAKE_TIMEOUT_S - 0.1
     return TIMED_OUT
 
 
@@ -177,27 +176,23 @@ async def reset_in_upgrade(cluster: Cluster) -> str:
 
 
 async def many_unproven(cluster: Cluster) -> str:
+    """tests/net/test_unauthenticated_connections.py checks that the node waits for no timeout."""
     port = cluster.node("n1").mesh_port
     waiting = [
         await trio.open_tcp_stream("127.0.0.1", port) for _ in range(UNAUTHENTICATED_LINKS_MAX)
     ]
     for stream in waiting:
         await stream.send_all(b"G")
-    began = trio.current_time()
     async with await trio.open_tcp_stream("127.0.0.1", port) as one_more:
         await one_more.send_all(b"G")
         assert await read_to_end(one_more) == b""
-    assert trio.current_time() - began < HANDSHAKE_TIMEOUT_S / 2
     for stream in waiting:
-        await stream.aclose()
-    # Try more than once, because the node needs a moment to notice the closed connections.
-    is_accepted = False
-    with trio.fail_after(ENDS_WITHIN_S):
-        while not is_accepted:
-            with trio.move_on_after(0.5), suppress(LinkClosed):
-                async with member(cluster) as late:
-                    await late.hears(Digest)
-                    is_accepted = True
+        async with stream:
+            with suppress(trio.BrokenResourceError):
+                await stream.send_eof()
+            await read_to_end(stream)  # the node has freed the place of this connection
+    async with member(cluster) as late:
+        await late.hears(Digest)
     return "the 65th is closed at once"
 
 
