@@ -26,6 +26,8 @@ import structlog
 import trio
 from hypothesis import is_hypothesis_test, settings
 
+from tests import node_logs
+from tests.processor_time import ProcessorTime
 from tests.scheduling import OwnSessions, SharedClusterScheduling, group_of
 from tests.stall_free_clock import stall_free_clock
 from tests.store.disk_shim import compile_shim
@@ -34,9 +36,6 @@ if TYPE_CHECKING:
     from xdist.remote import Producer
 
 DEADLINE_S = 60  # the slowest test without its own deadline takes a tenth of this
-# The path of a unix socket has at most 107 bytes (unix(7)). So the path of a test directory must
-# leave room for the names of a node's sockets.
-SHORT_PATH_BYTES_MAX = 60
 # The longest groups. They mostly wait, so they should run while other processes compute.
 RUN_FIRST = (
     "tests/test_static_checks.py",
@@ -51,6 +50,7 @@ STALL_FREE = (
     "tests/client/",
     "tests/net/",
     "tests/scripts/test_outcome_client.py",
+    "tests/scripts/test_pipelining.py",
     "tests/http/gateway/",
     "tests/system/cluster/test_fault_proxy.py",
 )
@@ -88,9 +88,10 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> SharedC
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(OwnSessions())
-    # Let Hypothesis try fewer examples for each property when the long tests are left out.
-    if "not long" in config.option.markexpr:
+    for plugin in (OwnSessions(), node_logs, ProcessorTime()):
+        config.pluginmanager.register(plugin)
+    # Let Hypothesis try fewer examples for each property, unless all tests run.
+    if "not exhaustive" in config.option.markexpr:
         settings.load_profile("quick")
 
 
@@ -196,10 +197,7 @@ def restored_signal_handlers() -> Iterator[None]:
 @pytest.fixture
 def short_tmp_path() -> Iterator[Path]:
     """Return an empty directory whose path is short enough for the unix sockets of a node."""
-    parent = tempfile.gettempdir()
-    if len(os.fsencode(parent)) > SHORT_PATH_BYTES_MAX - len("/kvp2p-12345678"):
-        parent = "/tmp"  # noqa: S108  mkdtemp makes the name unguessable
-    path = Path(tempfile.mkdtemp(prefix="kvp2p-", dir=parent))
+    path = Path(tempfile.mkdtemp(prefix="kvp2p-"))  # see `node_logs.own_temporary_folder`
     yield path
     shutil.rmtree(path)
 

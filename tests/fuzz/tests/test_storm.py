@@ -19,7 +19,7 @@ SECONDS = 1.5
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     """Run a cluster in a directory with a short path, which the unix sockets of the nodes need."""
-    directory = Path(tempfile.mkdtemp(prefix="kvp2p-", dir="/tmp")).resolve()
+    directory = Path(tempfile.mkdtemp(prefix="kvp2p-")).resolve()
     try:
         with running_cluster(directory) as made:
             yield made

@@ -13,7 +13,7 @@ from tests.system.bad_input.cluster import Cluster, running_cluster
 @pytest.fixture(scope="package")
 def bad_input_cluster() -> Iterator[Cluster]:
     """Run the cluster in a directory whose path is short enough for unix sockets."""
-    directory = Path(tempfile.mkdtemp(prefix="kvp2p-", dir="/tmp")).resolve()
+    directory = Path(tempfile.mkdtemp(prefix="kvp2p-")).resolve()
     try:
         with running_cluster(directory) as cluster:
             yield cluster
