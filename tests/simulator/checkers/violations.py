@@ -42,6 +42,11 @@ def worst_first(violations: Iterable[Violation]) -> tuple[Violation, ...]:
     return tuple(sorted(violations, key=lambda violation: list(Verdict).index(violation.verdict)))
 
 
+def worst_verdict(violations: Iterable[Violation]) -> Verdict | None:
+    """Return the verdict of a run, or None if it has no violation."""
+    return next((violation.verdict for violation in worst_first(violations)), None)
+
+
 def states_of(history: Sequence[Record]) -> list[StoreState]:
     """Return the states of all stores at the end of the run."""
     return [record for record in history if isinstance(record, StoreState)]

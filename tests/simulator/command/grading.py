@@ -2,7 +2,7 @@
 it.
 
 Keeps true: the program looks for each bug in all given ranges of seeds. If most ranges do not show
-the bug, it counts as not found, and the exit status is 1.
+the bug with its right verdict, it counts as not found, and the exit status is 1.
 """
 
 from __future__ import annotations
@@ -14,8 +14,14 @@ from multiprocessing import get_context
 from statistics import median
 
 from tests.simulator.checkers import CHECKERS, check
+from tests.simulator.checkers.violations import worst_verdict
 from tests.simulator.command.run_seeds import run_seed
-from tests.simulator.simulation import Report
+from tests.simulator.history import Record
+from tests.simulator.planted_bugs import needs_of, verdict_of
+from tests.simulator.run_plan import draw_plan
+from tests.simulator.seeds import Seeds
+from tests.simulator.simulation import Report, Simulation
+from tests.simulator.verdicts import Verdict
 
 GRADE_SEEDS = 50  # the length of a range; a bug that needs more seeds counts as not found
 RANGE_STEP = 1_000  # between the first seeds of two successive ranges
@@ -34,28 +40,42 @@ class Found:
     finders: tuple[str, ...]
 
 
-def finders_of(report: Report) -> tuple[str, ...]:
-    """Return the claims of the violations that only the simulation itself reported, then the names
-    of the checkers that reject the history of the run.
+def finders_of(report: Report, verdict: Verdict) -> tuple[str, ...]:
+    """Return who has given a run this verdict: the claims of the violations that only the
+    simulation itself reported, then the names of the checkers.
     """
     found = check(report.history)
-    others = {violation.claim for violation in report.violations if violation not in found}
-    return (
-        *sorted(others),
-        *(
-            checker.__name__
-            for checker in CHECKERS
-            if next(checker(report.history), None) is not None
-        ),
+    others = {
+        violation.claim
+        for violation in report.violations
+        if violation.verdict is verdict and violation not in found
+    }
+    return (*sorted(others), *checkers_with(report.history, verdict))
+
+
+def checkers_with(history: Sequence[Record], verdict: Verdict) -> tuple[str, ...]:
+    """Return the names of the checkers that give a history this verdict."""
+    return tuple(
+        checker.__name__
+        for checker in CHECKERS
+        if any(violation.verdict is verdict for violation in checker(history))
     )
 
 
 def find(name: str, seeds: Iterable[int]) -> Found:
-    """Run seeds with a planted bug until one run shows a violation."""
+    """Run seeds with a planted bug until one run gets the verdict of that bug."""
+    verdict = verdict_of(name)
     for tried, seed in enumerate(seeds, 1):
         report = run_seed(seed, name)
-        if report.violations:
-            return Found(name, seed, tried, report.violations[0].claim, finders_of(report))
+        violations = report.violations
+        if worst_verdict(violations) is Verdict.SLOW is verdict:
+            # A run can miss a time without any bug.
+            plan = draw_plan(Seeds(seed), needs_of(name))
+            anyway = {found.subject for found in Simulation(seed, plan=plan).run().violations}
+            violations = tuple(found for found in violations if found.subject not in anyway)
+        if worst_verdict(violations) is verdict:
+            claim = f"{verdict} {violations[0].claim}"
+            return Found(name, seed, tried, claim, finders_of(report, verdict))
     return Found(name, 0, 0, "", ())
 
 

@@ -20,21 +20,22 @@ from tests.simulator.faults.nemesis import Nemesis
 from tests.simulator.world.host import Host
 
 _LASTS_S: Final = 12.0
+_THIN_S: Final = 18.0  # a `status` that counts on such a node for so long is unsafe
 
 
 def thin_links(nemesis: Nemesis, random: Random) -> None:
     """Let chunks reach some nodes very slowly. Other messages overtake them, as on real links."""
     hosts = nemesis.cluster.hosts
-    _slow_chunks(nemesis, random, random.sample(hosts, random.randint(1, len(hosts) - 1)))
-    nemesis.after(_LASTS_S, lambda: nemesis.count_effect("thin_links"))
+    _slow_chunks(nemesis, random, random.sample(hosts, random.randint(1, len(hosts) - 1)), _THIN_S)
+    nemesis.after(_THIN_S, lambda: nemesis.count_effect("thin_links"))
 
 
-def _slow_chunks(nemesis: Nemesis, random: Random, victims: list[Host]) -> None:
+def _slow_chunks(nemesis: Nemesis, random: Random, victims: list[Host], seconds: float) -> None:
     cluster, network = nemesis.cluster, nemesis.cluster.network
     directions = [(host.node, victim.node) for host in cluster.hosts for victim in victims]
     cluster.note(f"chunks reach {' '.join(victim.name for victim in victims)} slowly")
     network.slow(directions, random.choice((200.0, 2_000.0, 2_000.0)), [Lane.CHUNKS])
-    nemesis.repair_after(_LASTS_S, lambda: network.slow(directions, 0.0, [Lane.CHUNKS]))
+    nemesis.repair_after(seconds, lambda: network.slow(directions, 0.0, [Lane.CHUNKS]))
     _write_large_value(nemesis, random)
 
 
@@ -67,7 +68,7 @@ def change_voters(nemesis: Nemesis, random: Random) -> None:
         if leader is not None and not nemesis.is_stopped and random.random() < 0.8:
             voters = {voter.node for voter_ids in cluster.voters_of(leader) for voter in voter_ids}
             others = [host for host in cluster.hosts if host.node not in voters]
-            _slow_chunks(nemesis, random, others)
+            _slow_chunks(nemesis, random, others, _LASTS_S)
 
     def change() -> None:
         able = [host for host in cluster.hosts if host.node not in cluster.network.lines]

@@ -35,6 +35,7 @@ from tests.simulator.planted_bugs import (
     watch_bugs,
 )
 from tests.simulator.planted_bugs.store_rules import host_with_rules
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.host import Host
 
 PLANTED_BUGS: dict[str, type[Host]] = {
@@ -174,6 +175,22 @@ ALL_PLANTED_BUGS: dict[str, type] = {
     **PLANTED_BUCKET_BUGS,
     **PLANTED_BACKUP_BUGS,
 }
+
+# All other bugs are unsafe.
+_MILDER_VERDICTS: dict[str, Verdict] = {
+    "waiting reader never woken": Verdict.STUCK,
+    "ended upload keeps its chunks": Verdict.STUCK,
+    "tombstones never purged": Verdict.STUCK,
+    "arriving bytes are no progress": Verdict.SLOW,
+    "edge ignores arriving bytes": Verdict.SLOW,
+    "transit member pushes nothing": Verdict.SLOW,
+    "voter added before it can ack": Verdict.SLOW,
+}
+
+
+def verdict_of(name: str) -> Verdict:
+    """Return the worst verdict that a run with this bug must get."""
+    return _MILDER_VERDICTS.get(name, Verdict.UNSAFE)
 
 
 def needs_of(name: str) -> list[str]:

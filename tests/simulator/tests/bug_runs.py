@@ -7,13 +7,16 @@ from dataclasses import replace
 from typing import Any
 
 from kvp2p.core.member.settings import ReplicaSettings
+from tests.simulator.checkers.violations import worst_verdict
 from tests.simulator.clients.client_habits import HABITS
 from tests.simulator.clients.workload import WorkloadPlan
 from tests.simulator.faults.all_faults import SCENARIOS
 from tests.simulator.faults.nemesis import FaultPlan
 from tests.simulator.faults.scenarios.scenario_plan import adapt_plan
+from tests.simulator.planted_bugs import verdict_of
 from tests.simulator.run_plan import RunPlan, draw_plan, plan_with
 from tests.simulator.seeds import Seeds
+from tests.simulator.simulation import Report
 from tests.simulator.world.cluster import ClusterPlan
 from tests.simulator.world.network_links import NetworkProfile
 
@@ -53,6 +56,18 @@ def needs(*names: str, **cluster: Any) -> RunPlan:
 def with_clients(plan: RunPlan, **workload: Any) -> RunPlan:
     """Return a plan with other settings of its clients."""
     return replace(plan, workload=replace(plan.workload, **workload))
+
+
+def shows_bug(report: Report, name: str, claim: str) -> bool:
+    """Return whether a run has the verdict of a planted bug, for the claim that the bug breaks."""
+    verdict = verdict_of(name)
+    claims = {violation.claim for violation in report.violations if violation.verdict is verdict}
+    return worst_verdict(report.violations) is verdict and claim in claims
+
+
+def claim_of(bug: type) -> str:
+    """Return the claim at the end of a planted bug's docstring."""
+    return (bug.__doc__ or "").rpartition("[")[2].removesuffix("].")
 
 
 def short_seeds(nodes: int) -> Iterator[int]:

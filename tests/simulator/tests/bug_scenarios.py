@@ -107,7 +107,7 @@ def _want_three_voters(sim: SimulatedCluster, thin_links: int) -> SimulatedClust
     sim.write(leader, Put(NAMESPACE, b"large", Random(1).randbytes(20_000), is_chunked=True))
     sim.run(1)
     sim.write(leader, Put(SYSTEM_NAMESPACE, SETTINGS_KEY, encode_settings(ClusterSettings(3))))
-    sim.run(10)
+    sim.run(20)
     monitor.stop()
     cluster.network.slow(directions, 0.0)
     return sim

@@ -16,6 +16,7 @@ from tests.simulator.features.archive.weather import weather_kinds
 from tests.simulator.planted_bugs import PLANTED_ARCHIVE_BUGS
 from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Part, Report, Simulation
+from tests.simulator.tests.bug_runs import claim_of, shows_bug
 from tests.simulator.world.cluster import ClusterPlan
 
 pytestmark = pytest.mark.slow
@@ -51,7 +52,4 @@ def test_faults_of_the_bucket_leave_no_gap_and_no_wrong_restore() -> None:
 @pytest.mark.parametrize("name", PLANTED_ARCHIVE_BUGS)
 def test_planted_bug_of_the_archive_breaks_its_promise(name: str) -> None:
     bug = PLANTED_ARCHIVE_BUGS[name]
-    claims = (
-        violation.claim for seed in range(20) for violation in short_run(seed, bug).violations
-    )
-    assert any((bug.__doc__ or "").endswith(f"[{claim}].") for claim in claims)
+    assert any(shows_bug(short_run(seed, bug), name, claim_of(bug)) for seed in range(20))

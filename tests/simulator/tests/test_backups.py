@@ -10,6 +10,7 @@ from tests.simulator.features.copies import backups
 from tests.simulator.planted_bugs import PLANTED_BACKUP_BUGS
 from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Simulation
+from tests.simulator.tests.bug_runs import shows_bug
 from tests.simulator.world.cluster import ClusterPlan
 
 pytestmark = pytest.mark.long
@@ -27,8 +28,8 @@ def test_backup_that_a_planted_bug_accepts_is_wrong_and_is_refused_without_it(
     plan = RunPlan(CLUSTER, clients, (FaultPlan("join", 4.0),), 8.0, ("backups",))
     bug = PLANTED_BACKUP_BUGS[name]
     reports = (Simulation(seed, plan=plan, host_type=bug).run() for seed in range(20))
-    failed = next(report for report in reports if report.violations)
-    assert {violation.claim for violation in failed.violations} == {"C9"}
+    failed = next(report for report in reports if shows_bug(report, name, "C9"))
+    assert {violation.claim for violation in failed.failures} == {"C9"}
     sound = Simulation(failed.seed, plan=plan).run()
     assert sound.violations == ()
     assert min(sound.features["backups"][what] for what in ("made", "refused")) > 0

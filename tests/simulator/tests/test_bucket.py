@@ -11,6 +11,7 @@ from tests.simulator.features.bucket.hosts import KeeperHost
 from tests.simulator.planted_bugs import PLANTED_BUCKET_BUGS
 from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Report, Simulation
+from tests.simulator.tests.bug_runs import claim_of, shows_bug
 from tests.simulator.world.cluster import ClusterPlan
 
 pytestmark = pytest.mark.slow
@@ -46,9 +47,4 @@ def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() 
 def test_planted_bug_of_the_bucket_breaks_its_promise(name: str) -> None:
     bug = PLANTED_BUCKET_BUGS[name]
     fault = FAULT_OF_BUG.get(name, "calm")
-    claims = (
-        violation.claim
-        for seed in range(30)
-        for violation in short_run(seed, bug, fault).violations
-    )
-    assert any((bug.__doc__ or "").endswith(f"[{claim}].") for claim in claims)
+    assert any(shows_bug(short_run(seed, bug, fault), name, claim_of(bug)) for seed in range(30))

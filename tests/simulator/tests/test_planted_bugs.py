@@ -1,4 +1,4 @@
-"""Each planted bug has a seed or a scenario in which the right checker finds it."""
+"""Each planted bug has a seed or a scenario in which the right checker gives the right verdict."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 
 from kvp2p.core.state.batches import Batch
 from tests.simulator import simulation as simulation_module
-from tests.simulator.checkers import CHECKERS
-from tests.simulator.command.grading import finders_of
+from tests.simulator.checkers.violations import worst_verdict
+from tests.simulator.command.grading import checkers_with, finders_of
 from tests.simulator.faults.nemesis import FaultPlan
 from tests.simulator.planted_bugs import (
     PLANTED_ARCHIVE_BUGS,
@@ -21,12 +21,14 @@ from tests.simulator.planted_bugs import (
     PLANTED_BUCKET_BUGS,
     PLANTED_BUGS,
     PLANTED_EDGE_BUGS,
+    verdict_of,
 )
 from tests.simulator.run_plan import RunPlan, fit_to_thin_line
 from tests.simulator.simulation import Simulation
 from tests.simulator.tests import bug_scenarios as scenarios
-from tests.simulator.tests.bug_runs import needs, with_clients
+from tests.simulator.tests.bug_runs import needs, shows_bug, with_clients
 from tests.simulator.tests.edge_runs import BUG_RUNS, short_run
+from tests.simulator.verdicts import Verdict
 from tests.simulator.world.host import Host
 from tests.simulator.world.network_links import NetworkProfile
 
@@ -119,10 +121,10 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     "watch reports expiries early": (EXPIRY, "check_watched_expiries_are_on_time", ALONE),
     "watch repeats its events": (CALM, "check_watched_versions_rise", AMONG_OTHERS),
     "watch splits an atomic write": (CALM, "check_atomic_writes_are_one_group", ALONE),
-    "watch always resets": (needs(nodes=1), "check_run_exercised_enough", ALONE),
+    "watch always resets": (needs(nodes=1), "check_no_alarm", ALONE),
     "entry cut inside an atomic write": (CALM, "check_no_alarm", ALONE),
     "expiry by the node's own clock": (
-        with_clients(needs(drifts_ppm=(0, -50_000)), expiry_share=0.01),
+        with_clients(needs(drifts_ppm=(0, -200_000)), expiry_share=0.01),
         "check_leader_clock_estimates",
         ALONE,
     ),
@@ -239,7 +241,7 @@ def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
 def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
     kinds, claim = BUG_RUNS[name]
     runs = (short_run(seed, kinds, PLANTED_EDGE_BUGS[name]) for seed in range(10))
-    assert any(violation.claim == claim for run in runs for violation in run.violations)
+    assert any(shows_bug(run, name, claim) for run in runs)
 
 
 @pytest.mark.slow
@@ -248,8 +250,10 @@ def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
 def test_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
     plan, checker, is_alone = SEEDS[name]
     for seed in range(TRIES):
-        finders = finders_of(Simulation(seed, plan=plan, host_type=PLANTED_BUGS[name]).run())
+        report = Simulation(seed, plan=plan, host_type=PLANTED_BUGS[name]).run()
+        finders = finders_of(report, verdict_of(name))
         if is_found(finders, checker, is_alone=is_alone):
+            assert worst_verdict(report.violations) is verdict_of(name)
             record_property("planted bug", f"{name}: found by seed {seed}, by {', '.join(finders)}")
             assert is_good_without_a_bug(seed, plan)
             return
@@ -267,10 +271,8 @@ def test_scenario_breaks_a_promise_only_with_its_bug(name: str) -> None:
     scenario, checker, is_alone = SCENARIOS[name]
     assert scenario(Host).violations() == []
     sim = scenario(PLANTED_BUGS[name])
-    assert sim.violations()
-    finders = tuple(
-        candidate.__name__ for candidate in CHECKERS if any(candidate(sim.cluster.history))
-    )
+    assert worst_verdict(sim.violations()) is verdict_of(name)
+    finders = checkers_with(sim.cluster.history, verdict_of(name))
     assert is_found(finders, checker, is_alone=is_alone), finders
 
 
@@ -296,9 +298,9 @@ def test_only_the_coverage_check_finds_a_fault_without_effect(
 ) -> None:
     monkeypatch.setattr(simulation_module, "SAFETY_S_MAX", 20.0)
     plan = needs("disk_full", nodes=1)
-    assert finders_of(Simulation(2, plan=plan, host_type=NeverFull).run()) == (
-        "check_run_exercised_enough",
-    )
+    report = Simulation(2, plan=plan, host_type=NeverFull).run()
+    assert worst_verdict(report.violations) is Verdict.IDLE
+    assert finders_of(report, Verdict.IDLE) == ("check_run_exercised_enough",)
 
 
 def test_every_planted_bug_is_documented() -> None:
@@ -309,11 +311,11 @@ def test_every_planted_bug_is_documented() -> None:
         _, checker, is_alone = SEEDS[name] if name in SEEDS else SCENARIOS[name]
         run, alone = "seed" if name in SEEDS else "scenario", "yes" if is_alone else "no"
         finder = checker.removeprefix("check_").replace("_", " ")
-        rows.append(f"| {name} | {summary} | {run} | {finder} | {alone} |")
+        rows.append(f"| {name} | {summary} | {verdict_of(name)} | {run} | {finder} | {alone} |")
     for name, bug in PLANTED_EDGE_BUGS.items():
         summary = (bug.__doc__ or "").splitlines()[0]
         assert summary.endswith(f"[{BUG_RUNS[name][1]}].")
-        rows.append(f"| {name} | {summary} | scenario | no alarm | no |")
+        rows.append(f"| {name} | {summary} | {verdict_of(name)} | scenario | no alarm | no |")
     for name, host in (PLANTED_ARCHIVE_BUGS | PLANTED_BUCKET_BUGS | PLANTED_BACKUP_BUGS).items():
-        rows.append(f"| {name} | {host.__doc__} | scenario | no alarm | no |")
+        rows.append(f"| {name} | {host.__doc__} | {verdict_of(name)} | scenario | no alarm | no |")
     assert [line for line in DESIGN.read_text().splitlines() if line.startswith("|")][2:] == rows
