@@ -1,6 +1,6 @@
 """Machines that get new addresses. Each machine is a network namespace, and uses the default ports.
 
-The tests run in order, on one cluster. They need `ip`, `unshare` and `nsenter`, but no privilege.
+The test needs `ip`, `unshare` and `nsenter`, but no privilege.
 """
 
 import json
@@ -123,7 +123,7 @@ class Machine:
         )
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Machine]]:
     """Run three nodes, which are set up as in docs/guides/run/members.md."""
     folder = tmp_path_factory.mktemp("moving")
@@ -156,7 +156,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Machine]
         yield made
 
 
-def test_joined_node_starts_at_a_new_address_and_commands_need_no_url(
+def check_joined_node_starts_at_a_new_address_and_commands_need_no_url(
     machines: list[Machine],
 ) -> None:
     _, n2, _ = machines
@@ -168,7 +168,7 @@ def test_joined_node_starts_at_a_new_address_and_commands_need_no_url(
     assert "All 3 members answer." in n2.run(*KVP2P, "status").stderr, "without a CA file"
 
 
-def test_joined_node_serves_reads_without_a_network_and_follows_its_address(
+def check_joined_node_serves_reads_without_a_network_and_follows_its_address(
     machines: list[Machine],
 ) -> None:
     n1, _, n3 = machines
@@ -182,7 +182,7 @@ def test_joined_node_serves_reads_without_a_network_and_follows_its_address(
         n1.wait_until_well(address)
 
 
-def test_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -> None:
+def check_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -> None:
     n1, *others = machines
     settings = code_blocks(
         ROOT / "kvp2p/docs/guides/run/maintenance.md", "Change addresses", "toml"
@@ -209,3 +209,11 @@ def test_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -
     n1.wait_until_well("10.1.0.1", "10.1.0.2", "10.1.0.3")
     n1.wait_for("/admin/v1/status", '"epoch":"00000000"', '"moved_from":""')
     assert '"10.1.0.1:8789/' in n1.ask("POST /admin/v1/join-tokens")
+
+
+def test_single_nodes_and_then_the_whole_cluster_move_to_new_addresses(
+    machines: list[Machine],
+) -> None:
+    check_joined_node_starts_at_a_new_address_and_commands_need_no_url(machines)
+    check_joined_node_serves_reads_without_a_network_and_follows_its_address(machines)
+    check_cluster_moves_to_new_addresses_as_documented(machines)

@@ -1,7 +1,4 @@
-"""`kvp2p cluster finalize` on real nodes, with a release that differs only in its versions.
-
-The tests run in order, on one cluster.
-"""
+"""`kvp2p cluster finalize` on real nodes, with a release that differs only in its versions."""
 
 import json
 import os
@@ -29,7 +26,7 @@ version.CLUSTER_VERSIONS = version.CLUSTER_VERSIONS._replace(newest={NEW})
 Upgrade = Callable[[str], None]
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster() -> Iterator[Cluster]:
     settings = {"mesh.backoff_ms_max": 500, "replication.first_contact_ms": 500}
     with running_cluster(settings=dict(settings)) as cluster:
@@ -55,12 +52,12 @@ def versions(cluster: Cluster) -> set[float]:
     return {cluster.metric(name, "kvp2p_node_cluster_version") for name in ("n1", "n2", "n3")}
 
 
-def test_finalize_changes_nothing_without_an_upgrade(cluster: Cluster) -> None:
+def check_finalize_changes_nothing_without_an_upgrade(cluster: Cluster) -> None:
     assert "Nothing was changed" in cluster.kvp2p("cluster", "finalize")
     assert f"is {__version__}, and the cluster version is {OLD}." in remarks(cluster, "n1")
 
 
-def test_finalize_is_refused_until_all_members_answer_with_the_new_release(
+def check_finalize_is_refused_until_all_members_answer_with_the_new_release(
     cluster: Cluster, upgrade: Upgrade
 ) -> None:
     upgrade("n1")
@@ -78,13 +75,13 @@ def test_finalize_is_refused_until_all_members_answer_with_the_new_release(
     assert versions(cluster) == {OLD}
 
 
-def test_finalize_raises_the_version_of_all_members(cluster: Cluster) -> None:
+def check_finalize_raises_the_version_of_all_members(cluster: Cluster) -> None:
     result = json.loads(cluster.printed_by("--json", "cluster", "finalize", "--yes"))
     assert (result["previous_cluster_version"], result["cluster_version"]) == (OLD, NEW)
     wait_until(lambda: versions(cluster) == {NEW})
 
 
-def test_member_with_old_release_and_old_data_is_not_ready_and_names_both_versions(
+def check_member_with_old_release_and_old_data_is_not_ready_and_names_both_versions(
     cluster: Cluster,
 ) -> None:
     stop_node(cluster.node("n3"))
@@ -115,3 +112,12 @@ def test_member_with_old_release_and_old_data_is_not_ready_and_names_both_versio
         answer = document(cluster, name, "/readyz")
         assert answer["code"] == 200
         assert f"the nodes with cluster version {other}:" in answer["reason"]
+
+
+def test_finalize_needs_all_members_upgraded_and_then_shuts_out_the_old_release(
+    cluster: Cluster, upgrade: Upgrade
+) -> None:
+    check_finalize_changes_nothing_without_an_upgrade(cluster)
+    check_finalize_is_refused_until_all_members_answer_with_the_new_release(cluster, upgrade)
+    check_finalize_raises_the_version_of_all_members(cluster)
+    check_member_with_old_release_and_old_data_is_not_ready_and_names_both_versions(cluster)

@@ -5,8 +5,8 @@
     paris          till-3
     office         a member that does not vote, and can dial only dc3
 
-Each machine is a network namespace, and each branch has a router that masquerades. The tests run in
-order, on one cluster. They need `ip`, `nft`, `unshare` and `nsenter`, but no privilege.
+Each machine is a network namespace, and each branch has a router that masquerades. The test needs
+`ip`, `nft`, `unshare` and `nsenter`, but no privilege.
 """
 
 import json
@@ -100,7 +100,7 @@ def listed_edges(company: Company) -> dict[str, dict[str, Any]]:
     return {edge["name"]: edge for edge in found["edges"]}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
     with ExitStack() as stack:
         folder = tmp_path_factory.mktemp("shops")
@@ -149,7 +149,7 @@ def company(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Company]:
         yield company
 
 
-def test_nat_and_firewalls_block_what_they_should(company: Company) -> None:
+def check_nat_and_firewalls_block_what_they_should(company: Company) -> None:
     def reaches(name: str, address: str) -> bool:
         dial = f"exec 3<>/dev/tcp/{address}/8789"
         return company.machines[name].run("timeout", "0.5", "bash", "-c", dial).returncode == 0
@@ -160,7 +160,7 @@ def test_nat_and_firewalls_block_what_they_should(company: Company) -> None:
     wait_until(lambda: reaches("till-1", f"{INTERNET}.1"))
 
 
-def test_each_branch_writes_and_all_others_see_it(company: Company) -> None:
+def check_each_branch_writes_and_all_others_see_it(company: Company) -> None:
     machines = company.machines
     if json.loads(machines["dc3"].ask("GET /admin/v1/status"))["leader"]:
         type_in(machines["dc3"], "kvp2p leader move dc1")  # the office must not reach the leader
@@ -171,7 +171,7 @@ def test_each_branch_writes_and_all_others_see_it(company: Company) -> None:
             machine.wait_for(f"/v1/settings/{name}", f"from-{name}")
 
 
-def test_token_of_the_guide_reads_at_an_edge_which_holds_only_its_namespaces(
+def check_token_of_the_guide_reads_at_an_edge_which_holds_only_its_namespaces(
     company: Company,
 ) -> None:
     dc1, till = company.machines["dc1"], company.machines["till-2"]
@@ -181,7 +181,7 @@ def test_token_of_the_guide_reads_at_an_edge_which_holds_only_its_namespaces(
     assert "namespace_not_held" in till.ask("GET /v1/payroll/anna")
 
 
-def test_shops_go_on_when_a_router_and_a_till_get_new_addresses(company: Company) -> None:
+def check_shops_go_on_when_a_router_and_a_till_get_new_addresses(company: Company) -> None:
     machines = company.machines
     company.routers["berlin"].set_address(f"{INTERNET}.201")
     machines["till-3"].set_address(f"{LAN}.77")
@@ -192,7 +192,7 @@ def test_shops_go_on_when_a_router_and_a_till_get_new_addresses(company: Company
         write(machines[name], "settings/moved", "yes")
 
 
-def test_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> None:
+def check_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> None:
     dc1 = company.machines["dc1"]
 
     def upstreams() -> dict[str, str]:
@@ -210,7 +210,7 @@ def test_edge_list_shows_the_shops_and_status_exits_with_0(company: Company) -> 
         type_in(company.machines[name], "kvp2p status")
 
 
-def test_edge_is_changed_and_removed_as_documented(company: Company) -> None:
+def check_edge_is_changed_and_removed_as_documented(company: Company) -> None:
     dc1, till = company.machines["dc1"], company.machines["till-1"]
     _, change, remove = commands_of("Watch and change edges")
     type_in(dc1, "kvp2p site set kiosk --read settings")
@@ -222,3 +222,14 @@ def test_edge_is_changed_and_removed_as_documented(company: Company) -> None:
     type_in(dc1, f"{remove} --yes")
     till.wait_for("/readyz", "removed")
     till.wait_for("/v1/settings/theme", "light")
+
+
+def test_branches_behind_nat_read_write_move_and_are_managed_as_documented(
+    company: Company,
+) -> None:
+    check_nat_and_firewalls_block_what_they_should(company)
+    check_each_branch_writes_and_all_others_see_it(company)
+    check_token_of_the_guide_reads_at_an_edge_which_holds_only_its_namespaces(company)
+    check_shops_go_on_when_a_router_and_a_till_get_new_addresses(company)
+    check_edge_list_shows_the_shops_and_status_exits_with_0(company)
+    check_edge_is_changed_and_removed_as_documented(company)

@@ -3,7 +3,7 @@
     dc 198.51.100.1 --- router, with the proxy --- till-1 and till-2, at 192.168.1.10 and 11
 
 Each machine is a network namespace with its own /etc/hosts, and a name server that never answers.
-The tests run in order, on one cluster. They need `ip`, `unshare` and `nsenter`, but no privilege.
+The test needs `ip`, `unshare` and `nsenter`, but no privilege.
 """
 
 import json
@@ -70,7 +70,7 @@ def listens_at(machine: Machine, address: str) -> bool:
     return machine.run("bash", "-c", dial).returncode == 0
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("cut")
     with ExitStack() as stack:
@@ -105,7 +105,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         yield Shop(dc, tills, folder / "proxy.log")
 
 
-def test_tills_reach_the_member_through_the_proxy_and_each_other_directly(shop: Shop) -> None:
+def check_tills_reach_the_member_through_the_proxy_and_each_other_directly(shop: Shop) -> None:
     first, second = shop.tills
     first.wait_for("/admin/v1/status", '"neighbours":["till-2"]')
     shop.dc.ask("PUT /v1/prices/tea 1.10")
@@ -113,7 +113,7 @@ def test_tills_reach_the_member_through_the_proxy_and_each_other_directly(shop: 
     assert set(shop.proxy_log.read_text().split()) == {"dc.example:8789"}
 
 
-def test_member_whose_host_is_a_name_starts_without_a_name_server_and_before_dhcp(
+def check_member_whose_host_is_a_name_starts_without_a_name_server_and_before_dhcp(
     shop: Shop,
 ) -> None:
     dc = shop.dc
@@ -126,7 +126,7 @@ def test_member_whose_host_is_a_name_starts_without_a_name_server_and_before_dhc
     assert listens_at(dc, DC)
 
 
-def test_till_that_restarts_without_name_server_and_route_serves_its_shop(shop: Shop) -> None:
+def check_till_that_restarts_without_name_server_and_route_serves_its_shop(shop: Shop) -> None:
     till, other = shop.tills
     till.stop()
     del till.environment["HTTPS_PROXY"]
@@ -138,3 +138,9 @@ def test_till_that_restarts_without_name_server_and_route_serves_its_shop(shop: 
     till.wait_for("/v1/prices/tea", "1.10")
     till.set_address(f"{LAN}.77")
     wait_until(lambda: listens_at(other, f"{LAN}.77"))
+
+
+def test_shop_works_through_a_proxy_and_restarts_without_name_server_and_route(shop: Shop) -> None:
+    check_tills_reach_the_member_through_the_proxy_and_each_other_directly(shop)
+    check_member_whose_host_is_a_name_starts_without_a_name_server_and_before_dhcp(shop)
+    check_till_that_restarts_without_name_server_and_route_serves_its_shop(shop)
