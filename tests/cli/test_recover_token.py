@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,7 @@ from kvp2p.cli.commands.tokens import _require_node
 from kvp2p.cli.failures import Failure
 from kvp2p.runtime.ipc.messages import Hello, encode_local
 from tests.runtime.audit.logs import lines_of
+from tests.shared_cluster import SharedCluster
 from tests.system.disks.nodes import Nodes, request, running_nodes
 
 PROGRAM = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]
@@ -23,9 +24,14 @@ OTHER_USER = 65_534  # owns no files of this test
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with running_nodes(tmp_path_factory.mktemp("r"), 2) as running:
-        yield running
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[Nodes]]:
+    with closing(SharedCluster(lambda: running_nodes(tmp_path_factory.mktemp("r"), 2))) as shared:
+        yield shared
+
+
+@pytest.fixture
+def nodes(shared: SharedCluster[Nodes]) -> Nodes:
+    return shared.get()
 
 
 def recover(directory: Path, *options: str, to: str = "") -> "subprocess.CompletedProcess[str]":
@@ -62,6 +68,8 @@ def test_node_with_another_socket_version_is_named_before_any_request(short_tmp_
 
 @pytest.mark.slow
 def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
+    log = nodes.directory / "n1" / "audit.log"
+    earlier = len(lines_of(log))
     done = recover(nodes.directory / "n1")
     assert done.returncode == 0, done.stderr
     text = done.stdout.rstrip("\n")
@@ -69,8 +77,7 @@ def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
     assert request("PUT", f"{nodes.urls[0]}/v1/recovered", text).status == 201
     as_json = json.loads(recover(nodes.directory / "n1", "--json").stdout)
     assert request("GET", f"{nodes.urls[0]}/v1", as_json["token"]).status == 200
-    log = nodes.directory / "n1" / "audit.log"
-    recovered = [line for line in lines_of(log) if line["operation"] == "token.recover"]
+    recovered = [line for line in lines_of(log)[earlier:] if line["operation"] == "token.recover"]
     assert [line["outcome"] for line in recovered] == ["done", "done"]
     assert recovered[1]["subject"] == as_json["id"]
     assert text not in log.read_text()
@@ -93,7 +100,10 @@ def test_token_that_cannot_be_printed_is_revoked(nodes: Nodes) -> None:
 
 
 @pytest.mark.long
-def test_command_explains_why_it_cannot_use_a_node(nodes: Nodes, tmp_path: Path) -> None:
+def test_command_explains_why_it_cannot_use_a_node(
+    shared: SharedCluster[Nodes], tmp_path: Path
+) -> None:
+    nodes = shared.use_up()
     assert "is not the data directory of a node" in recover(tmp_path).stderr
     directory = nodes.directory / "n2"
     mode = directory.stat().st_mode

@@ -1,10 +1,11 @@
-"""An operator looks after three nodes in Chromium. The last test loses two of them."""
+"""An operator looks after three nodes in Chromium."""
 
 from __future__ import annotations
 
 import re
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,16 +15,23 @@ from kvp2p.version import CLUSTER_VERSIONS, __version__
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import Node
 from tests.console.person import accessibility_faults, confirm, dialog, row_with
+from tests.shared_cluster import SharedCluster
 from tests.system.cluster.rig import Cluster, running_cluster
 
 pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
+def shared() -> Iterator[SharedCluster[Cluster]]:
     """Three nodes that answer only HTTPS, as on several machines."""
-    with running_cluster(3, settings={"http.plain_http": "never"}) as running:
-        yield running
+    settings: dict[str, object] = {"http.plain_http": "never"}
+    with closing(SharedCluster(lambda: running_cluster(3, settings=settings))) as shared:
+        yield shared
+
+
+@pytest.fixture
+def cluster(shared: SharedCluster[Cluster]) -> Cluster:
+    return shared.get()
 
 
 def test_plots_add_up_the_intervals_of_all_nodes(page: Page, node: Node) -> None:
@@ -121,8 +129,9 @@ def test_join_token_admits_a_machine_that_can_be_removed_again(
 
 
 def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
-    page: Page, node: Node, cluster: Cluster
+    page: Page, node: Node, shared: SharedCluster[Cluster]
 ) -> None:
+    cluster = shared.use_up()
     cluster.let_lead("n3")
     sign_in(page, node.data_url, node.token, "cluster")
     expect(page.get_by_role("heading", name="All members are ready")).to_be_visible()

@@ -13,7 +13,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,6 +24,8 @@ import pytest
 from kvp2p.client.status.wording import shown_time
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.state_file import read_state
+from tests.shared_cluster import SharedCluster
+from tests.system.cluster.rig import Cluster
 from tests.test_house_rules import project_files
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -166,8 +169,8 @@ class FiveMinutes(NamedTuple):
     environment: dict[str, str]
 
 
-@pytest.fixture(scope="module")
-def five_minutes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinutes]:
+@contextmanager
+def following_the_readme(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinutes]:
     """Follow the README until its cluster runs; stop the cluster at the end."""
     directory = tmp_path_factory.mktemp("kv")
     first_port = choose_ports(6)[0]
@@ -188,6 +191,17 @@ def five_minutes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinut
         run_shell(f"./scripts/cluster stop --dir {directory}", ROOT, shell_environment())
 
 
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[FiveMinutes]]:
+    with closing(SharedCluster(partial(following_the_readme, tmp_path_factory))) as shared:
+        yield shared
+
+
+@pytest.fixture
+def five_minutes(shared: SharedCluster[FiveMinutes]) -> FiveMinutes:
+    return shared.get()
+
+
 @pytest.mark.slow
 def test_readme_reads_back_what_it_wrote(five_minutes: FiveMinutes) -> None:
     lines = five_minutes.printed.splitlines()
@@ -203,6 +217,9 @@ def test_commands_of_the_command_line_document_work(
     document = DOCS / "reference/command-line.md"
     (tmp_path / "logo.png").write_bytes(b"\x89PNG")
     (keys,) = code_blocks(document, "Keys and values")
+    Cluster(five_minutes.directory).let_lead("n1")  # for `token recover`
+    before = json.loads(run_shell("kvp2p export settings", tmp_path, five_minutes.environment))
+    of_other_tests = {entry["key"] for entry in before} - {"banner", "theme"}
     printed = run_shell(keys, tmp_path, five_minutes.environment)
     assert '"version"' in printed
     assert {entry["key"] for entry in json.loads((tmp_path / "settings.json").read_text())} == {
@@ -210,6 +227,7 @@ def test_commands_of_the_command_line_document_work(
         "lock",
         "logo",
         "session",
+        *of_other_tests,
     }
     titles = ("settings", "prices", "shop-berlin", "sales")
     creations = "".join(f"kvp2p namespace create {title}\n" for title in titles)
@@ -384,9 +402,10 @@ def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> No
 
 @pytest.mark.long
 def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
-    five_minutes: FiveMinutes,
+    shared: SharedCluster[FiveMinutes],
 ) -> None:
     """Move the leadership, then lose one machine of three, and the leader of the other two."""
+    five_minutes = shared.use_up()
     directory, environment = five_minutes.directory, five_minutes.environment
 
     def kill(node: str) -> str:

@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from kvp2p.net.link_security import EdgeRequest
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_status import http_request
 from tests.runtime.audit.logs import lines_of
+from tests.shared_cluster import SharedCluster
 from tests.system.cluster.rig import Cluster, in_thread, running_cluster, until, until_equal
 from tests.waiting import wait_until
 
@@ -39,9 +41,14 @@ NODES = ("n1", "n2", "n3")
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with running_cluster() as cluster:
-        yield cluster
+def shared() -> Iterator[SharedCluster[Cluster]]:
+    with closing(SharedCluster(running_cluster)) as shared:
+        yield shared
+
+
+@pytest.fixture
+def cluster(shared: SharedCluster[Cluster]) -> Cluster:
+    return shared.get()
 
 
 def admin(cluster: Cluster, method: str, path: str, **fields: object) -> Any:
@@ -205,8 +212,9 @@ async def test_new_authority_ends_join_tokens_and_the_signing_key(cluster: Clust
     assert "refuses: the join token is from before" in refusal
 
 
-def test_removed_voter_never_gets_the_next_signing_key(cluster: Cluster) -> None:
-    """It runs, and takes part until the voters have changed. The last test: n3 is gone then."""
+def test_removed_voter_never_gets_the_next_signing_key(shared: SharedCluster[Cluster]) -> None:
+    """It runs, and takes part until the voters have changed."""
+    cluster = shared.use_up()
     cluster.let_lead("n1")
     wait_until(lambda: len(cluster.status_of("n1")["voters"]) == 3)
     before = signing_at(cluster, "n1")

@@ -1,12 +1,10 @@
-"""What `/readyz`, `kvp2p status`, the metrics and the console say about real nodes.
-
-The tests run in order, on one cluster. The last one leaves two nodes stopped.
-"""
+"""What `/readyz`, `kvp2p status`, the metrics and the console say about real nodes."""
 
 import json
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -14,6 +12,7 @@ import pytest
 from scripts.programs.cluster.node_status import ask_status, http_request
 from scripts.programs.cluster.signals import stop_node
 from scripts.programs.cluster.start_nodes import launch
+from tests.shared_cluster import SharedCluster
 from tests.system.cluster.rig import Cluster, running_cluster
 from tests.waiting import wait_until
 
@@ -21,10 +20,15 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
+def shared() -> Iterator[SharedCluster[Cluster]]:
     settings = {"mesh.backoff_ms_max": 500, "replication.first_contact_ms": 500}
-    with running_cluster(settings=dict(settings)) as cluster:
-        yield cluster
+    with closing(SharedCluster(lambda: running_cluster(settings=dict(settings)))) as shared:
+        yield shared
+
+
+@pytest.fixture
+def cluster(shared: SharedCluster[Cluster]) -> Cluster:
+    return shared.get()
 
 
 def document(cluster: Cluster, name: str, path: str) -> dict[str, Any]:
@@ -58,7 +62,10 @@ def test_status_and_metrics_report_a_gateway_that_has_died(cluster: Cluster) -> 
     assert cluster.metric("n2", 'kvp2p_node_logged_problems{event="child_died"}') == 1
 
 
-def test_all_reports_agree_that_a_node_which_lags_is_not_ready(cluster: Cluster) -> None:
+def test_all_reports_agree_that_a_node_which_lags_is_not_ready(
+    shared: SharedCluster[Cluster],
+) -> None:
+    cluster = shared.use_up()
     for node in cluster.state.nodes:
         stop_node(node)
     settings = cluster.node("n1").directory / "kvp2p.toml"

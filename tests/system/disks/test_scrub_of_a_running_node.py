@@ -4,14 +4,15 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.shared_cluster import SharedCluster
 from tests.system.disks.nodes import Nodes, running_nodes
 from tests.waiting import wait_until
 
@@ -58,17 +59,15 @@ class Writer(threading.Thread):
 
 
 @pytest.fixture(scope="module")
-def nodes() -> Iterator[Nodes]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[Nodes]]:
     """Run one node."""
-    with (
-        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
-        running_nodes(Path(name), 1) as running,
-    ):
-        yield running
+    with closing(SharedCluster(lambda: running_nodes(tmp_path_factory.mktemp("s"), 1))) as shared:
+        yield shared
 
 
 @pytest.mark.long
-def test_scrub_reports_no_damage_while_the_node_is_written_to(nodes: Nodes) -> None:
+def test_scrub_reports_no_damage_while_the_node_is_written_to(shared: SharedCluster[Nodes]) -> None:
+    nodes = shared.get()
     directory = nodes.directory / "n1"
     writer = Writer(nodes)
     writer.start()
@@ -93,7 +92,8 @@ def test_scrub_reports_no_damage_while_the_node_is_written_to(nodes: Nodes) -> N
 
 
 @pytest.mark.long
-def test_scrub_finds_damage_in_the_file_of_a_running_node(nodes: Nodes) -> None:
+def test_scrub_finds_damage_in_the_file_of_a_running_node(shared: SharedCluster[Nodes]) -> None:
+    nodes = shared.use_up()
     value = b"a value whose bytes occur nowhere else in the file"
     assert nodes.put("sound", b"good").status == 200
     assert nodes.put("spoilt", value).status == 200
