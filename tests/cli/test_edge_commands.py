@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvp2p import Client
 from kvp2p.core.data.edges import REWIND_KEY
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.messages import BEYOND_FORK
@@ -19,7 +20,7 @@ from kvp2p.store.reads.replica import Replica
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
 from tests.cli.test_real_cluster import Cli
 from tests.system.cluster.rig import Cluster, running_cluster
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -35,6 +36,16 @@ def cli(cluster: Cluster, run_command: Callable[..., Any], monkeypatch: pytest.M
     return Cli(cluster, run_command, monkeypatch)
 
 
+@pytest.fixture(autouse=True)
+def no_sites(cluster: Cluster) -> None:
+    """Remove the sites and the edges of earlier tests."""
+    with Client(cluster.node("n2").data_url, cluster.state.admin_token, retry_s=WAIT_S) as admin:
+        for edge in admin.edges().edges:
+            admin.remove_edge(edge.name)
+        for site in admin.sites():
+            admin.remove_site(site.name)
+
+
 def add(cli: Cli, *edges: SampleEdge) -> None:
     """Admit edges, let them report, and wait until n2 shows the reports."""
     admit(cli.cluster.node("n1"), edges)
@@ -47,6 +58,8 @@ def listed(cli: Cli, *options: str) -> Any:
 
 
 def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cli: Cli) -> None:
+    if cli.cluster.pids("n2")["publisher"] is not None:  # an edge of another test has started it
+        cli.cluster.restart("n2")
     assert "has no edges" in cli("edge", "list").err
     add(
         cli,

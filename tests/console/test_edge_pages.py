@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 from playwright.sync_api import Locator, Page, expect
@@ -23,6 +23,7 @@ EDGES = sample_mesh(("n1", "n2", "n3"), 500, 20)
 # A page with 10 000 rows has over 100 000 elements, and a refresh of it takes seconds.
 ELEMENTS_MAX = 3_000
 ANSWER_BYTES_MAX = 150_000
+AddEdges = Callable[[list[SampleEdge]], None]
 
 
 @pytest.fixture(scope="module")
@@ -30,6 +31,24 @@ def cluster() -> Iterator[Cluster]:
     with running_cluster(3) as running:
         admit(running.node("n1"), EDGES)
         yield running
+
+
+@pytest.fixture
+def add_edges(cluster: Cluster) -> Iterator[AddEdges]:
+    """Return a function that admits edges and lets them report. They are removed after the test."""
+    admitted: list[SampleEdge] = []
+
+    def admit_and_report(edges: list[SampleEdge]) -> None:
+        admit(cluster.node("n1"), edges)
+        admitted.extend(edges)
+        report(cluster.state.nodes, edges)
+
+    yield admit_and_report
+    with Client(cluster.node("n1").data_url, cluster.state.admin_token, retry_s=WAIT_S) as admin:
+        for edge in admitted:
+            admin.remove_edge(edge.name)
+        for site in {edge.site for edge in admitted}:
+            admin.remove_site(site)
 
 
 def item_of(within: Locator, page: Page, name: str) -> Locator:
@@ -75,11 +94,10 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
 
 
 def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
-    page: Page, node: Node, cluster: Cluster
+    page: Page, node: Node, add_edges: AddEdges
 ) -> None:
     slow = [SampleEdge("slow", "bergen", "n1", "n1", 9_000, fetching=Fetching(0, 1, 4_096, 1_024))]
-    admit(cluster.node("n1"), slow)
-    report(cluster.state.nodes, slow)
+    add_edges(slow)
     sign_in(page, node.data_url, node.token, "sites")
     row = row_with(page, "bergen")
     expect(row).to_contain_text(re.compile(r"1 behind.*1 large value: 1 KiB of 4 KiB.*menu-\*"))
@@ -99,11 +117,10 @@ def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
 
 
 def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
-    page: Page, node: Node, cluster: Cluster
+    page: Page, node: Node, add_edges: AddEdges
 ) -> None:
     busy = [SampleEdge("busy", "riga", "n1", "n1", outbox=OutboxReport(3, 1, 300_000))]
-    admit(cluster.node("n1"), busy)
-    report(cluster.state.nodes, busy)
+    add_edges(busy)
     with Client(node.data_url, node.token, retry_s=WAIT_S) as admin:
         admin.set_site("riga", queue=["orders-1"])
     sign_in(page, node.data_url, node.token, "sites")
@@ -119,7 +136,7 @@ def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
 
 
 def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
-    page: Page, node: Node, cluster: Cluster
+    page: Page, node: Node, add_edges: AddEdges
 ) -> None:
     attack = f'<img src=x onerror="{ATTACK}">' + "W" * 900
     liars = [
@@ -129,8 +146,7 @@ def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
         SampleEdge("n2", "liars", "n1", "n2"),
         SampleEdge("d", "liars", "n1", "__proto__"),
     ]
-    admit(cluster.node("n1"), liars)
-    report(cluster.state.nodes, liars)
+    add_edges(liars)
     page.set_viewport_size({"width": 320, "height": 640})
     sign_in(page, node.data_url, node.token, "edges/liars")
     expect(page.get_by_text(attack)).to_be_visible()
@@ -139,11 +155,10 @@ def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
 
 
 def test_edge_with_an_unknown_signing_key_is_not_shown_as_current(
-    page: Page, node: Node, cluster: Cluster
+    page: Page, node: Node, add_edges: AddEdges
 ) -> None:
     deceived = [SampleEdge("deceived", "rome", "n1", "n1", key=(1, bytes(32)))]
-    admit(cluster.node("n1"), deceived)
-    report(cluster.state.nodes, deceived)
+    add_edges(deceived)
     sign_in(page, node.data_url, node.token, "edges")
     expect(page.get_by_text("An unknown signing key is reported by 1 edge.")).to_be_visible()
     expect(row_with(page, "deceived")).to_contain_text(re.compile(r"behind.*join again"))

@@ -123,6 +123,7 @@ def test_import_that_fails_says_which_sites_it_has_written(
     done = run_import(cluster, file)
     assert (done.returncode, "The first 1 of 2 changes are written" in done.stderr) == (3, True)
     assert {known.name for known in cluster.admin.sites()} & {"a", "b"} == {"a"}
+    cluster.admin.remove_site("a")  # another test counts the sites
 
 
 def test_replaced_till_gets_the_large_values_from_its_neighbour(
@@ -148,6 +149,9 @@ def test_replaced_till_gets_the_large_values_from_its_neighbour(
     assert before < sent_bytes(cluster.member) < before + len(large) // 10
     wait_until(lambda: b"replaced" in old.ask("GET", "/readyz").body)
     assert old.ask("GET", "/v1/menu/later").status == 404
+    for name in ("rome-1", "rome-2"):
+        cluster.admin.remove_edge(name)
+    cluster.admin.remove_site("rome")  # another test counts the sites
 
 
 def sent_bytes(member: Served) -> float:
