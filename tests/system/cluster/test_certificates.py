@@ -17,6 +17,7 @@ from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.signals import stop_node
 from scripts.programs.cluster.start_nodes import launch
+from scripts.programs.cluster.state_file import write_state
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import (
     Cluster,
@@ -131,6 +132,7 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
 
     wait_until(is_unready_because_it_was_removed)
     stop_node(started.node)
+    write_state(cluster.directory, cluster.state.without(cluster.node("n4")))
     assert news in node.log.read_bytes()[started.log_from :]
     with Replica(node.directory) as replica:
         assert "after-the-removal" not in {namespace.title for namespace in replica.namespaces()}

@@ -12,7 +12,7 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
@@ -42,23 +42,33 @@ STATUS_FIELDS = NODE_FIELDS | {
 pytestmark = pytest.mark.slow
 
 
+class Started(NamedTuple):
+    """A cluster, the document that `start` printed, and which of its pids ran after `start`."""
+
+    cluster: Cluster
+    document: dict[str, Any]
+    running: set[int]
+
+
 @pytest.fixture(scope="module")
-def started() -> Iterator[tuple[Cluster, dict[str, Any]]]:
-    """Start a cluster of two nodes, and return it with the document that `start` printed."""
+def started() -> Iterator[Started]:
+    """Start a cluster of two nodes."""
     with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
         cluster = Cluster(Path(name).resolve() / "c")
         try:
-            yield cluster, cluster.document("start", "--nodes", "2", "--gateways", "1")
+            document = cluster.document("start", "--nodes", "2", "--gateways", "1")
+            pids = {node["pid"] for node in document["nodes"]}
+            yield Started(cluster, document, {pid for pid in pids if read_process(pid) is not None})
         finally:
             cluster.run("stop")
             assert set(cluster.processes().values()) == {0}
 
 
 @pytest.fixture
-def cluster(started: tuple[Cluster, dict[str, Any]]) -> Cluster:
+def cluster(started: Started) -> Cluster:
     """Return the cluster after starting the nodes that an earlier test has stopped."""
-    started[0].start()
-    return started[0]
+    started.cluster.start()
+    return started.cluster
 
 
 def wait_for_node(cluster: Cluster, name: str) -> dict[str, Any]:
@@ -70,10 +80,8 @@ def wait_for_node(cluster: Cluster, name: str) -> dict[str, Any]:
     return node
 
 
-def test_start_prints_one_document_and_nodes_keep_running(
-    started: tuple[Cluster, dict[str, Any]],
-) -> None:
-    cluster, document = started
+def test_start_prints_one_document_and_nodes_keep_running(started: Started) -> None:
+    cluster, document, running = started
     assert list(document) == ["cluster_id", "account_id", "admin_token", "nodes", "edges"]
     assert (len(document["cluster_id"]), len(document["account_id"])) == (32, 32)
     assert [node["name"] for node in document["nodes"]] == ["n1", "n2"]
@@ -89,7 +97,7 @@ def test_start_prints_one_document_and_nodes_keep_running(
             assert url.port is not None
             assert 20_000 <= url.port <= 32_000
             ports.add(url.port)
-        assert read_process(node["pid"]) is not None
+        assert node["pid"] in running
     assert len(ports) == 4
 
 
@@ -345,16 +353,19 @@ def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
 
 @pytest.mark.long
 def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> None:
+    name = f"n{max(2, cluster.state.removed_max) + 1}"  # no name is used twice
     added = cluster.document("add")
     assert set(added) == NODE_FIELDS
-    assert (added["name"], added["leader"]) == ("n3", False)
+    assert (added["name"], added["leader"]) == (name, False)
     nodes = cluster.nodes()
     assert len(nodes) == 3
-    assert nodes["n3"]["ready"] is True
+    assert nodes[name]["ready"] is True
     assert len({node["state_hash"] for node in nodes.values()}) == 1
-    assert cluster.run("remove", "n3").stdout == "n3 is no member any more, its data is deleted\n"
+    assert (
+        cluster.run("remove", name).stdout == f"{name} is no member any more, its data is deleted\n"
+    )
     assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
-    assert not (cluster.directory / "n3").exists()
+    assert not (cluster.directory / name).exists()
     assert {member["name"] for member in cluster.status_of("n1")["members"]} == {"n1", "n2"}
 
 

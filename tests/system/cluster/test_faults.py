@@ -19,6 +19,7 @@ import trio
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.config import edit_settings, load_config
 from scripts.programs.cluster.data_directories import empty_member
+from scripts.programs.cluster.members import remove_node
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.cluster.proxy_process import end_proxy
@@ -55,6 +56,11 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
     await until_equal(cluster)
     async with clients_of(cluster, namespace) as opened:
         yield opened
+
+
+def reports_no_copy(cluster: Cluster) -> bool:
+    """Nodes report the copy that another test has run for 15 s after its end."""
+    return not any(cluster.status_of(node.name)["copied_nodes"] for node in cluster.state.nodes)
 
 
 @pytest.mark.slow
@@ -96,6 +102,7 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
     cluster: Cluster,
 ) -> None:
     async with clients(cluster, "cut") as nodes:
+        await until(lambda: reports_no_copy(cluster))
         before = await nodes["n2"].put("cut", "key", b"before")
         assert isinstance(before, Acked)
         await until_equal(cluster)
@@ -123,7 +130,9 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         told = await in_thread(cluster.kvp2p, "status", status=1)
         risk = "the leader has no link to n3, and writes stop if another one is lost"
         # The reason for a missing link appears only after a dial has timed out.
-        lines = [line for line in told.splitlines() if "cannot open a link" not in line]
+        # Nodes may also report the killed processes and the wrong clocks of other tests.
+        skipped = ("cannot open a link", "has logged", "time service")
+        lines = [line for line in told.splitlines() if not any(text in line for text in skipped)]
         assert lines.pop(2).startswith("The release is")
         assert lines[:4] == [
             "All 3 members answer, but some links are missing.",
@@ -145,6 +154,7 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
     cluster: Cluster,
 ) -> None:
     mend(cluster)
+    wait_until(lambda: reports_no_copy(cluster))
     for pair in (("n2", "n3"), ("n3", "n2")):
         cluster.set_link(*pair, cut=True)
     wait_until(lambda: cluster.metric("n2", "kvp2p_node_missing_links") == 1)
@@ -393,9 +403,7 @@ async def test_added_node_has_links_that_can_be_cut(cluster: Cluster) -> None:
         await in_thread(cluster.heal)
         await until_equal(cluster)
     finally:
-        await in_thread(cluster.kill, "n4")
-        state = cluster.state
-        write_state(cluster.directory, state._replace(nodes=state.nodes[:3]))
+        await in_thread(remove_node, cluster.directory, "n4")
 
 
 # --- without a running node

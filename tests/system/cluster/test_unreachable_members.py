@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from kvp2p import Client
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import MEMBERS_MAX
@@ -19,7 +20,7 @@ from kvp2p.server.offline.data_directory import create_member
 from scripts.programs.cluster.node_status import http_request
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.cluster.rig import Cluster, in_thread, running_cluster
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.deadline_s(120)]
 
@@ -90,10 +91,21 @@ def test_hung_member_delays_the_status_only_for_a_moment(cluster: Cluster) -> No
         told = cluster.kvp2p("status", status=1)
     finally:
         cluster.kill("n3", signal.SIGCONT)
+        wait_until(lambda: get(cluster, "n1", "cluster").get("state") == "well")
     assert "1 of 4 members does not answer" in told
     assert "no answer over the links, nor from http" in told
 
 
+@pytest.fixture
+def places_freed(cluster: Cluster) -> Iterator[None]:
+    """After the test, remove the members that have joined but never started."""
+    yield
+    with Client(cluster.node("n1").data_url, cluster.state.admin_token, retry_s=WAIT_S) as admin:
+        for node_id in cluster.status_of("n1")["unseen_members"]:
+            admin.admin("DELETE", f"/members/{node_id}")
+
+
+@pytest.mark.usefixtures("places_freed")
 async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
     cluster: Cluster,
 ) -> None:
