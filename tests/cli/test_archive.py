@@ -91,6 +91,7 @@ def archived() -> Iterator[Archived]:
 
 @pytest.fixture
 def kvp2p(archived: Archived, run_command: Run, monkeypatch: pytest.MonkeyPatch) -> Run:
+    wait_until(lambda: not archived.status()["age_ms"])  # an earlier test may have written
     monkeypatch.setenv("KVP2P_URL", archived.node.url)
     monkeypatch.setenv("KVP2P_TOKEN", archived.node.token)
     return run_command
@@ -384,6 +385,8 @@ def test_headers_survive_history_undo_export_archive_and_import(
         assert b"headers" not in kvp2p("export", "site").out
         assert kvp2p(*command).status == 0
         assert kvp2p("export", "site").out == exported
+    # Another test counts the keys of the archive.
+    assert kvp2p("namespace", "delete", "site", "--forever", "--yes").status == 0
 
 
 def test_status_and_verify_give_the_advice_of_an_uploader_that_fails(

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.system.cluster.rig import Cluster, running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -120,3 +121,4 @@ def test_without_the_leader_reads_work_and_writes_exit_with_3(cli: Cli) -> None:
     assert (shown.status, shown.out.count(b"no answer")) == (6, 1)
     cli.cluster.restart("n1")
     assert cli("get", "alone", "k", node="n1").out == b"v"
+    wait_until(lambda: cli.cluster.status_of("n2")["takes_writes"])  # other tests write there

@@ -12,6 +12,7 @@ import trio
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Arrival, NotArrived
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -94,6 +95,10 @@ def test_shop_that_hangs_is_named_and_is_not_listed_as_current(
 
 def test_member_that_is_down_is_named(cluster: EdgeCluster, office: Served) -> None:
     office.stop()
-    done = cluster.member.command("wait", "menu", "--timeout", "0", "--json")
+    try:
+        done = cluster.member.command("wait", "menu", "--timeout", "0", "--json")
+    finally:
+        office.start()
+        wait_until(lambda: office.ask("GET", "/readyz?for=writes").status == 200)
     missing = json.loads(done.stdout)["missing"][0]
     assert (done.returncode, missing["name"], missing["reason"]) == (1, "n2", "no_answer")
