@@ -300,9 +300,8 @@ class OldClients:
     async def _try_everywhere(self, client: Call, replica: Call) -> None:
         async with trio.open_nursery() as nursery:
             for name in self._nodes:
-                command = partial(self._write_and_read, self._command, name)
-                nursery.start_soon(self._insist, "command", name, command)
-                await self._insist("Client", name, partial(self._write_and_read, client, name))
+                nursery.start_soon(self._write_and_read, "command", self._command, name)
+                await self._write_and_read("Client", client, name)
                 await self._insist("Replica", name, partial(self._read_if_possible, replica, name))
         stale = list(_MIRRORED)  # other clients still write, so each key must be equal only once
         member = self._target.names[0]
@@ -329,13 +328,22 @@ class OldClients:
                 return
             await trio.sleep(POLL_SECONDS)
 
-    async def _write_and_read(self, call: Call, name: str) -> str:
+    async def _write_and_read(self, kind: str, call: Call, name: str) -> None:
+        """Repeat the read by itself: a busy edge may lag behind each new write for too long."""
         clients = self._clients(call, [name])
         key = f"probe/{name}"
         writer = _CommandSession(0, self._namespace, clients, self._target.journal, self._random)
-        outcome = await writer.put(key)
-        await read_key(self._target.journal, name, clients[name], self._namespace, key.encode())
-        return "" if isinstance(outcome, Acked) else str(outcome)
+
+        async def write() -> str:
+            outcome = await writer.put(key)
+            return "" if isinstance(outcome, Acked) else str(outcome)
+
+        async def read() -> str:
+            await read_key(self._target.journal, name, clients[name], self._namespace, key.encode())
+            return ""
+
+        await self._insist(kind, name, write)
+        await self._insist(kind, name, read)
 
     async def _read_if_possible(self, replica: Call, name: str) -> str:
         try:

@@ -108,7 +108,8 @@ def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
     figure = propagation.measure(effort, nodes=3, rate_per_s=100)
     mean_ms = {row.what: row.cells["mean_ms"].median for row in figure.rows}
     hops = [mean_ms[f"hop: {name}"] for name in (*TO_THE_CLIENT, *TO_A_PEER)]
-    assert all(ms >= 0 for ms in hops)
+    # The last hop may be negative: a gateway can read a commit before its busy node handles it.
+    assert all(ms >= 0 for ms in hops[:-1])
     assert statistics.median(hops) > 0.01
     whole = mean_ms["with marks: sent → acknowledged"]
     assert sum(hops[: len(TO_THE_CLIENT)]) == pytest.approx(whole)
