@@ -25,10 +25,10 @@ from tests.simulator.checkers.violations import (
     show_key,
     show_time,
     states_of,
-    verdict_of_difference,
 )
 from tests.simulator.exemptions import Exemption
-from tests.simulator.history import Purged, Read, Record
+from tests.simulator.history import Purged, Read, Record, StoreState
+from tests.simulator.verdicts import Verdict
 
 
 def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Violation]:
@@ -41,7 +41,6 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
     leaders = [state for state in states if state.leads] or states
     clock_ms = max((state.clock_ms for state in leaders), default=0)
     for state in states:
-        verdict = verdict_of_difference(state, states)
         versions = {(row.namespace, row.key): row.version for row in state.rows}
         live = set(state.namespaces)
         for key, greatest in acked.items():
@@ -57,15 +56,21 @@ def check_no_acknowledged_write_lost(history: Sequence[Record]) -> Iterator[Viol
                     "C2",
                     f"{state.node} has {show_key(key)} at version {version}, but write "
                     f"{greatest.write} was acknowledged as {greatest.version}",
-                    verdict,
+                    _verdict(state, greatest.version, states),
                 )
         for namespace, write in namespaces_deleted(history).items():
             if namespace in live:
                 yield Violation(
                     "C2",
                     f"{state.node} has namespace {namespace[:8]}, which write {write} deleted",
-                    verdict,
+                    _verdict(state, max(other.position for other in states), states),
                 )
+
+
+def _verdict(state: StoreState, version: str, states: Sequence[StoreState]) -> Verdict:
+    """Judge a store that lacks a write. If only other stores have reached it, it is stuck."""
+    is_behind = any(state.position < version <= other.position for other in states)
+    return Verdict.STUCK if is_behind or not state.bootstrapped else Verdict.UNSAFE
 
 
 def _was_purged_early(write: Acked, purges: Sequence[Purged]) -> bool:
@@ -86,7 +91,6 @@ def check_no_resurrection(history: Sequence[Record]) -> Iterator[Violation]:
     acked = greatest_acked(history)
     states = states_of(history)
     for state in states:
-        verdict = verdict_of_difference(state, states)
         for row in state.rows:
             greatest = acked.get((row.namespace, row.key))
             if greatest is None or not greatest.is_delete or row.is_tombstone:
@@ -96,7 +100,7 @@ def check_no_resurrection(history: Sequence[Record]) -> Iterator[Violation]:
                     "C3",
                     f"{state.node} has {show_key((row.namespace, row.key))} again with version "
                     f"{row.version}, but write {greatest.write} deleted it as {greatest.version}",
-                    verdict,
+                    _verdict(state, greatest.version, states),
                 )
     tombstones: dict[tuple[str, int, Key], Read] = {}
     for record in history:

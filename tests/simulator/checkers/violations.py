@@ -52,15 +52,6 @@ def states_of(history: Sequence[Record]) -> list[StoreState]:
     return [record for record in history if isinstance(record, StoreState)]
 
 
-def verdict_of_difference(state: StoreState, states: Sequence[StoreState]) -> Verdict:
-    """Return what it means that a store lacks a write at the end of the run.
-
-    A store that is behind another one is stuck. Any other store has lost the write.
-    """
-    is_behind = not state.bootstrapped or any(other.position > state.position for other in states)
-    return Verdict.STUCK if is_behind else Verdict.UNSAFE
-
-
 def has_fork(history: Sequence[Record]) -> bool:
     """Return whether the log of the run may have branches."""
     return any(isinstance(record, Forked) for record in history)

@@ -178,6 +178,7 @@ ALL_PLANTED_BUGS: dict[str, type] = {
 
 # All other bugs are unsafe.
 _MILDER_VERDICTS: dict[str, Verdict] = {
+    "deposed leader goes on": Verdict.STUCK,
     "waiting reader never woken": Verdict.STUCK,
     "ended upload keeps its chunks": Verdict.STUCK,
     "tombstones never purged": Verdict.STUCK,

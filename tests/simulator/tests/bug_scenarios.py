@@ -94,7 +94,7 @@ def _leads(host: Host) -> bool:
     return host.machine is not None and host.machine.shared.leads
 
 
-def _want_three_voters(sim: SimulatedCluster, thin_links: int) -> SimulatedCluster:
+def _want_three_voters(sim: SimulatedCluster, thin_links: int, seconds: int) -> SimulatedCluster:
     """Write a large value that some followers get very slowly. Then ask for three voters."""
     cluster = sim.cluster
     leader = sim.cluster.running_leader()
@@ -107,7 +107,7 @@ def _want_three_voters(sim: SimulatedCluster, thin_links: int) -> SimulatedClust
     sim.write(leader, Put(NAMESPACE, b"large", Random(1).randbytes(20_000), is_chunked=True))
     sim.run(1)
     sim.write(leader, Put(SYSTEM_NAMESPACE, SETTINGS_KEY, encode_settings(ClusterSettings(3))))
-    sim.run(20)
+    sim.run(seconds)
     monitor.stop()
     cluster.network.slow(directions, 0.0)
     return sim
@@ -115,12 +115,14 @@ def _want_three_voters(sim: SimulatedCluster, thin_links: int) -> SimulatedClust
 
 def voters_grow_over_thin_links(host_type: type[Host]) -> SimulatedCluster:
     """One voter becomes three, while the new ones still fetch a large value."""
-    return _want_three_voters(SimulatedCluster(host_type=host_type), thin_links=2)
+    return _want_three_voters(SimulatedCluster(host_type=host_type), thin_links=2, seconds=10)
 
 
 def voter_has_a_thin_link(host_type: type[Host]) -> SimulatedCluster:
     """One of three voters still fetches a large value."""
-    return _want_three_voters(SimulatedCluster(voters=3, host_type=host_type), thin_links=1)
+    return _want_three_voters(
+        SimulatedCluster(voters=3, host_type=host_type), thin_links=1, seconds=20
+    )
 
 
 def _commit_with_b(host_type: type[Host]) -> ThreeVoters:

@@ -205,8 +205,8 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
     ),
     "snapshot leaves the log start behind": (
         scenarios.snapshot_is_passed_on,
-        "check_no_acknowledged_write_lost",
-        AMONG_OTHERS,
+        "check_convergence",
+        ALONE,
     ),
     "snapshot ends at its last position": (
         scenarios.writes_go_on_during_a_snapshot,
