@@ -156,7 +156,7 @@ def test_installed_wheel_runs_a_node_without_the_clone(wheel: Path, tmp_path: Pa
     assert (tmp_path / "kubernetes.yaml").read_text() == (FOLDER / "kubernetes.yaml").read_text()
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_base_takes_less_than_30_megabytes(wheel: Path, tmp_path: Path) -> None:
     install_pinned(str(wheel), tmp_path)
     files = [path for path in (tmp_path / "env/lib").rglob("*") if path.is_file()]
@@ -164,7 +164,7 @@ def test_base_takes_less_than_30_megabytes(wheel: Path, tmp_path: Path) -> None:
     assert sum(-(-path.stat().st_size // 4_096) * 4_096 for path in files) < BASE_BYTES_MAX
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_base_and_replica_work_beside_old_packages(wheel: Path, tmp_path: Path) -> None:
     pip_install(f"--no-compile --require-hashes -r {OLD_APPLICATION}", tmp_path)
     # Without an index, pip fails if kvp2p would replace one of the application's packages.

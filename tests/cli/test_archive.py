@@ -426,7 +426,7 @@ def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(
     assert invalid.status == 400
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
     archived: Archived, short_tmp_path: Path
 ) -> None:

@@ -471,7 +471,7 @@ def test_export_of_a_journal_downloads_the_values_of_objects(
     assert [b64decode(entry["value"]) for entry in json.loads(file.read_text())] == [MEDIUM, LARGE]
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("spool_bytes", "growing"),
     [(len(LARGE), []), pytest.param(1 << 30, ["undo", "import"], id="planted spool in memory")],
@@ -513,7 +513,7 @@ def test_memory_of_commands_does_not_grow_with_the_values(
     assert len({file.read_bytes() for file in tmp_path.glob("*.json")}) == 1
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_copies_stay_readable_after_the_documented_procedures(
     run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -566,7 +566,7 @@ def test_copies_stay_readable_after_the_documented_procedures(
             assert run("export assets") == exported
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_planted_export_that_knows_only_the_former_url_is_found(
     run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,7 +74,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "tmp"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_backup_gives_the_same_text_as_the_running_node(
     run_command: Run, backups: Backups, temporary: Path
 ) -> None:

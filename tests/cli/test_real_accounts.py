@@ -196,7 +196,7 @@ def test_quota_is_the_same_after_a_restart_and_with_another_leader(
     cluster.let_lead("n1")
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
 def test_admin_revokes_and_creates_tokens_when_an_account_has_filled_the_store(
     nodes: int, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -143,6 +143,7 @@ async def test_library_reports_each_event_at_once_and_no_others(
             assert await reader.process.wait() == 0, "the response has a proper end"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", JAVASCRIPT)
 async def test_twenty_sources_of_a_limited_token_all_begin_and_continue_after_a_break(
     short_tmp_path: Path, folders: tuple[Path, Path], library: str

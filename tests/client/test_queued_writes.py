@@ -110,14 +110,14 @@ def test_write_is_found_at_the_edge_that_has_it(tills: TwoTills) -> None:
         assert raised.value.code == "write_not_found"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Served) -> None:
     with older.client() as kv:
         kv.put("menu", "passed-on", "1")
     assert older.status()["patterns"] == ["menu"]
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Served) -> None:
     for urls in ((older.url, tills.first.url), (tills.first.url, older.url)):
         write_id = rejected_write(tills.first, "absent")

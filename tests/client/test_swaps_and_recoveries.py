@@ -81,6 +81,7 @@ def test_mirrors_and_watches_at_an_edge_follow_a_swap(tmp_path: Path) -> None:
             assert cluster.admin.get(cluster.secrets, "bread") == b"fresh"
 
 
+@pytest.mark.exhaustive
 def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
     """The second restore drops a whole epoch, which the restored node has never heard of."""
     with edge_cluster(tmp_path, {"http.min_version_wait_ms": 300}) as cluster:
@@ -109,6 +110,7 @@ def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
                 wait_until(lambda: mirrored() == (b"good", "good"))
 
 
+@pytest.mark.exhaustive
 def test_planted_client_that_insists_on_its_lost_write_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,6 +66,7 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     expect(page.get_by_role("alert")).to_contain_text("revoked")
 
 
+@pytest.mark.exhaustive
 def test_token_has_buttons_only_in_the_namespace_that_it_may_write(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -142,6 +143,7 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
     assert node.http.get("/v1", headers={"Authorization": f"Bearer {secret}"}).status_code == 401
 
 
+@pytest.mark.exhaustive
 def test_token_for_prefixes_is_created_and_opens_its_keys(
     page: Page, node: Node, namespace: str
 ) -> None:

@@ -34,6 +34,7 @@ def cluster(shared: SharedCluster[Cluster]) -> Cluster:
     return shared.get()
 
 
+@pytest.mark.exhaustive
 def test_plots_add_up_the_intervals_of_all_nodes(page: Page, node: Node) -> None:
     """tests/http/api/test_console_routes.py checks that the intervals of a node are right."""
     end = int(time.time()) // 10 * 10
@@ -85,6 +86,7 @@ def test_operator_moves_the_leadership_and_changes_settings(
     expect(dialog(page)).to_contain_text("No journal has rows.")
 
 
+@pytest.mark.exhaustive
 def test_node_of_another_epoch_rejoins_and_shows_its_journal(page: Page, node: Node) -> None:
     """The epoch and the journal are invented. tests/cli has real ones."""
     document = node.admin("GET", "cluster")
@@ -128,6 +130,7 @@ def test_join_token_admits_a_machine_that_can_be_removed_again(
     assert download.value.path().read_text() == node.admin("GET", "authority")["certificate"]
 
 
+@pytest.mark.exhaustive
 def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     page: Page, node: Node, shared: SharedCluster[Cluster]
 ) -> None:

@@ -56,6 +56,7 @@ def item_of(within: Locator, page: Page, name: str) -> Locator:
     return within.get_by_role("listitem").filter(has=page.get_by_text(name, exact=True)).last
 
 
+@pytest.mark.exhaustive
 def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     page: Page, node: Node, cluster: Cluster
 ) -> None:

@@ -257,6 +257,7 @@ def test_hostile_keys_and_values_are_only_text(page: Page, node: Node, namespace
     expect(page.get_by_text("This is not valid JSON")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_many_keys_are_loaded_only_as_far_as_they_are_shown(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -278,6 +279,7 @@ def test_many_keys_are_loaded_only_as_far_as_they_are_shown(
     expect(links).to_have_text([f"users/00049/9{digit}" for digit in range(10)])
 
 
+@pytest.mark.exhaustive
 def test_selected_keys_are_copied_expired_and_deleted(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -329,6 +331,7 @@ def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
     assert len(posts) == 1
 
 
+@pytest.mark.exhaustive
 def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -358,6 +361,7 @@ def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
     assert len(node.keys(namespace)) == 24
 
 
+@pytest.mark.exhaustive
 def test_console_and_command_line_read_each_others_files(
     page: Page, node: Node, cluster: Cluster, namespace: str, tmp_path: Path
 ) -> None:
@@ -421,6 +425,7 @@ def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhil
     assert node.get(namespace, "created").status_code == 404
 
 
+@pytest.mark.exhaustive
 def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -442,6 +447,7 @@ def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
     assert keys == ["shrinks", "shrinks", "grows", "grows"]
 
 
+@pytest.mark.exhaustive
 def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -457,6 +463,7 @@ def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
     assert saved == [{"key": "created", "value": "precious"}]
 
 
+@pytest.mark.exhaustive
 def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_value(
     page: Page, node: Node, namespace: str, tmp_path: Path
 ) -> None:
@@ -492,6 +499,7 @@ def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_va
     expect(shown_value(page)).to_have_text("b" * 2_000)
 
 
+@pytest.mark.exhaustive
 def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -511,6 +519,7 @@ def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
     confirm(page, "Save")
 
 
+@pytest.mark.exhaustive
 def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -562,6 +571,7 @@ def test_search_finds_text_within_the_keys_that_the_token_may_read(
     expect(page.get_by_text("Found 3 in 3 deleted keys.")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_search_shows_its_progress_stops_at_its_bound_and_goes_on_when_asked(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -583,6 +593,7 @@ def test_search_shows_its_progress_stops_at_its_bound_and_goes_on_when_asked(
     expect(link(page, "key54")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_deleted_keys_are_listed_and_restored_but_never_over_a_new_value(
     page: Page, node: Node, namespace: str
 ) -> None:
@@ -610,6 +621,7 @@ def test_deleted_keys_are_listed_and_restored_but_never_over_a_new_value(
     assert node.get(namespace, "c").headers["KV-Metadata"] == EXACT
 
 
+@pytest.mark.exhaustive
 def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
     page: Page, node: Node, namespace: str, tmp_path: Path
 ) -> None:
@@ -657,6 +669,7 @@ def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
     expect(page.get_by_text("This key does not exist")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_list_shows_the_start_of_each_value_and_follows_it(
     page: Page, node: Node, namespace: str
 ) -> None:

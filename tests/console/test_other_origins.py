@@ -58,6 +58,7 @@ def cluster(site_port: int) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("program", [WITH_EVENT_SOURCE, WITH_MODULE], ids=["plain", "module"])
 def test_watches_over_the_rate_of_their_token_all_begin_in_the_end(
     page: Page, node: Node, namespace: str, site_port: int, program: str

@@ -360,7 +360,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     assert "kvu_" in run(*code_blocks(DOCS / "guides/use/browsers.md", "Watch keys"))
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) -> None:
     (backup,) = code_blocks(DOCS / "guides/run/backups.md", "Back up a node")
     (verify,) = code_blocks(DOCS / "guides/run/backups.md", "Verify a backup")
@@ -400,7 +400,7 @@ def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> No
     assert printed == "b'light'\n"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     shared: SharedCluster[FiveMinutes],
 ) -> None:
@@ -439,7 +439,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     assert "No journal has rows." in printed
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
     first, create, second = (
         block.replace("10.0.0.1", "127.83.0.1")
@@ -461,7 +461,7 @@ def test_second_machine_joins_as_documented(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(
     short_tmp_path: Path,
 ) -> None:

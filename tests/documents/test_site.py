@@ -31,6 +31,7 @@ def site_url(tmp_path: Path) -> Iterator[str]:
         thread.join()
 
 
+@pytest.mark.exhaustive
 def test_reader_finds_pages_by_search_navigation_and_links(site_url: str) -> None:
     requested: list[str] = []
     with chromium() as browser:

@@ -54,6 +54,7 @@ def test_session_counts_each_visit_once_and_logins_are_limited(
         assert http.get("/").status_code == 401
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("padding", [0, 20_000_000])
 def test_video_plays_and_seeks_with_ranges(
     environment: dict[str, str], page: Page, tmp_path: Path, padding: int

@@ -187,6 +187,7 @@ def repeated_value(chunks: int) -> bytes:
     return os.urandom(CHUNK_BYTES) * chunks
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("node", [1, 2], ids=["leader", "follower"])
 async def test_each_of_fifty_slow_readers_needs_the_memory_of_two_chunks(
     nodes: Nodes, node: int
@@ -218,6 +219,7 @@ async def test_each_of_fifty_slow_readers_needs_the_memory_of_two_chunks(
     assert max(node_processes) < 1024, "reads do not go through the node process"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("node", [1, 2], ids=["leader", "follower"])
 async def test_memory_for_fifty_large_writes_at_once_is_limited(nodes: Nodes, node: int) -> None:
     values = [os.urandom(4 * CHUNK_BYTES) * 4 for _ in range(50)]

@@ -25,6 +25,7 @@ from tests.chaos.faults.fault_plan import (
     one_side,
 )
 from tests.chaos.presets import Preset
+from tests.tiers import sample
 
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(300)]
 
@@ -77,7 +78,7 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
     assert document["watching"]["resumes at another node"] > 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(directory: Path) -> None:
     names = ("kill_edge", "cut_site", "forge")
     kinds = {name: EDGE_KINDS[name]._replace(hold_s=(1.0, 1.0), amount=(0, 0)) for name in names}
@@ -90,8 +91,8 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 
 @pytest.mark.long
 @pytest.mark.deadline_s(1_200)
-@pytest.mark.parametrize("release", dict.fromkeys(["0.1.0", [*read_releases()][-1]]))
-async def test_cluster_is_upgraded_under_load_from_the_first_and_the_newest_release(
+@pytest.mark.parametrize("release", sample(read_releases(), in_ci=[*read_releases()][-1:]))
+async def test_cluster_is_upgraded_under_load_from_each_release(
     directory: Path, release: str
 ) -> None:
     # A copy without the history can only rehearse the steps, with its own code on both sides.
@@ -130,7 +131,7 @@ async def test_cluster_is_upgraded_under_load_from_the_first_and_the_newest_rele
     assert "stores too new for the Replica" not in done
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
     directory: Path,
 ) -> None:
@@ -141,7 +142,7 @@ async def test_cluster_is_restored_with_its_edge_after_all_machines_are_lost(
     assert document["archive"]["rows restored"] > 10
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_commands_keep_their_promises_with_encrypted_stores_and_a_bucket(
     directory: Path,
 ) -> None:
@@ -153,7 +154,7 @@ async def test_commands_keep_their_promises_with_encrypted_stores_and_a_bucket(
     assert document["faults"] == dict.fromkeys(kinds, 1)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_values_of_a_bucket_stay_right_when_the_object_store_is_killed(
     directory: Path,
 ) -> None:
@@ -166,7 +167,7 @@ async def test_values_of_a_bucket_stay_right_when_the_object_store_is_killed(
     assert document["bucket"]["reads with 503"] > 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_nodes_become_equal_when_a_partition_outlasts_the_load(directory: Path) -> None:
     kinds = {"cut": Kind(60, (0.5, 0.5), one_side)}
     preset = replace(SMALL, kinds=kinds, minutes=12 / 60, writes_per_s=100)
@@ -180,7 +181,7 @@ async def test_nodes_become_equal_when_a_partition_outlasts_the_load(directory: 
     assert document["outcomes"]["unknown"] > 0, "writes at the node that was cut off"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_leader_that_sleeps_loses_nothing_and_follows_the_next_one(directory: Path) -> None:
     # The pause takes 6 s, because peers give up a link after 5 s of silence. With this seed it
     # begins after 3.6 s.

@@ -197,7 +197,7 @@ def pods(tmp_path: Path, kubernetes: Kubernetes) -> Iterator[list[Pod]]:
         pod.stop()
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_pods_form_one_cluster_even_if_the_first_loses_its_volume(
     pods: list[Pod], kubernetes: Kubernetes
 ) -> None:

@@ -190,7 +190,7 @@ def test_panels_fit_the_grid_without_overlapping() -> None:
     assert len({panel["id"] for panel in PANELS}) == len(PANELS)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_each_fault_fires_exactly_its_alerts(tmp_path: Path) -> None:
     tests = [
         {

@@ -81,9 +81,9 @@ def test_flood_of_a_voter_leaves_all_containers_within_their_limits(kind: str, v
 
 @pytest.mark.long
 def test_machine_survives_valid_messages_in_random_order() -> None:
-    assert {seed: failure for seed in range(200) if (failure := run_seed(seed)[1])} == {}
+    assert {seed: failure for seed in range(30) if (failure := run_seed(seed)[1])} == {}
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_machine_survives_many_more_random_messages() -> None:
-    assert {seed: failure for seed in range(200, 600) if (failure := run_seed(seed)[1])} == {}
+    assert {seed: failure for seed in range(30, 600) if (failure := run_seed(seed)[1])} == {}

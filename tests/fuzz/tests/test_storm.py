@@ -12,6 +12,7 @@ import pytest
 from tests.fuzz.storm_trial import StormResult, measure_storm
 from tests.fuzz.storms import CLIENT_STORMS, MEMBER_STORMS, STRANGER_STORMS, Storm
 from tests.system.bad_input.cluster import Cluster, running_cluster
+from tests.tiers import sample
 
 SECONDS = 1.5
 
@@ -47,7 +48,7 @@ def test_storm_is_too_slow_in_comparison_with_the_time_before(
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "storms",
-    [MEMBER_STORMS, STRANGER_STORMS, CLIENT_STORMS],
+    sample([MEMBER_STORMS, STRANGER_STORMS, CLIENT_STORMS], in_ci=[MEMBER_STORMS]),
     ids=["members", "strangers", "clients"],
 )
 @pytest.mark.long

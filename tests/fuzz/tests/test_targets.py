@@ -58,7 +58,7 @@ def test_random_inputs_do_not_break_the_target(name: str, count: int) -> None:
     assert find_with(name, 1, count) == (b"", "")
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "count"),
     [

@@ -177,6 +177,7 @@ def our_answer(key: str, flag: object, context: object) -> tuple[object, ...]:
     return essence(json.loads(compiled.evaluate(parse_value(json.dumps(context).encode()))[1]))
 
 
+@pytest.mark.exhaustive
 def test_ten_thousand_random_flags_get_the_answers_of_flagd_core() -> None:
     random = Generator(34)
     cases = [(f"flag-{number}", random.flag(), random.context()) for number in range(10_000)]

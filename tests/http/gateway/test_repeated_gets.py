@@ -62,6 +62,7 @@ from tests.http.gateway.rig import (
     rig,
 )
 from tests.http.gateway.test_browsers import set_signing_key
+from tests.tiers import sample
 
 pytestmark = pytest.mark.usefixtures("no_slow_requests")
 
@@ -317,9 +318,7 @@ async def compare(world: World, requests: int) -> tuple[Counter[int], Counter[in
 
 
 @pytest.mark.deadline_s(300)
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 13))]
-)
+@pytest.mark.parametrize("seed", sample(range(1, 13), in_ci=[1]))
 async def test_random_gets_have_the_responses_and_counts_of_the_general_path(
     short_tmp_path: Path, seed: int
 ) -> None:

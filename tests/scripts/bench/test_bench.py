@@ -63,13 +63,13 @@ def test_start_is_measured_with_all_keys_in_the_store() -> None:
     assert row.cells["node_mb"].median > 1
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_node_that_restarts_fetches_all_missed_entries() -> None:
     (row,) = catch_up.measure(Effort(repetitions=1, is_quick=True), entries=500).rows
     assert row.cells["entries_per_s"].least > 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_delayed_put_takes_at_least_one_round_trip() -> None:
     effort = Effort(seconds=1.0, repetitions=1, is_quick=True)
     _, _, single, crowd = round_trip.measure(effort, many=16).rows
@@ -93,7 +93,7 @@ def test_move_counts_if_a_third_node_becomes_the_leader(monkeypatch: pytest.Monk
         failover.move_to_next(Path())
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_moving_the_leadership_fails_no_write_and_a_lost_leader_is_replaced() -> None:
     began = time.monotonic()
     killed, moved, _ = failover.measure(Effort(is_quick=True), times=1).rows
@@ -102,7 +102,7 @@ def test_moving_the_leadership_fails_no_write_and_a_lost_leader_is_replaced() ->
     assert moved.cells["failed_writes"].greatest == 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
     effort = Effort(seconds=0.3, repetitions=1, is_quick=True)
     figure = propagation.measure(effort, nodes=3, rate_per_s=100)
@@ -116,7 +116,7 @@ def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
     assert mean_ms["acknowledged → visible at every peer"] > 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_checkout_is_compared_with_another_one() -> None:
     *gets, single, crowd = other_checkout.measure(
         ROOT, Effort(seconds=0.2, repetitions=1, is_quick=True)

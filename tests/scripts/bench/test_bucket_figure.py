@@ -21,7 +21,7 @@ def test_figure_is_not_measured_on_a_small_disk(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_all_parts_are_measured() -> None:
     figure = bucket.measure(Effort(seconds=0.1, repetitions=1, is_quick=True))
     rows = {

@@ -65,7 +65,7 @@ def test_entry_takes_the_bytes_of_namespace_key_and_row() -> None:
     assert entry_bytes("ä") == 16 + 2 + len(row)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
     # With these timeouts, nodes give up their links during the cut, so no bytes of an old link
     # arrive after it. But a machine that stalls ends no link and no term.

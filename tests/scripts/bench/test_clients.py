@@ -38,7 +38,7 @@ def test_part_must_belong_to_the_figure(capsys: pytest.CaptureFixture[str]) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 def test_each_goal_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clients, "TASKS", (1, 10))

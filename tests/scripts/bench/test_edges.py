@@ -26,7 +26,7 @@ def test_part_measures_only_its_own_rows(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 def test_writes_reads_and_memory_are_measured_with_their_goals() -> None:
     figure = edges.measure(Effort(seconds=0.3, repetitions=1, is_quick=True))

@@ -46,7 +46,7 @@ async def test_recorder_keeps_marks_that_arrive_while_it_is_cancelled() -> None:
     assert len(recorder.found["n1"]) == 3
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_report_has_the_delay_of_small_writes_and_the_throughput_of_large_values() -> None:
     figure = large_values.measure(EFFORT, nodes=3, value_bytes=VALUE_BYTES, seconds_min=0.8)
     cells: dict[str, Any] = {row.what: row.cells for row in figure.rows}
@@ -75,7 +75,7 @@ def test_report_has_the_delay_of_small_writes_and_the_throughput_of_large_values
     assert "3 nodes" in figure.method
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_report_has_the_memory_during_large_requests_and_the_refused_ones() -> None:
     figure = large_value_memory.measure(EFFORT, VALUE_BYTES, at_once=4)
     before, put, get = figure.rows

@@ -8,7 +8,7 @@ from scripts.programs.bench.main import parse
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 @pytest.mark.parametrize(
     ("part", "limits"), [("queue", [1, 1, 1, 1]), ("drain", [2]), ("return", [0, 0, 1_000])]

@@ -36,7 +36,7 @@ def test_missing_repeated_or_reordered_event_fails_the_measurement(
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 def test_watch_is_measured_with_shared_and_own_prefixes_and_with_blocked_watchers() -> None:
     figure = watch.measure(Effort(seconds=0.3, repetitions=1, is_quick=True), watchers=100)
@@ -53,7 +53,7 @@ def test_watch_is_measured_with_shared_and_own_prefixes_and_with_blocked_watcher
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 def test_history_is_measured_while_it_grows_and_when_it_is_full() -> None:
     figure = history.measure(Effort(seconds=0.1, repetitions=1, is_quick=True))

@@ -18,6 +18,7 @@ from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Part, Report, Simulation
 from tests.simulator.tests.bug_runs import claim_of, shows_bug
 from tests.simulator.world.cluster import ClusterPlan
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,7 @@ def test_faults_of_the_bucket_leave_no_gap_and_no_wrong_restore() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", PLANTED_ARCHIVE_BUGS)
+@pytest.mark.parametrize("name", sample(PLANTED_ARCHIVE_BUGS, in_ci=["segment lacks a chunk"]))
 def test_planted_bug_of_the_archive_breaks_its_promise(name: str) -> None:
     bug = PLANTED_ARCHIVE_BUGS[name]
     assert any(shows_bug(short_run(seed, bug), name, claim_of(bug)) for seed in range(20))

@@ -13,7 +13,7 @@ from tests.simulator.simulation import Simulation
 from tests.simulator.tests.bug_runs import shows_bug
 from tests.simulator.world.cluster import ClusterPlan
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.exhaustive
 
 # A member joins late, and its snapshot has several parts.
 CLUSTER = ClusterPlan(nodes=2, voters=1, joining=1)

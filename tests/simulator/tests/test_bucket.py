@@ -13,6 +13,7 @@ from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Report, Simulation
 from tests.simulator.tests.bug_runs import claim_of, shows_bug
 from tests.simulator.world.cluster import ClusterPlan
+from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +44,7 @@ def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", PLANTED_BUCKET_BUGS)
+@pytest.mark.parametrize("name", sample(PLANTED_BUCKET_BUGS, in_ci=["move drops the expiry"]))
 def test_planted_bug_of_the_bucket_breaks_its_promise(name: str) -> None:
     bug = PLANTED_BUCKET_BUGS[name]
     fault = FAULT_OF_BUG.get(name, "calm")

@@ -23,7 +23,7 @@ def plan_with_many_flips(seed: int) -> RunPlan:
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(2))
 def test_flipped_bits_break_no_promise(seed: int) -> None:
     report = Simulation(seed, plan=plan_with_many_flips(seed)).run()

@@ -8,7 +8,7 @@ from tests.simulator.planted_bugs import PLANTED_BUGS
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_week_finds_a_planted_bug() -> None:
     bug = PLANTED_BUGS["restart loses tombstones"]
     assert LongSimulation(1, weeks=1, host_type=bug).run().violations[0].verdict.fails
@@ -23,6 +23,6 @@ def test_week_of_restarts_and_absences_violates_no_promise() -> None:
     assert report.acked > 20
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_week_that_ends_during_a_cut_is_judged_when_all_nodes_hear_the_leader() -> None:
     assert LongSimulation(300, weeks=1).run().violations == ()

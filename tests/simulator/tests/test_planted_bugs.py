@@ -31,6 +31,7 @@ from tests.simulator.tests.edge_runs import BUG_RUNS, short_run
 from tests.simulator.verdicts import Verdict
 from tests.simulator.world.host import Host
 from tests.simulator.world.network_links import NetworkProfile
+from tests.tiers import sample
 
 DESIGN = Path(simulation_module.__file__).parent / "planted_bugs/DESIGN.md"
 ALONE, AMONG_OTHERS = True, False
@@ -140,6 +141,12 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
     "version without a checksum": (FLIPS, "check_no_alarm", AMONG_OTHERS),
     "value checked only by a scrub": (FLIPS, "check_no_alarm", AMONG_OTHERS),
 }
+# One for each verdict.
+SEEDS_IN_CI = (
+    "write applied in part",
+    "waiting reader never woken",
+    "transit member pushes nothing",
+)
 # The same for bugs that few seeds find.
 SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
     "clock trusted at the start": (
@@ -237,7 +244,9 @@ def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.parametrize("name", BUG_RUNS)
+@pytest.mark.parametrize(
+    "name", sample(BUG_RUNS, in_ci=["edge ignores a gap", "batch sent in reverse order"])
+)
 def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
     kinds, claim = BUG_RUNS[name]
     runs = (short_run(seed, kinds, PLANTED_EDGE_BUGS[name]) for seed in range(10))
@@ -245,7 +254,7 @@ def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SEEDS)
+@pytest.mark.parametrize("name", sample(SEEDS, in_ci=SEEDS_IN_CI))
 @pytest.mark.long
 def test_planted_bug_is_found(name: str, record_property: Callable[[str, object], None]) -> None:
     plan, checker, is_alone = SEEDS[name]

@@ -97,7 +97,7 @@ def test_minutes_begin_with_the_first_seed(simulate: Program) -> None:
     )
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_processes_share_seeds_and_report_them_in_order(simulate: Program) -> None:
     status, output = simulate("--seeds", f"{SEED}..{SEED + 1}", "--jobs", "2", "--planted", BUG)
     assert status == 1, output
@@ -108,7 +108,7 @@ def test_processes_share_seeds_and_report_them_in_order(simulate: Program) -> No
     assert " never met" in output
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_seed_gives_the_same_run_with_different_hash_seeds(simulate: Program) -> None:
     seed = next(seed for seed in range(10_000) if draw_plan(Seeds(seed)).names.issuperset(FEATURES))
     status, output = simulate("--seed", str(seed), "--twice")

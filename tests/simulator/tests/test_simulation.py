@@ -41,6 +41,7 @@ from tests.simulator.world.virtual_time import SECOND
 
 PLAN = RunPlan(ClusterPlan(nodes=1), WorkloadPlan(think_ms=100.0), (), 8.0)
 # These runs together have every fault, scenario and feature, and the extreme sizes of a cluster.
+# CI runs new seeds in their place.
 LONG_RUNS = (
     *(([name], 3) for name in SCENARIOS),
     *((list(FAULTS)[first::7], nodes) for first, nodes in enumerate((3, 3, 3, 4, 5, 5, 7))),
@@ -61,7 +62,10 @@ def explain(report: Report) -> str:
     [
         (["crash_leader"], 1),
         pytest.param(["crash_leader", "cut"], 3, marks=pytest.mark.slow),
-        *(pytest.param(*run, marks=pytest.mark.long, id="+".join(run[0])) for run in LONG_RUNS),
+        *(
+            pytest.param(*run, marks=pytest.mark.exhaustive, id="+".join(run[0]))
+            for run in LONG_RUNS
+        ),
     ],
 )
 def test_cluster_keeps_all_promises_with_these_features_and_faults(

@@ -13,6 +13,7 @@ from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.thin_lines import RATES, ROUND_TRIP_MS
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.cluster import Cluster, ClusterPlan
+from tests.tiers import sample
 
 MENU = NamespaceId(b"m" * 16)
 RATE = min(RATES)
@@ -44,7 +45,9 @@ def has_value(edge: EdgeHost) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.parametrize("fault", ["traffic before", "traffic meanwhile", "power cut"])
+@pytest.mark.parametrize(
+    "fault", sample(["traffic before", "traffic meanwhile", "power cut"], in_ci=["power cut"])
+)
 def test_value_reaches_eight_edges_at_about_the_rate_of_their_line(fault: str) -> None:
     mesh = start_site(8)
     cluster, uplink = mesh.cluster, mesh.network.uplink("shop")

@@ -18,7 +18,7 @@ def directory(short_tmp_path: Path) -> Iterator[Path]:
     stop_cluster(short_tmp_path / "cluster")
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
     directory: Path,

@@ -211,6 +211,7 @@ def check_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) 
     assert '"10.1.0.1:8789/' in n1.ask("POST /admin/v1/join-tokens")
 
 
+@pytest.mark.exhaustive
 def test_single_nodes_and_then_the_whole_cluster_move_to_new_addresses(
     machines: list[Machine],
 ) -> None:

@@ -129,6 +129,7 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     ]
 
 
+@pytest.mark.exhaustive
 async def test_token_admits_exactly_its_uses_when_200_edges_join_through_all_members(
     cluster: Cluster,
 ) -> None:

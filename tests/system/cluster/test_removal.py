@@ -163,7 +163,7 @@ async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_bac
         assert [node["ready"] for node in cluster.nodes().values()] == [True] * 3
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_node_that_was_down_for_a_moment_pulls_only_the_log_that_it_missed(
     cluster: Cluster,
 ) -> None:
@@ -180,7 +180,7 @@ async def test_node_that_was_down_for_a_moment_pulls_only_the_log_that_it_missed
         assert 0 < received < 5_000, "five tombstones, and none of the 100 values"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_voter_that_is_down_delays_no_purge_and_brings_no_deleted_key_back(
     cluster: Cluster,
 ) -> None:

@@ -224,6 +224,7 @@ def check_edge_is_changed_and_removed_as_documented(company: Company) -> None:
     till.wait_for("/v1/settings/theme", "light")
 
 
+@pytest.mark.exhaustive
 def test_branches_behind_nat_read_write_move_and_are_managed_as_documented(
     company: Company,
 ) -> None:

@@ -131,6 +131,7 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
     assert token not in refused
 
 
+@pytest.mark.exhaustive
 def test_status_is_well_with_a_member_whose_only_link_leads_to_a_follower() -> None:
     with running_cluster(4, has_faults=True) as cluster:
         cluster.choose_voters("n1", "n2", "n3")

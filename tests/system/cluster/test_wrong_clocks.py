@@ -64,6 +64,7 @@ def test_leader_that_boots_two_days_ahead_purges_no_living_value(cluster: Cluste
     assert version_ms(Version(bytes.fromhex(version))) <= time.time() * 1_000
 
 
+@pytest.mark.exhaustive
 def test_watches_purges_and_lifetimes_work_after_the_documented_cure(cluster: Cluster) -> None:
     with client_of(cluster) as client:
         client.create_namespace("data")

@@ -209,7 +209,7 @@ def test_miniflare_writes_to_a_node(conformance_cluster: Cluster, project: Path)
     )
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_documented_wrangler_commands_write_to_a_node(
     conformance_cluster: Cluster, project: Path
 ) -> None:
@@ -367,7 +367,7 @@ def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
         assert worker.get("/-a b.txt").headers["content-type"] == "text/plain; charset=utf-8"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_site_example_serves_more_than_its_node_holds(short_tmp_path: Path) -> None:
     section = EXAMPLES.partition("## A site that is larger")[2]
     section = section.replace("/tmp/", f"{short_tmp_path}/")  # noqa: S108  it is replaced

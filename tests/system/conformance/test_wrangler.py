@@ -62,10 +62,10 @@ def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
 
 @pytest.mark.parametrize(
     "case",
-    # Each command starts Node, which takes two seconds. So all cases but one are marked as long.
+    # Each command starts Node, which takes two seconds. So only `--all` runs more than one case.
     [
         pytest.param(
-            case, id=case.name, marks=[] if case.name == "wrangler-key" else pytest.mark.long
+            case, id=case.name, marks=[] if case.name == "wrangler-key" else pytest.mark.exhaustive
         )
         for case in CASES
     ],

@@ -16,10 +16,16 @@ RECORDS_STATE = "cd {} && echo $(cat a) $(wc -c *) >> ../../../states"
 
 
 @pytest.mark.parametrize(
-    ("option", "fails"), [("--continue", False), ("--undo", False), ("--continue", True)]
+    ("option", "fails", "every"),
+    [
+        ("--undo", False, 8),
+        pytest.param("--continue", False, 1, marks=pytest.mark.exhaustive),
+        pytest.param("--undo", False, 1, marks=pytest.mark.exhaustive),
+        pytest.param("--continue", True, 1, marks=pytest.mark.exhaustive),
+    ],
 )
 def test_rollout_that_is_killed_at_each_step_ends_whole(
-    fleet: Fleet, option: str, fails: bool
+    fleet: Fleet, option: str, fails: bool, every: int
 ) -> None:
     stages = [fleet.namespace(OLD), fleet.namespace(OLD)]
     for stage in stages:
@@ -27,7 +33,7 @@ def test_rollout_that_is_killed_at_each_step_ends_whole(
     check = f"test $KVP2P_STAGE != {stages[1]}" if fails else "true"
     present, other = OLD, NEW
     kills = 0
-    for step in itertools.count(2):  # before the first write, there is nothing to take over
+    for step in itertools.count(2, every):  # before the first write, there is nothing to take over
         command = [*fleet.rollout(other, *stages), "--check", check]
         killed = fleet.start(*command, dies_at=f"KILL:write:{step}")
         if "KILL now" not in killed.ends_with(8 if fails else 0, -signal.SIGKILL):
@@ -42,13 +48,14 @@ def test_rollout_that_is_killed_at_each_step_ends_whole(
             present, other = other, present
         for stage in stages:
             assert fleet.keys(stage) == fleet.files(stage) == present, step
-    assert kills > 20
+    assert kills > 20 // every
     assert set((fleet.folder / "states").read_text().splitlines()) == {
         "old 3 a 200000 gone 200003 total",
         "new 3 a 200000 added 200003 total",
     }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("check", "status"), [("true", 0), ("false", 8)])
 def test_rollout_outlasts_the_lost_answer_of_each_write(
     fleet: Fleet, check: str, status: int

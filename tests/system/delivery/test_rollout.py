@@ -115,7 +115,7 @@ def test_machine_that_dies_during_the_bake_fails_it_with_a_live_report(fleet: Fl
     assert "till: it does not answer" in fleet.run(*fleet.rollout(NEW, space), *options, status=8)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_closed_shop_is_listed_and_counts_once(fleet: Fleet, cluster: EdgeCluster) -> None:
     space = fleet.namespace(OLD)
     edges = {}
@@ -134,7 +134,7 @@ def test_closed_shop_is_listed_and_counts_once(fleet: Fleet, cluster: EdgeCluste
     wait_until(lambda: fleet.files("oslo") == NEW)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("key", ["a", "created"])
 def test_late_upload_of_a_paused_rollout_is_refused_after_the_undo(fleet: Fleet, key: str) -> None:
     fleet.machine("till", space := fleet.namespace(OLD))
@@ -146,7 +146,7 @@ def test_late_upload_of_a_paused_rollout_is_refused_after_the_undo(fleet: Fleet,
     assert fleet.keys(space) == fleet.files("till") == OLD
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_release_0_1_0_serves_rollouts_also_when_its_leader_dies(short_tmp_path: Path) -> None:
     """In a copy without the history, the nodes run the working tree."""
     checkout = str(checkout_of("0.1.0")) if has_history() else None

@@ -146,7 +146,7 @@ def test_reader_never_sees_a_part_of_an_atomic_write(fleet: Fleet) -> None:
         writer.result()
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_memory_does_not_grow_with_the_size_of_the_files(fleet: Fleet) -> None:
     space = fleet.namespace({"a": b"1"})
     pid = fleet.machine("till", space).process.pid
@@ -158,13 +158,22 @@ def test_memory_does_not_grow_with_the_size_of_the_files(fleet: Fleet) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("value", [b"new", b"crash"])
-def test_sync_that_is_killed_at_each_step_leaves_a_whole_state(fleet: Fleet, value: bytes) -> None:
+@pytest.mark.parametrize(
+    ("value", "every"),
+    [
+        (b"crash", 9),
+        pytest.param(b"new", 1, marks=pytest.mark.exhaustive),
+        pytest.param(b"crash", 1, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_sync_that_is_killed_at_each_step_leaves_a_whole_state(
+    fleet: Fleet, value: bytes, every: int
+) -> None:
     old = {"a": b"old", "d/same": b"1", "gone": b"1"}
     new = {"a": value, "d/same": b"1", "added/b": b"1"}
     spaces, foreign = [fleet.namespace(old), fleet.namespace(new)], {"d/mine": b"1"}
     final, status = (new, 0) if value == b"new" else (old, 1)
-    for step in itertools.count(1):
+    for step in itertools.count(1, every):
         till = f"till-{step}"
         options = ("--to", till, "--once", "--check", "true", "--reload", RELOAD)
         fleet.run("sync", spaces[0], *options)
@@ -177,4 +186,4 @@ def test_sync_that_is_killed_at_each_step_leaves_a_whole_state(fleet: Fleet, val
         assert fleet.files(till) == final | foreign, step
         assert (fleet.folder / "loaded").read_bytes().endswith(final["a"]), step
         assert all(path.exists() for path in (fleet.folder / till).iterdir()), step
-    assert len(list(fleet.folder.glob("till-*"))) > 20
+    assert len(list(fleet.folder.glob("till-*"))) > 20 // every

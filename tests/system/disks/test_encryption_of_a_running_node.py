@@ -63,7 +63,7 @@ def check_old_values(nodes: Nodes) -> None:
         assert nodes.get(f"old-{number}").body == SECRET * (10 if number % 2 else 20_000)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_no_write_is_lost_when_the_command_is_killed_again_and_again(nodes: Nodes) -> None:
     key = f"file:{make_key(nodes, 'first.key')}"
     writer = Writer(nodes)

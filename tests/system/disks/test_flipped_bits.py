@@ -29,6 +29,7 @@ def flip_row(nodes: Nodes, key: str, byte: int) -> None:
     flip_bit(store, Flip(ROWS, full_key, 8 * (len(full_key) + byte) + 1))
 
 
+@pytest.mark.exhaustive
 def test_voter_that_catches_up_takes_nothing_from_a_damaged_version(short_tmp_path: Path) -> None:
     with running_nodes(short_tmp_path, 3) as nodes:
         wait_until(lambda: nodes.status(3)["spare_voters"] == 1)

@@ -67,6 +67,7 @@ class CheckingClient:
         )
 
 
+@pytest.mark.exhaustive
 def test_random_flips_give_no_wrong_value_and_harm_no_other_node(short_tmp_path: Path) -> None:
     random = Random(FLIPS)
     with running_nodes(short_tmp_path, len(NODES)) as nodes:

@@ -40,7 +40,7 @@ def serving(limit: str, directory: Path, port: int) -> Iterator[None]:
     assert node.returncode == 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Path) -> None:
     limit = "ulimit -v 2097152 -n 128"
     port, mesh_port = choose_ports(2)
@@ -103,6 +103,7 @@ def test_reader_follows_the_setting_when_it_is_lowered_or_raised(tmp_path: Path)
             assert replica.store.environment.handle.info()["map_size"] == map_bytes
 
 
+@pytest.mark.exhaustive
 def test_map_is_smaller_if_the_processor_has_too_little_address_space(tmp_path: Path) -> None:
     with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True, map_bytes=1 << 62) as store:
         assert GIBIBYTE <= store.environment.handle.info()["map_size"] <= MAP_BYTES_MAX

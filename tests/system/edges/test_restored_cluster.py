@@ -24,6 +24,7 @@ def has_restored_data(edge: Served) -> bool:
     return edge.ask("GET", "/v1/menu/soup").body == b"restored"
 
 
+@pytest.mark.exhaustive
 def test_restored_node_at_the_address_of_a_lost_member_stays_apart(tmp_path: Path) -> None:
     with edge_cluster(tmp_path) as cluster:
         original = cluster.member

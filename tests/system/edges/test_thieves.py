@@ -174,6 +174,7 @@ def test_thief_of_an_edge_gets_no_more_data(cluster: EdgeCluster) -> None:
     assert_cut_off(cluster, edge)
 
 
+@pytest.mark.exhaustive
 def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
@@ -186,6 +187,7 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
     assert_archive_is_useless(cluster, tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter(tmp_path: Path) -> None:
     with edge_cluster(tmp_path) as cluster:
         second, lost = (cluster.add_member(name, cluster.member) for name in ("n2", "n3"))

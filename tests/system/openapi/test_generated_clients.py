@@ -20,6 +20,7 @@ from kvp2p.http.api.openapi.document import openapi_json, request_forms
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
 from tests.system.openapi.test_schemathesis import NEVER_SERVED, real_things
+from tests.tiers import sample
 
 pytestmark = pytest.mark.long
 
@@ -156,7 +157,7 @@ def without_nulls(value: object) -> object:
     return [*map(without_nulls, value)] if isinstance(value, list) else value
 
 
-@pytest.mark.parametrize("build", [build_go, build_typescript])
+@pytest.mark.parametrize("build", sample([build_go, build_typescript], in_ci=[build_typescript]))
 def test_generated_client_makes_every_call(
     build: Callable[[Path], list[str]], tmp_path: Path, short_tmp_path: Path
 ) -> None:

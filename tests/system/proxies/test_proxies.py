@@ -331,7 +331,7 @@ def test_each_node_answers_the_requests_that_name_it(kv: Client) -> None:
     assert kv.health().through_proxy
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_path: Path) -> None:
     with running_cluster(1) as alone:
@@ -366,7 +366,7 @@ def test_haproxy_keeps_ready_nodes_up(cluster: Cluster, tmp_path: Path, capfd: A
             assert client.health().name == "n1"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_largest_value_and_largest_bulk_body_pass(
     site: Site, cluster: Cluster, kv: Client, space: str
 ) -> None:
@@ -472,7 +472,7 @@ def test_worker_of_kvp2p_dev_reaches_its_namespace(site: Site, space: str) -> No
     assert answer.json() == ["v", {"by": "é"}, ["a/../b c"], ["v"], None]
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_console_works_under_the_path(site: Site, kv: Client) -> None:
     title = f"space{next(_numbers)}"
     kv.create_namespace(title)

@@ -317,7 +317,7 @@ async def test_one_invalid_item_rejects_the_whole_request_and_the_error_has_its_
         }
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(300)
 async def test_invalid_body_of_100_mb_writes_nothing_and_does_not_block_other_requests(
     short_tmp_path: Path,

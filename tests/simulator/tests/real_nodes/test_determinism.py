@@ -38,7 +38,7 @@ def run_in_another_process(hash_seed: str, first: str) -> list[str]:
     return ended.stdout.split()
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_seed_gives_the_same_run_with_other_hash_seeds_and_with_hypothesis() -> None:
     digest, acked, has_hypothesis = run_in_another_process("1", "")
     assert (int(acked) >= 200, has_hypothesis) == (True, "False")

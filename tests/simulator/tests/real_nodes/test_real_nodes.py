@@ -54,7 +54,7 @@ def test_real_nodes_keep_all_promises_under_faults(seed: int, faults: dict[str, 
     assert all(report.fired[kind] for kind in faults)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "first", "faults", "nodes"),
     [  # the search begins with a seed that finds the bug

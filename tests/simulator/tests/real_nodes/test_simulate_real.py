@@ -13,7 +13,7 @@ from tests.simulator.simulation import Report
 from tests.simulator.tests.real_nodes.test_real_nodes import short_plan
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("planted", "status"), [(None, 0), ("forwarded write sent twice", 1)])
 def test_exit_status_is_1_after_a_violation(
     planted: str | None,

@@ -9,7 +9,7 @@ from tests.simulator.real_nodes.traffic import Sent, Traffic, show_traffic
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(240)
 def test_node_among_24_members_sends_about_as_much_as_among_3() -> None:
     assert show_traffic() == 0
