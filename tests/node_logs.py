@@ -55,7 +55,7 @@ def pytest_runtest_makereport(
     report = yield
     if report.failed:
         root = item.config.rootpath
-        name = re.sub(r"[^\w.]+", "-", item.nodeid.rpartition("/")[2])[:200]
+        name = re.sub(r"[^\w.]+", "-", item.nodeid)[:230]
         place = root / KEPT / f"{name}-{report.when}"
         shutil.rmtree(place, ignore_errors=True)
         folders = item.config.stash.get(_FOLDERS, [])

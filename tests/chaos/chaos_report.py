@@ -28,6 +28,7 @@ from tests.chaos.upgrade import UPGRADE
 from tests.simulator.checkers import Violation
 from tests.simulator.checkers.acknowledged_writes import term_of
 from tests.simulator.checkers.availability import healthy_majority
+from tests.simulator.checkers.run_coverage import count_client_work
 from tests.simulator.checkers.violations import worst_first
 from tests.simulator.checkers.watch_streams import count_watching, describe_watching
 from tests.simulator.history import (
@@ -68,6 +69,7 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
         "linearizable_reads": sum(isinstance(record, LinearizableRead) for record in history),
         "watching": dict(count_watching(history)),
         "faults": {kind: effects[kind] for kind in ALL_KINDS if kind in enabled},
+        "clients": count_client_work(history),
         "without_effect": dict(
             Counter(
                 record.what.removeprefix(NO_EFFECT)
@@ -109,7 +111,7 @@ def find_useless_faults(documents: Sequence[Mapping[str, Any]]) -> list[str]:
     return [
         f"idle harness: {kind} never had an effect"
         for kind in documents[-1]["idle"]
-        if not any(document["faults"].get(kind) for document in documents)
+        if not any((document["faults"] | document["clients"]).get(kind) for document in documents)
     ]
 
 

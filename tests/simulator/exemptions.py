@@ -53,8 +53,19 @@ class Exemption(Enum):
     )
     ALL_COPIES_LOST = "Each disk that had an abandoned write was lost, or its row was damaged."
 
+    RECOVERY_NEEDS_ALL_MEMBERS = (
+        "No minority stays broken while an operator rejoins or replaces members, or while a repair "
+        "needs the state hashes of a majority of all members."
+    )
+    OLD_DISK_HAS_OLD_RIGHTS = "A member whose disk was replaced judges tokens by its older rows."
+    OBJECT_OF_AN_OLD_STATE = (
+        "An epoch that began with an old state may name objects whose time was over. The operator "
+        "deletes their keys."
+    )
+
     # --- Damage
 
+    ROWS_OF_A_DAMAGED_STORE = "A store with flipped bits may fail a read, and may replace rows."
     CUT_TAIL_OF_THE_ONLY_VOTER = (
         "A bit has flipped in its tail, or in a chunk that its tail names. That is a lost disk."
     )
@@ -101,7 +112,8 @@ class Exemption(Enum):
     def applies(self, condition: object = True) -> bool:
         """Return the truth of `condition`, and count this exemption if it is true.
 
-        Call it last in an expression, so that it counts only cases that it has decided.
+        Call it last in an expression, so that it counts only the cases that it has decided. Where
+        it turns a whole check off, it counts the runs without that check.
         """
         if condition:
             for applied in _records:

@@ -62,7 +62,7 @@ EXPIRY_S = 20.0  # how long a run waits for its values to expire; in most runs a
 class Part:
     """A part of a run: a shorter safety phase, with only these strikes and client actions.
 
-    A partial run does not fail if too little happens in it.
+    A partial run is not judged as idle.
     """
 
     safety_s: float
@@ -369,7 +369,7 @@ class Simulation:
             refused=endings.count("refused"),
             fired=fired,
             hidden=cluster.readers.hidden,
-            nodes=len(cluster.hosts),
+            nodes=cluster.plan.nodes,
             recovery_s=self._recovery_s,
             virtual_s=cluster.schedule.now_ns / SECOND,
             real_s=real_s,

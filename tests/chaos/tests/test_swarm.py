@@ -14,7 +14,14 @@ from tests.chaos.presets import PRESETS, Preset
 from tests.chaos.swarm import draw_rounds, run_rounds, sum_up
 
 MIXED = replace(PRESETS["mixed"], minutes=20)
-GOOD: dict[str, Any] = {"features": [], "faults": {}, "slow": [], "idle": [], "violations": []}
+GOOD: dict[str, Any] = {
+    "features": [],
+    "faults": {},
+    "clients": {},
+    "slow": [],
+    "idle": [],
+    "violations": [],
+}
 
 
 def test_rounds_differ_and_the_last_one_has_everything() -> None:
@@ -56,12 +63,12 @@ async def test_run_ends_at_a_violation_with_the_options_that_repeat_each_round(
 
 def test_only_faults_with_an_effect_meet_and_one_without_any_fails_the_run() -> None:
     documents = [
-        {**GOOD, "faults": {"kill": 1, "cut": 2}, "slow": ["C20"]},
+        {**GOOD, "faults": {"kill": 1, "cut": 2}, "clients": {"reads": 1}, "slow": ["C20"]},
         {
             **GOOD,
             "features": ["archive"],
             "faults": {"kill": 1, "cut": 0, "undo": 0},
-            "idle": ["cut", "undo"],
+            "idle": ["cut", "reads", "undo"],
         },
     ]
     total = sum_up(MIXED.only(["archive", "kill", "cut", "undo"]), documents)

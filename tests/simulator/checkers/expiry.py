@@ -29,7 +29,7 @@ def _too_late(late_ms: int, text: str) -> Violation:
 
 
 def check_nothing_is_shown_after_its_expiry(history: Sequence[Record]) -> Iterator[Violation]:
-    """C7: no reader sees a value more than a second after its expiry."""
+    """C7: readers stop seeing a value after its expiry."""
     by_clock, by_time = _expiries(history)
     for record in history:
         if (

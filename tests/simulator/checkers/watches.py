@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from tests.simulator.checkers.acknowledged_writes import stamp_of
 from tests.simulator.checkers.violations import Key, Violation, has_fork, show_key, states_of
 from tests.simulator.checkers.watch_streams import Stream, streams_of
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import (
     Ended,
     Expected,
@@ -135,7 +136,7 @@ def check_skips_have_a_reason(history: Sequence[Record]) -> Iterator[Violation]:
     Without a fork and with enough history, a node lacks only the rows of large values.
     """
     acked = _acked_changes(history)
-    keeps_all = not has_fork(history) and any(
+    keeps_all = not Exemption.AFTER_A_FORK.applies(has_fork(history)) and any(
         isinstance(record, Expected) and record.keeps_history for record in history
     )
     newest = _newest_possible(history)

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from tests.simulator.exemptions import Exemption
 from tests.simulator.faults.nemesis import are_intact_majority
 from tests.simulator.features.feature import Feature
 from tests.simulator.world.cluster import Cluster
@@ -48,10 +49,11 @@ class BrokenMinority(Feature):
     def stop(self) -> None:
         """Break as many nodes as the others can spare. The first one is often the leader."""
         cluster, random = self.cluster, self.seeds.random("victims")
-        if cluster.recorder.ledger.may_fork or cluster.has_unknown_handover:
-            return  # an operator needs all nodes to make one cluster again
-        if cluster.recorder.damaged is not None:
-            return  # its repair needs a majority of all members, also of those that do not vote
+        recorder = cluster.recorder
+        is_split = recorder.ledger.may_fork or cluster.has_unknown_handover
+        needs_all = is_split or recorder.damaged or cluster.removals
+        if Exemption.RECOVERY_NEEDS_ALL_MEMBERS.applies(needs_all):
+            return
         candidates = random.sample(cluster.hosts, len(cluster.hosts))
         if random.random() < 0.5:
             candidates.sort(key=lambda host: host is not cluster.leader())
@@ -68,3 +70,8 @@ class BrokenMinority(Feature):
             self.counts[how] += 1
         for victim in victims:
             cluster.hosts.remove(victim)
+        cluster.broken = victims
+
+    def finish(self) -> None:
+        for host in self.cluster.broken:
+            host.check()

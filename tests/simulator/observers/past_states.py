@@ -55,7 +55,8 @@ class PastStates:
         ):
             return
         self._due_at = self._batches + max(_BATCHES_BETWEEN, len(self._written))
-        errors = (StoreCorrupt,) if host.disk.store.is_damaged else ()
+        may_fail = Exemption.ROWS_OF_A_DAMAGED_STORE.applies(host.disk.store.is_damaged)
+        errors = (StoreCorrupt,) if may_fail else ()
         with suppress(*errors), host.disk.store.read_as_node() as txn:
             if not Exemption.EPOCH_WITH_TWO_LOGS.applies(self._ledger.may_branch(txn.epoch.id)):
                 yield from self._compare(txn)

@@ -238,8 +238,9 @@ class Recorder:
         for claim, text in self.ledger.on_applied(host.disk.store, batch):
             self.alarm(host, claim, text)
         is_damaged = host is self.damaged or host.disk.store.has_had_damage
-        if result.repaired is not None and result.repaired.rows and not is_damaged:
-            self.alarm(host, "I7", f"replaced {result.repaired.rows} rows that were not damaged")
+        replaced = 0 if result.repaired is None else result.repaired.rows
+        if replaced and not Exemption.ROWS_OF_A_DAMAGED_STORE.applies(is_damaged):
+            self.alarm(host, "I7", f"replaced {replaced} rows that were not damaged")
         for text in self._atomic_views.on_applied(host, batch, result):
             self.alarm(host, "C17", text)
         for text in self._past_states.on_applied(host, batch, is_damaged=host is self.damaged):

@@ -118,10 +118,12 @@ class Cluster:
         self.history = self.recorder.history
         self.readers = Readers(self.schedule, self.recorder, self)
         self.hosts: list[Host] = []
+        self.broken: list[Host] = []  # they have left `hosts`, because they stay broken
         # The only voter began a handover, and its operator has not learnt the outcome.
         self.has_unknown_handover = False
         self._writes = 0
         self.open_writes = 0
+        self.removals = 0  # of members, that are not acknowledged yet
         self.chunk_bytes = CHUNK_BYTES  # of the large values that clients send to members
         self._on_new_host: list[Callable[[Host], None]] = []
         self._seeds = seeds
@@ -217,14 +219,12 @@ class Cluster:
         self.note(f"wait until {what}")
         began_ns = self.schedule.now_ns
         took_s = 0.0
-        while not condition():
+        while not (is_true := condition()) and took_s < stuck_after_s(usual_s):
             took_s = (self.schedule.now_ns - began_ns) / SECOND
-            if took_s >= stuck_after_s(usual_s):
-                return False
             self.run_for(every_s)
         if took_s >= usual_s:
-            self.recorder.slow("L", what, f"it took {took_s:.1f} s; usual are {usual_s:.1f} s")
-        return True
+            self.recorder.slow("L", what, f"{took_s:.1f} s have passed; usual are {usual_s:.1f} s")
+        return is_true
 
     def reach(self, what: str, usual_s: float, condition: Callable[[], bool]) -> None:
         """Wait for a condition, as `wait` does. Raises NotReached if the cluster is stuck."""
@@ -341,7 +341,8 @@ class Cluster:
             epoch, position = txn.epoch.id, max(txn.position, txn.uncovered)
         links = {pair for pair in self.network.links_up() if not self.network.is_disturbed(pair)}
         for peer in self.hosts:
-            if pair_of(host.node, peer.node) in links and not peer.disk.store.is_damaged:
+            is_damaged = peer is self.recorder.damaged or peer.disk.store.is_damaged
+            if pair_of(host.node, peer.node) in links and not is_damaged:
                 with peer.disk.store.read() as txn:
                     is_whole = txn.bootstrapped and next(txn.pending_rows(), None) is None
                     if is_whole and txn.epoch.id == epoch and txn.position >= position:
@@ -401,15 +402,20 @@ class Cluster:
 
         def on_outcome(outcome: Outcome | None) -> None:
             if outcome is None or outcome.ending is not Ending.ACKED:
-                self.schedule.after(0.5 * SECOND, lambda: self.remove_member(lost))
+                self.schedule.after(0.5 * SECOND, send)
+            else:
+                self.removals -= 1
 
-        alive = self.alive()
-        if alive:
+        def send() -> None:
             # `kvp2p member remove` refuses a voter that is chosen by name, so name its successor.
             renamed = (self._planned_settings(),) if self.plan.are_named else ()
-            self.write(alive[-1], *renamed, row, on_outcome=on_outcome)
-        else:
-            on_outcome(None)
+            if alive := self.alive():
+                self.write(alive[-1], *renamed, row, on_outcome=on_outcome)
+            else:
+                on_outcome(None)
+
+        self.removals += 1
+        send()
 
     def crash(self, host: Host, share_kept: float = 0.0, notice_ms: float = 200.0) -> None:
         """Kill a node's process. See `Host.crash`."""

@@ -25,6 +25,7 @@ from tests.simulator.world.host import Host
 
 REPAIR_S_MAX: Final = 25.0  # enough for a crash, a request without an answer, and a second source
 _SCRUB_EVERY_S: Final = 8.0  # a crash may come before the node has stored a scrub's report
+_LAST_DIGESTS_S: Final = 3.0  # until the last digests with the wrong hash have arrived
 _FAR: Final = 1 << 40  # stamps: no write of the run wins against a row that is this far ahead
 FRAGILE_KEYS: Final = tuple(b"fragile %d" % number for number in range(8))
 _EXTRA: Final = b"fragile, and never written"
@@ -53,13 +54,27 @@ def rows_are_damaged(nemesis: Nemesis, random: Random) -> Steps:
             try:
                 yield from _damage_and_wait(nemesis, control, host, random)
             finally:
-                scrub(host)  # the run may end the scenario early
+                _scrub_until_repaired(nemesis, host)  # the run may end the scenario early
             if not _is_repaired(nemesis, host):
                 text = f"{host.name} is still damaged after {REPAIR_S_MAX:.0f} s"
                 cluster.recorder.slow("I7", "damaged rows are repaired", text)
                 return  # if it stays so, the stores differ at the end
-            yield control.wait(3.0)  # the last digests with the wrong hash arrive
-        cluster.recorder.damaged = None
+            yield lambda: cluster.recorder.damaged is None
+
+
+def _scrub_until_repaired(nemesis: Nemesis, host: Host) -> None:
+    """Go on without the scenario. After the repair, all checks judge the node again."""
+    recorder = nemesis.cluster.recorder
+
+    def clear() -> None:
+        if recorder.damaged is host:
+            recorder.damaged = None
+
+    if _is_repaired(nemesis, host):
+        nemesis.after(_LAST_DIGESTS_S, clear)
+    else:
+        scrub(host)
+        nemesis.after(_SCRUB_EVERY_S, lambda: _scrub_until_repaired(nemesis, host))
 
 
 def _damage_and_wait(nemesis: Nemesis, control: Control, host: Host, random: Random) -> Steps:

@@ -34,6 +34,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.batches import Batch
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
+from tests.simulator.exemptions import Exemption
 from tests.simulator.features.archive.weather import BucketWeather, weather_kinds
 from tests.simulator.features.bucket.clients import LOCAL, MOVED, BucketClients, storage_put
 from tests.simulator.features.bucket.hosts import KeeperHost, first_of
@@ -146,6 +147,7 @@ class Bucket(Feature):
         folder = f"{epoch_folder(txn.identity.cluster, txn.epoch.id)}unused/"
         problem = bucket_progress_of(txn, bucket_of(txn) or BucketRow("")).problem
         if folder in problem and self.cluster.recorder.ledger.may_branch(txn.epoch.id):
+            Exemption.PUT_BACK_DISK_FORGETS_COPIES.applies()
             self.promises.bucket.delete(list(self.promises.bucket.list(folder).sizes))
 
     def effects(self) -> dict[str, int]:
@@ -178,9 +180,9 @@ class Bucket(Feature):
                     named.add(row_object_id(row))
                     stored = decode_object(row[row_value_at(row) :])
                     names = object_names(txn.identity.cluster, txn.epoch, stored)
-                    # An epoch that began with an old state may name objects whose time was over.
                     is_old = names[1:] or self.cluster.recorder.ledger.may_branch(txn.epoch.id)
                     if is_old and isinstance(first_of(bucket, names), ObjectDamaged):
+                        Exemption.OBJECT_OF_AN_OLD_STATE.applies()
                         commands.append(
                             DeleteNamespace(namespace.namespace)
                             if is_hidden

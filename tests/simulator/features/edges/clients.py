@@ -273,7 +273,9 @@ class EdgeClients:
         token = self._tokens.get(write.text)
         namespace = write.operations[0].namespace
         has_old_disk = any(host.disk.generation for host in self._cluster.hosts)
-        first = VERSION_ZERO if has_old_disk else write.known
+        first = (
+            VERSION_ZERO if Exemption.OLD_DISK_HAS_OLD_RIGHTS.applies(has_old_disk) else write.known
+        )
         log = self._inspector.log
         states = [log.states[first], *(state for _, state in log.between(first, version))]
         if Exemption.AFTER_A_FORK.applies(self._cluster.recorder.ledger.may_fork):

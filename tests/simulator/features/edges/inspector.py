@@ -320,7 +320,7 @@ class Inspector:
     def least_position(self) -> Version:
         """Return the position of the member that is furthest behind."""
         positions = []
-        for host in self.mesh.cluster.hosts:
+        for host in (*self.mesh.cluster.hosts, *self.mesh.cluster.broken):
             with host.disk.store.read() as txn:
                 positions.append(txn.position)
         return min(positions)

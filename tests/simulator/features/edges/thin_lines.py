@@ -153,4 +153,8 @@ class ThinTransfer:
             outcomes.append,
         )
         self._cluster.reach("a write from the site ends", within_s, lambda: bool(outcomes))
-        return outcomes[0] or Outcome(Ending.UNKNOWN)
+        outcome = outcomes[0] or Outcome(Ending.UNKNOWN)
+        if outcome.ending is Ending.ACKED:
+            text = f"has taken a write of {edge.name} with an unknown token"
+            self._cluster.recorder.alarm(self._cluster.hosts[0], "E6", text)
+        return outcome
