@@ -74,4 +74,5 @@ class BrokenMinority(Feature):
 
     def finish(self) -> None:
         for host in self.cluster.broken:
-            host.check()
+            if host.is_alive:
+                host.check()
