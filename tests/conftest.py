@@ -11,6 +11,7 @@ import gc
 import inspect
 import logging
 import os
+import re
 import shutil
 import signal
 import sys
@@ -44,6 +45,8 @@ RUN_FIRST = (
     "tests/system/cluster/",
     "tests/system/conformance/",
 )
+YOUNG_OBJECTS_MAX = 50_000  # between two garbage collections. Python's 700 cost up to 9 % more
+IS_ALL_LONG = re.compile(rb"^pytestmark = .*mark\.(long|exhaustive)\b", re.MULTILINE).search
 MEASURED = "tests/core/"
 # These tests run servers and their clients in one event loop, with short timeouts.
 STALL_FREE = (
@@ -95,12 +98,18 @@ def pytest_configure(config: pytest.Config) -> None:
         settings.load_profile("quick")
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file whose tests are all left out. Each test process would pay for that."""
+    is_test = collection_path.match("test_*.py") and "not long" in config.option.markexpr
+    return True if is_test and IS_ALL_LONG(collection_path.read_bytes()) else None
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run groups with long tests first.
 
     A long group that starts last would keep one process busy after all others have finished.
     """
-    marks = ("long", "slow")
+    marks = ("exhaustive", "long", "slow")
     groups = [
         {group_of(item.nodeid) for item in items if item.get_closest_marker(mark)} for mark in marks
     ]
@@ -137,6 +146,7 @@ def pytest_collection_finish() -> None:
     """Enable garbage collection, but exclude all objects that exist now."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
     gc.enable()
 
 

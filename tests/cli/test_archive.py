@@ -225,6 +225,7 @@ def test_restore_refuses_each_object_of_a_newer_cluster_version_and_leaves_nothi
     assert [path.name for path in tmp_path.iterdir()] == ["copy"]
 
 
+@pytest.mark.long
 def test_restore_asks_which_of_two_epochs_is_meant(
     kvp2p: Run, archived: Archived, short_tmp_path: Path
 ) -> None:

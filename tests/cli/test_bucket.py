@@ -441,6 +441,7 @@ def test_client_retries_while_a_value_is_unavailable(bucketed: Bucketed) -> None
         client.delete("assets", "late")
 
 
+@pytest.mark.long
 def test_export_of_a_journal_downloads_the_values_of_objects(
     kvp2p: Run, bucketed: Bucketed, tmp_path: Path
 ) -> None:

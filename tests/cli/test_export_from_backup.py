@@ -20,7 +20,7 @@ from kvp2p.server.offline.backup import make_backup
 from kvp2p.store.reads.replica import Replica
 from tests.system.cluster.rig import running_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 Run = Callable[..., Any]
 

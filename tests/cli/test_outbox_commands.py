@@ -14,7 +14,7 @@ from tests.system.edges.rig import Served, edge_cluster, rejected_write
 from tests.system.edges.test_outbox import QueuingShop
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 RunLine = Callable[..., Any]
 
 

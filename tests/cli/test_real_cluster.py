@@ -106,6 +106,7 @@ def test_conditional_writes_work_and_status_shows_both_nodes(cli: Cli) -> None:
     assert len(cli("status").out.splitlines()) == 3
 
 
+@pytest.mark.long
 def test_without_the_leader_reads_work_and_writes_exit_with_3(cli: Cli) -> None:
     assert cli("namespace", "create", "alone").status == 0
     assert cli("put", "alone", "k", "v").status == 0

@@ -19,6 +19,8 @@ from tests.runtime.audit.logs import lines_of
 from tests.shared_cluster import SharedCluster
 from tests.system.disks.nodes import Nodes, request, running_nodes
 
+pytestmark = pytest.mark.long
+
 PROGRAM = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]
 OTHER_USER = 65_534  # owns no files of this test
 
@@ -66,7 +68,6 @@ def test_node_with_another_socket_version_is_named_before_any_request(short_tmp_
             _require_node(short_tmp_path)
 
 
-@pytest.mark.slow
 def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
     log = nodes.directory / "n1" / "audit.log"
     earlier = len(lines_of(log))
@@ -83,14 +84,12 @@ def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
     assert text not in log.read_text()
 
 
-@pytest.mark.long
 def test_other_node_names_the_leader(nodes: Nodes) -> None:
     done = recover(nodes.directory / "n2")
     assert (done.returncode, done.stdout) == (3, "")
     assert "n2 does not lead; n1 does" in done.stderr
 
 
-@pytest.mark.slow
 def test_token_that_cannot_be_printed_is_revoked(nodes: Nodes) -> None:
     done = recover(nodes.directory / "n1", to="/dev/full")
     assert done.returncode == 3, done.stderr
@@ -99,7 +98,6 @@ def test_token_that_cannot_be_printed_is_revoked(nodes: Nodes) -> None:
     assert lines[-2]["subject"] == lines[-1]["subject"]
 
 
-@pytest.mark.long
 def test_command_explains_why_it_cannot_use_a_node(
     shared: SharedCluster[Nodes], tmp_path: Path
 ) -> None:

@@ -211,6 +211,7 @@ def test_cancelled_or_closed_watch_closes_its_connection(space: str, run: Any) -
     run(main)
 
 
+@pytest.mark.long
 def test_watch_has_all_large_values_when_it_is_ready(connect: Connect, space: str) -> None:
     client, large = connect(), b"\xff" * 300_000
     for key in ("a", "deleted", "replaced"):
@@ -258,6 +259,7 @@ def test_url_token_reads_only_below_its_prefix(admin: Client, space: str, urls: 
     assert [answer.status_code for answer in answers] == [200, 403]
 
 
+@pytest.mark.long
 def test_https_needs_the_authority_of_the_cluster(
     connect: Connect, cluster: Cluster, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -342,6 +344,7 @@ def test_many_keys_and_lists_have_their_values(connect: Connect, space: str) -> 
     assert {key.name: key for key in client.list(space, values=True)} == many
 
 
+@pytest.mark.long
 def test_many_keys_never_show_half_of_an_atomic_write(
     admin: Client, urls: list[str], space: str
 ) -> None:

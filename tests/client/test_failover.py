@@ -30,6 +30,7 @@ from tests.system.cluster.rig import Cluster, until_equal
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_request_that_was_not_sent_goes_to_the_next_node(
     connect: Connect, space: str, urls: list[str]
 ) -> None:
@@ -41,6 +42,7 @@ def test_request_that_was_not_sent_goes_to_the_next_node(
             call()
 
 
+@pytest.mark.long
 def test_write_whose_answer_is_lost_is_not_repeated(
     connect: Connect, space: str, urls: list[str]
 ) -> None:
@@ -65,6 +67,7 @@ def test_admin_request_goes_to_the_next_node_unless_it_concerns_one_node(
         client.admin("POST", "/leader/force")
 
 
+@pytest.mark.long
 def test_import_sends_the_remaining_keys_to_the_next_node(
     run_command: Callable[..., Result], space: str, urls: list[str], tmp_path: Path
 ) -> None:
@@ -78,6 +81,7 @@ def test_import_sends_the_remaining_keys_to_the_next_node(
     assert " 0 not sent" in result.err
 
 
+@pytest.mark.long
 def test_write_whose_answer_is_late_is_not_repeated(
     connect: Connect, admin: Client, space: str, urls: list[str]
 ) -> None:
@@ -88,6 +92,7 @@ def test_write_whose_answer_is_late_is_not_repeated(
         assert len(list(admin.history(space, "k"))) == 1
 
 
+@pytest.mark.long
 def test_read_after_failover_waits_for_the_own_write(
     cluster: Cluster, admin: Client, space: str, urls: list[str]
 ) -> None:
@@ -140,6 +145,7 @@ def test_node_that_is_cut_off_answers_no_linearizable_read(
     assert run_command(*get, "--linearizable").out == b"new"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stays_silent", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_group_that_is_cut_in_two_is_delivered_whole_and_once(
     connect: Connect,

@@ -65,6 +65,7 @@ def printed_by(program: str, space: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_children_of_fork_get_only_their_own_responses(space: str) -> None:
     assert printed_by(CALLS, space) == "[0, 0, 0, 0] b'value0'\n"
 

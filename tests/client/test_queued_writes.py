@@ -24,7 +24,7 @@ from tests.documents.test_documents import code_blocks
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 class TwoTills(NamedTuple):
@@ -128,7 +128,6 @@ def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Served) ->
         assert raised.value.code == "write_not_found"
 
 
-@pytest.mark.long
 def test_javascript_follows_the_same_rules(tills: TwoTills, older: Served) -> None:
     with (
         CuttingProxy(tills.first.url, b"HTTP/1.1") as loses,

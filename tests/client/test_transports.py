@@ -40,7 +40,7 @@ def use(request: pytest.FixtureRequest) -> Use:
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_response_that_is_cut_at_any_byte_is_no_value_and_no_acknowledgement(
     use: Use,
 ) -> None:

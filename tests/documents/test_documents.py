@@ -246,7 +246,7 @@ def test_commands_of_the_command_line_document_work(
     assert "shop" in printed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path: Path) -> None:
     (requests,) = code_blocks(DOCS / "reference/http-api.md", "Requests")
     printed = run_shell(

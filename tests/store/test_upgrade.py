@@ -93,7 +93,7 @@ def test_each_cluster_version_after_the_first_has_a_step() -> None:
     assert sorted(UPGRADE_STEPS) == list(range(2, CLUSTER_VERSIONS.newest + 1))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_upgrade_continues_after_a_kill_and_a_full_disk(
     tmp_path: Path, disk_shim: Path, *, is_encrypted: bool
@@ -166,7 +166,7 @@ def test_open_replica_reads_on_until_the_format_would_mislead_it(node: Path) -> 
         Replica(node)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_old_release_restores_a_backup_only_from_before_finalize(
     node: Path, tmp_path: Path
 ) -> None:

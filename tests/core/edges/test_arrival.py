@@ -137,6 +137,7 @@ def test_wait_for_a_version_of_another_namespace_needs_no_regular_heartbeat() ->
     assert waiter.wait(world.put(b"k", namespace=SECRETS), seconds=0.2) == {}
 
 
+@pytest.mark.long
 def test_endless_waits_for_new_writes_close_no_link() -> None:
     world = World()
     edges = world.add_site(6)

@@ -58,6 +58,7 @@ async def test_one_invalid_site_stops_the_whole_request(
         assert not any(write.operations for write in mesh.rest.node.submitted)
 
 
+@pytest.mark.long
 async def test_removal_of_a_site_revokes_all_its_join_tokens_and_no_other(
     short_tmp_path: Path,
 ) -> None:

@@ -74,6 +74,7 @@ def used_bytes(rest: Rest, text: str) -> Callable[[], int]:
     return take
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("limits", "statuses"),
     [

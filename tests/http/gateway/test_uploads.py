@@ -595,7 +595,7 @@ async def put_slowly(r: Rig, key: str, value: bytes, replies: list[Reply]) -> No
         replies.append(await wire.reply())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("buffers_max", [1, 3, 150])
 async def test_many_simultaneous_uploads_share_the_buffers(
     short_tmp_path: Path, buffers_max: int

@@ -142,6 +142,7 @@ def test_tokens_in_names_are_hidden(tmp_path: Path, mark: str) -> None:
     assert lines_of(tmp_path / "audit.log")[0]["key"] == f"a/{mark}(hidden)/b"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_truncated", [False, True], ids=["renamed", "truncated"])
 def test_file_is_rotated_while_several_processes_write(tmp_path: Path, is_truncated: bool) -> None:
     file = tmp_path / "audit.log"

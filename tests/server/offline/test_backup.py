@@ -353,7 +353,7 @@ except KvError as error:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("work", "expected"), [("backup", "StoreError"), ("restore", "ConfigError")]
 )

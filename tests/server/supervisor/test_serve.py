@@ -107,7 +107,7 @@ sys.exit(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_node_stops_while_its_name_server_is_silent(short_tmp_path: Path) -> None:
     directory = make_node(short_tmp_path / "d", choose_ports(2))
     file = directory / "kvp2p.toml"

@@ -276,7 +276,7 @@ def test_child_with_a_fatal_error_ends_the_node(short_tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSEGV])
 @pytest.mark.parametrize("scenario", ["obedient", "busy"])
 def test_children_end_soon_after_the_supervisor(

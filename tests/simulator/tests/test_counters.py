@@ -73,6 +73,7 @@ def count_amid_faults(seed: int, host_type: type[Host] = Host) -> list[str]:
     return broken
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_no_increment_is_lost_or_counted_twice(seed: int) -> None:
     assert count_amid_faults(seed) == []

@@ -38,6 +38,7 @@ from tests.simulator.verdicts import Verdict
 from tests.simulator.world.cluster import Cluster, ClusterPlan, NotReached
 from tests.simulator.world.host import Host, Machine
 from tests.simulator.world.virtual_time import SECOND
+from tests.tiers import sample
 
 PLAN = RunPlan(ClusterPlan(nodes=1), WorkloadPlan(think_ms=100.0), (), 8.0)
 # These runs together have every fault, scenario and feature, and the extreme sizes of a cluster.
@@ -61,7 +62,7 @@ def explain(report: Report) -> str:
     ("names", "nodes"),
     [
         (["crash_leader"], 1),
-        pytest.param(["crash_leader", "cut"], 3, marks=pytest.mark.slow),
+        pytest.param(["crash_leader", "cut"], 3, marks=pytest.mark.long),
         *(
             pytest.param(*run, marks=pytest.mark.exhaustive, id="+".join(run[0]))
             for run in LONG_RUNS
@@ -82,7 +83,7 @@ def test_cluster_keeps_all_promises_with_these_features_and_faults(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sample(range(3), in_ci=[0]))
 def test_majority_recovers_while_a_minority_stays_broken(seed: int) -> None:
     plan = replace(PLAN, cluster=ClusterPlan(nodes=3, voters=3), features=("broken_minority",))
     simulation = Simulation(seed, plan=plan)

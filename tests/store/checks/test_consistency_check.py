@@ -258,7 +258,7 @@ def test_check_in_slices_finds_the_same_damage_as_in_one_transaction(store: Lmdb
     assert slices > check.rows_seen + check.positions_seen
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("bytes_max", [1, 2_000, 50_000])
 def test_check_reports_no_damage_when_the_store_changes_between_slices(
     tmp_path: Path, bytes_max: int

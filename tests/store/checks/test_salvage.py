@@ -105,7 +105,7 @@ def repair_from(peer: LmdbStore, store: LmdbStore) -> None:
     apply(store, ChunkBatch(contents=tuple(contents)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("table", [table for table in TABLE_NAMES if table != META])
 def test_flipped_bit_gives_no_wrong_answer_and_is_repaired(
     healthy: LmdbStore, table: str, tmp_path: Path

@@ -12,7 +12,7 @@ from tests.system.bad_input.cluster import Cluster
 from tests.system.bad_input.http_table import HTTP_GROUPS
 from tests.system.bad_input.rows import HttpRow, Message, StoredRow, request
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROWS = [
     pytest.param(row, id=f"{group}: {row.what}")

@@ -30,7 +30,7 @@ from tests.system.cluster.rig import running_cluster
 from tests.system.edges.rig import Served, edge_cluster
 from tests.waiting import until, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 VALUES = {"small": b"s", "inline": os.urandom(20_000), "chunks": os.urandom(2 * CHUNK_BYTES + 1)}
 

@@ -81,6 +81,7 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
     await until_equal(cluster)
 
 
+@pytest.mark.long
 def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> None:
     node = cluster.node("n1")
     session = None

@@ -39,7 +39,7 @@ STATUS_FIELDS = NODE_FIELDS | {
     "pids",
 }
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 class Started(NamedTuple):
@@ -316,7 +316,6 @@ def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) ->
     assert status_of("/v1/no-api?recursive", "DELETE") == 204
 
 
-@pytest.mark.long
 def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
     before = cluster.document("start")
 
@@ -351,7 +350,6 @@ def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
     ] * len(after["nodes"])
 
 
-@pytest.mark.long
 def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> None:
     name = f"n{max(2, cluster.state.removed_max) + 1}"  # no name is used twice
     added = cluster.document("add")
@@ -407,7 +405,6 @@ def test_unknown_node_is_a_usage_error(cluster: Cluster) -> None:
     assert "no node 'n77'; there are n1, n2" in cluster.run("kill", "n77", status=2).stderr
 
 
-@pytest.mark.long
 def test_start_names_a_taken_port_and_leaves_nothing_behind(
     tmp_path: Path, cluster: Cluster
 ) -> None:
@@ -433,7 +430,6 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
         ("log_level", 2, "must be NAME=VALUE"),
     ],
 )
-@pytest.mark.long
 def test_start_refuses_a_wrong_setting_and_leaves_nothing_behind(
     tmp_path: Path, setting: str, status: int, message: str
 ) -> None:
@@ -448,7 +444,6 @@ def test_start_refuses_settings_for_a_cluster_that_exists(cluster: Cluster) -> N
     assert "edit its kvp2p.toml, then `restart` the node" in refused
 
 
-@pytest.mark.long
 def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
     with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
         broken = Cluster(Path(name).resolve() / "c")

@@ -48,7 +48,7 @@ CLIENT = ClientConfig(connections=len(TITLES), reconnects=True, read_attempts_ma
 
 Clients = dict[str, OutcomeClient]
 
-pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(180)]
+pytestmark = [pytest.mark.deadline_s(180), pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
@@ -143,7 +143,6 @@ async def watching(cluster: Cluster, name: str, namespace: str) -> AsyncIterator
 # --- a leader that is cut off
 
 
-@pytest.mark.long
 async def test_atomic_write_of_a_cut_off_leader_is_not_applied_in_part(cluster: Cluster) -> None:
     async with clients(cluster, "atomic") as nodes:
         version = await until_acked(nodes["n1"], "atomic", "a", b"0")
@@ -161,7 +160,6 @@ async def test_atomic_write_of_a_cut_off_leader_is_not_applied_in_part(cluster: 
         await assert_all_show(nodes, "atomic", {"a": b"2", "c": b"2"})
 
 
-@pytest.mark.long
 async def test_namespace_that_a_cut_off_leader_deleted_keeps_acknowledged_writes(
     cluster: Cluster,
 ) -> None:
@@ -174,7 +172,6 @@ async def test_namespace_that_a_cut_off_leader_deleted_keeps_acknowledged_writes
         await assert_all_show(nodes, "deleted", values)
 
 
-@pytest.mark.long
 async def test_writes_that_a_412_has_ruled_out_stay_unapplied_when_the_old_leader_restarts(
     cluster: Cluster,
 ) -> None:
@@ -195,7 +192,6 @@ async def test_writes_that_a_412_has_ruled_out_stay_unapplied_when_the_old_leade
         await assert_all_show(nodes, "settled", {"old": b"stays"})
 
 
-@pytest.mark.long
 async def test_title_names_the_acknowledged_namespace_and_not_that_of_a_cut_off_leader(
     cluster: Cluster,
 ) -> None:
@@ -220,7 +216,6 @@ async def test_title_names_the_acknowledged_namespace_and_not_that_of_a_cut_off_
             await assert_all_show(nodes, title, {"key": b"acknowledged"})
 
 
-@pytest.mark.long
 async def test_linearizable_read_settles_a_504_so_that_a_key_has_one_owner(
     cluster: Cluster,
 ) -> None:
@@ -241,7 +236,6 @@ async def test_linearizable_read_settles_a_504_so_that_a_key_has_one_owner(
         assert found.value == b"2"
 
 
-@pytest.mark.long
 async def test_readers_watchers_and_backups_of_a_cut_off_leader_never_see_its_write(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -287,7 +281,6 @@ async def kill_leader_during_a_large_put(
     await in_thread(cluster.heal)
 
 
-@pytest.mark.long
 async def test_acknowledged_value_survives_a_leader_that_is_lost_while_it_overwrites_it(
     cluster: Cluster,
 ) -> None:
@@ -307,7 +300,6 @@ async def test_acknowledged_value_survives_a_leader_that_is_lost_while_it_overwr
         await assert_all_show(nodes, "overwrite", {"key": value})
 
 
-@pytest.mark.long
 async def test_watchers_and_conditions_go_on_after_the_leader_dies_during_a_large_put(
     cluster: Cluster,
 ) -> None:
@@ -333,7 +325,6 @@ def pair() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.long
 async def test_only_voter_goes_on_leading_when_its_successor_dies_as_the_move_begins(
     pair: Cluster,
 ) -> None:
@@ -357,7 +348,6 @@ async def test_only_voter_goes_on_leading_when_its_successor_dies_as_the_move_be
         assert (status["voters"], status["next_voters"]) == ([status["node_id"]], None)
 
 
-@pytest.mark.long
 async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_no_token(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -411,7 +401,6 @@ async def ask(cluster: Cluster, name: str, method: str, path: str, token: str) -
     return await trio.to_thread.run_sync(send)
 
 
-@pytest.mark.long
 async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster) -> None:
     admin, tokens = cluster.state.admin_token, "/admin/v1/tokens"
     async with clients(cluster, "revoked"):

@@ -11,7 +11,7 @@ from kvp2p.store.reads.replica import Replica
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import Cluster, running_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 MASTER_KEY = secrets.token_hex(32)
 
 

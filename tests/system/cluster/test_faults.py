@@ -192,7 +192,7 @@ def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -
     assert cluster.run("link", "n2", "n1", "--mend").stdout == "n2 -> n1: no fault\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_faults_end_with_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> None:
     mend(cluster)
     cluster.set_link("n1", "n2", cut=True)
@@ -205,7 +205,7 @@ def test_faults_end_with_the_proxy_and_start_runs_a_new_one(cluster: Cluster) ->
     assert after["faults"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_cut_shorter_than_the_link_timeout_ends_no_link_and_loses_no_write(
     cluster: Cluster,
@@ -421,13 +421,14 @@ def test_cluster_without_faults_refuses_commands_for_links_and_names_the_option(
     assert "cannot have faults: they are direct. `start --faults` with a new directory" in refused
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cluster_without_faults_refuses_to_shift_a_clock(tmp_path: Path) -> None:
     write_state(tmp_path, State("", "", "", 1, [Node("n1", str(tmp_path / "n1"), 1, 2, 3)]))
     refused = Cluster(tmp_path).run("clock", "n1", "--offset-ms", "-5", status=2).stderr
     assert "the clock of n1 cannot be shifted" in refused
 
 
+@pytest.mark.long
 def test_data_directory_stays_when_no_other_node_runs(tmp_path: Path) -> None:
     nodes = [Node(name, str(tmp_path / name), 1, 2, 3) for name in ("n1", "n2")]
     write_state(tmp_path, State("", "", "", 1, nodes))
@@ -437,6 +438,7 @@ def test_data_directory_stays_when_no_other_node_runs(tmp_path: Path) -> None:
     assert nodes[0].directory.is_dir()
 
 
+@pytest.mark.long
 def test_heal_reports_a_proxy_that_does_not_run(tmp_path: Path) -> None:
     write_state(tmp_path, State("", "", "", 1, [], has_faults=True))
     refused = Cluster(tmp_path).run("heal", status=1).stderr
@@ -465,7 +467,7 @@ def copy_node(cluster: Cluster, name: str, directory: Path) -> Cluster:
     return Cluster(directory)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
     cluster: Cluster, short_tmp_path: Path

@@ -213,6 +213,7 @@ async def assert_missing(nodes: dict[str, OutcomeClient], key: str) -> None:
         assert await value_of(client, key) is None, name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "victim", ["gateway", pytest.param("node", marks=pytest.mark.long), "all processes"]
 )

@@ -16,7 +16,7 @@ from tests.shared_cluster import SharedCluster
 from tests.system.cluster.rig import Cluster, running_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,6 @@ def remarks(cluster: Cluster, name: str) -> str:
     return "\n".join(problem["text"] for problem in found)
 
 
-@pytest.mark.long
 def test_revoked_token_is_no_deleted_key_and_the_leader_has_no_skew(cluster: Cluster) -> None:
     created = cluster.printed_by("--json", "token", "create", "brief", "--permission", "read")
     cluster.kvp2p("token", "revoke", json.loads(created)["id"])

@@ -19,7 +19,7 @@ from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import NAMESPACES, check_objects
 from tests.system.conformance.wrangler_cases import FILES, LONG, WRANGLER_GROUPS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SECONDS_MAX = 60
 CASES = [case for group in WRANGLER_GROUPS.values() for case in group]

@@ -8,7 +8,7 @@ import pytest
 from tests.system.delivery.rig import Fleet, write_files
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 MANY = {f"many/{number}": bytes(30_000) for number in range(20)}  # several batches
 
@@ -95,7 +95,6 @@ def test_token_for_a_prefix_imports_and_syncs_with_a_warning(fleet: Fleet) -> No
     assert len(fleet.files("till")) == len(MANY)
 
 
-@pytest.mark.long
 def test_import_that_fills_its_quota_exactly_is_complete_after_a_second_run(fleet: Fleet) -> None:
     account = fleet.kv.admin("POST", "/accounts", {"name": "small"})["id"]
     fleet.run("account", "quota", account, "--keys", len(MANY))

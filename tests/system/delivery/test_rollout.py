@@ -54,6 +54,7 @@ def test_bad_change_stops_at_the_first_stage_and_a_good_one_reaches_all(fleet: F
     roll_out_bad_and_good(fleet)
 
 
+@pytest.mark.long
 def test_failure_in_the_last_stage_brings_back_all_that_the_keys_had(fleet: Fleet) -> None:
     first, second = two_stages(fleet)
     headers = {"cache-control": "max-age=1"}
@@ -66,6 +67,7 @@ def test_failure_in_the_last_stage_brings_back_all_that_the_keys_had(fleet: Flee
     assert fleet.files("second") == OLD
 
 
+@pytest.mark.long
 def test_second_rollout_is_refused_and_another_writer_is_left_alone(fleet: Fleet) -> None:
     first, second = two_stages(fleet)
     running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
@@ -78,6 +80,7 @@ def test_second_rollout_is_refused_and_another_writer_is_left_alone(fleet: Fleet
     assert (fleet.keys(first), fleet.keys(second)) == (OLD | {"a": b"by hand"}, OLD)
 
 
+@pytest.mark.long
 def test_rollout_can_repair_a_machine_that_refuses_the_present_keys(fleet: Fleet) -> None:
     fleet.machine("till", space := fleet.namespace(BAD))
     fleet.kv.put_many(fleet.health, {"junk": b"\xff", "deep": b'{"a":' * 5_000})
@@ -85,6 +88,7 @@ def test_rollout_can_repair_a_machine_that_refuses_the_present_keys(fleet: Fleet
     assert fleet.files("till") == NEW
 
 
+@pytest.mark.long
 def test_stage_without_a_sign_of_health_changes_nothing(fleet: Fleet) -> None:
     space = fleet.namespace(OLD)
     assert "sign of health" in fleet.run("rollout", fleet.source(NEW), "--stage", space, status=2)

@@ -30,6 +30,7 @@ def test_program_gets_the_keys_and_its_own_arguments(fleet: Fleet) -> None:
     assert "has a NUL" in fleet.run(*command, "true", status=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 def test_signals_and_the_exit_code_pass(fleet: Fleet, options: tuple[str, ...]) -> None:
     space = fleet.namespace({"PORT": b"1"})
@@ -42,6 +43,7 @@ def test_signals_and_the_exit_code_pass(fleet: Fleet, options: tuple[str, ...]) 
     server.ends_with(42)
 
 
+@pytest.mark.long
 def test_program_restarts_only_for_a_safe_change(fleet: Fleet) -> None:
     space = fleet.namespace({"PORT": b"1"})
     server = fleet.start("run", space, "--restart", "--", sys.executable, "-c", SERVER)

@@ -35,6 +35,7 @@ def test_later_namespace_overrides_and_unchanged_files_are_not_written(fleet: Fl
     assert [path.stat().st_mode & 0o777 for path in paths[:3]] == [0o640, 0o640, 0o750]
 
 
+@pytest.mark.long
 def test_last_good_state_stays_or_returns_and_the_report_says_why(fleet: Fleet) -> None:
     space = fleet.namespace()
     good = fleet.kv.put(space, "a", "good ")
@@ -57,6 +58,7 @@ def test_last_good_state_stays_or_returns_and_the_report_says_why(fleet: Fleet) 
     assert "another `kvp2p sync`" in fleet.run("sync", space, "--to", "till", status=3)
 
 
+@pytest.mark.long
 def test_foreign_files_stay_and_edited_files_are_repaired(fleet: Fleet) -> None:
     space = fleet.namespace({"d/a": b"1", "b": b"1"})
     command = ("sync", space, "--to", "till", "--once")
@@ -76,6 +78,7 @@ def test_foreign_files_stay_and_edited_files_are_repaired(fleet: Fleet) -> None:
     assert len(list(fleet.folder.glob("till/.kvp2p/state-*"))) == 1
 
 
+@pytest.mark.long
 def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> None:
     space = fleet.namespace({"a": b"1"})
     token = fleet.kv.admin("POST", "/tokens", {"name": "till", "permissions": ["read"]})
@@ -90,6 +93,7 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
     assert fleet.files("till") == {"a": b"1"}
 
 
+@pytest.mark.long
 def test_interrupted_reload_is_repeated_without_a_node(fleet: Fleet) -> None:
     command = ("sync", fleet.namespace({"a": b"1"}), "--to", "till", "--reload")
     fleet.run(*command, "kill -9 $PPID", status=-signal.SIGKILL)
@@ -97,12 +101,14 @@ def test_interrupted_reload_is_repeated_without_a_node(fleet: Fleet) -> None:
     wait_until((fleet.folder / "loaded").exists)
 
 
+@pytest.mark.long
 def test_sync_ends_when_its_directory_is_gone(fleet: Fleet) -> None:
     machine = fleet.machine("till", fleet.namespace({"a": b"1"}))
     (fleet.folder / "till").rename(fleet.folder / "moved")
     assert "was removed or replaced" in machine.ends_with(3)
 
 
+@pytest.mark.long
 def test_template_follows_its_keys_and_a_missing_key_keeps_the_files(fleet: Fleet) -> None:
     space = fleet.namespace({"app/port": b"80", "other": b"1"})
     write_files(fleet.folder, {"app.conf.j2": b'listen {{ keys["port"] }};\n'})

@@ -216,6 +216,7 @@ def ways_to_fill() -> list[Callable[[Path, list[int]], AbstractContextManager[Fi
     return [mounted, limited] if is_allowed else [limited]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "way",
     [

@@ -83,6 +83,7 @@ def test_value_that_an_edge_writes_is_an_object_and_misses_once(site: Site) -> N
     assert metric(site.second, "cache_bytes") >= 600_000
 
 
+@pytest.mark.long
 def test_value_larger_than_the_cache_reaches_a_replica(site: Site) -> None:
     value = put(site, "menu/huge", 2 * CACHE_BYTES)
     with Replica(site.second.directory) as replica:
@@ -90,6 +91,7 @@ def test_value_larger_than_the_cache_reaches_a_replica(site: Site) -> None:
     assert metric(site.second, "cache_bytes") <= CACHE_BYTES
 
 
+@pytest.mark.long
 def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
     put(site, "menu/changed", 20_000)
     get(site.second, "menu/changed")
@@ -99,6 +101,7 @@ def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
     assert get(site.second, "menu/changed") == (value, "HIT")
 
 
+@pytest.mark.long
 def test_export_from_the_backup_of_an_edge_refuses_a_cached_value(
     site: Site, tmp_path: Path
 ) -> None:
@@ -118,6 +121,7 @@ def set_cached(edge: Served, old: str, new: str) -> None:
     edge.start()
 
 
+@pytest.mark.long
 def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> None:
     edge = site.second
     path = "menu-local/k"
@@ -133,6 +137,7 @@ def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> 
     assert scrub.returncode == 0, scrub.stdout + scrub.stderr
 
 
+@pytest.mark.long
 def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(site: Site) -> None:
     value = put(site, "menu/read", 100_000)
     put(site, "menu/unread", 100_000)
@@ -151,6 +156,7 @@ def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(s
     wait_until(lambda: site.second.ask("GET", "/v1/menu/unread").status == 200)
 
 
+@pytest.mark.long
 def test_member_refuses_to_start_with_cached_namespaces(tmp_path: Path) -> None:
     ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
     create_cluster(tmp_path / "n1", "n1", {**ports, "store.cached_namespaces": ["*"]})

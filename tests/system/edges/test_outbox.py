@@ -103,6 +103,7 @@ def test_offline_writes_survive_a_kill_and_count_once_after_a_copy_is_put_back(
     assert [line["outcome"] for line in logged(member, "sold")].count("done") == 3
 
 
+@pytest.mark.long
 def test_rejected_write_keeps_its_operations_and_can_be_retried_once(shop: QueuingShop) -> None:
     operations = [
         {"op": "put", "key": "a", "value": "/w==", "base64": True, "metadata": 0, "expires_in": 99},
@@ -124,6 +125,7 @@ def test_rejected_write_keeps_its_operations_and_can_be_retried_once(shop: Queui
     assert (shop.value("menu/a"), shop.value("menu/c")) == (b"\xff", b"-2")
 
 
+@pytest.mark.long
 def test_failed_writes_fill_the_outbox_until_they_are_dropped(shop: QueuingShop) -> None:
     largest = bytes(ATOMIC_BYTES_MAX - len("big"))
     addresses = [shop.queue("PUT", "/v1/menu/big", largest, **{"If-Match": "*"}) for _ in "ab"]
@@ -143,6 +145,7 @@ def test_failed_writes_fill_the_outbox_until_they_are_dropped(shop: QueuingShop)
     assert shop.value("menu/big") == largest
 
 
+@pytest.mark.long
 def test_edge_refuses_at_once_what_can_never_be_applied(shop: QueuingShop) -> None:
     till = shop.till
     for size in (ATOMIC_BYTES_MAX, 3_000_000):
@@ -156,6 +159,7 @@ def test_edge_refuses_at_once_what_can_never_be_applied(shop: QueuingShop) -> No
     assert code_of(till, "GET", "/outbox?cursor=x") == "bad_cursor"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("prefer", "status"),
     [("wait=5, Respond-Async; x", 202), ('a="b, respond-async, c"', 200), ("return=minimal", 200)],
@@ -166,6 +170,7 @@ def test_only_the_preference_respond_async_queues(
     assert shop.till.ask("PUT", "/v1/sales/k", b"v", Prefer=prefer).status == status
 
 
+@pytest.mark.long
 def test_location_of_the_202_tells_the_state(shop: QueuingShop) -> None:
     headers = {"Authorization": f"Bearer {shop.till.token}", **ASYNC}
     put = Request(f"{shop.till.url}/v1/menu/k", b"v", headers, method="PUT")  # noqa: S310  loopback
@@ -174,12 +179,14 @@ def test_location_of_the_202_tells_the_state(shop: QueuingShop) -> None:
         assert shop.settled(answer.headers["Location"])["state"] == "applied"
 
 
+@pytest.mark.long
 def test_member_just_does_the_write(shop: QueuingShop) -> None:
     member = shop.cluster.member
     assert member.ask("PUT", "/v1/menu/direct", bytes(300_000), **ASYNC).status == 200
     assert code_of(member, "GET", "/outbox") == "edge_required"
 
 
+@pytest.mark.long
 def test_token_sees_only_its_own_writes_and_those_that_it_may_read(shop: QueuingShop) -> None:
     author = shop.with_token("write")
     address = author.queue("PUT", "/v1/menu/own/1", b"private", **{"If-Match": "*"})
@@ -191,6 +198,7 @@ def test_token_sees_only_its_own_writes_and_those_that_it_may_read(shop: Queuing
     assert shop.till.ask("DELETE", address).status == 204
 
 
+@pytest.mark.long
 def test_revoked_token_loses_no_write_and_the_audit_log_has_it_as_a_claim(
     shop: QueuingShop,
 ) -> None:
@@ -214,6 +222,7 @@ def test_revoked_token_loses_no_write_and_the_audit_log_has_it_as_a_claim(
     assert [line["outcome"] for line in logged(shop.till)] == ["queued"] * 2
 
 
+@pytest.mark.long
 def test_retry_after_a_swap_goes_to_the_namespace_that_has_the_title_now(shop: QueuingShop) -> None:
     admin, member = shop.cluster.admin, shop.cluster.member
     old = admin.create_namespace("menu-day").id
@@ -235,6 +244,7 @@ def test_retry_after_a_swap_goes_to_the_namespace_that_has_the_title_now(shop: Q
     assert shop.value("menu-day/soup") == b"4"
 
 
+@pytest.mark.long
 def test_undone_write_is_not_applied_again_from_a_copy_that_is_put_back(
     shop: QueuingShop, tmp_path: Path
 ) -> None:
@@ -259,6 +269,7 @@ def test_undone_write_is_not_applied_again_from_a_copy_that_is_put_back(
     assert shop.value("menu/undone") == b"15"
 
 
+@pytest.mark.long
 def test_cluster_drops_the_sessions_of_a_removed_edge(shop: QueuingShop) -> None:
     def has_sessions() -> bool:
         with Replica(shop.cluster.member.directory) as replica, replica.store.read() as txn:
@@ -273,11 +284,13 @@ def test_cluster_drops_the_sessions_of_a_removed_edge(shop: QueuingShop) -> None
     assert not has_sessions()
 
 
+@pytest.mark.long
 def test_request_of_an_older_client_keeps_the_right_to_queue(shop: QueuingShop) -> None:
     older = {"read": ["secrets"], "write_only": ["sales"]}
     assert shop.cluster.admin.admin("PUT", "/sites/till", older)["queue"] == RIGHTS["queue"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("right", ["read", "write", "write_only"])
 def test_older_client_cannot_withdraw_what_the_right_to_queue_would_still_grant(
     shop: QueuingShop, right: str
@@ -287,6 +300,7 @@ def test_older_client_cannot_withdraw_what_the_right_to_queue_would_still_grant(
     assert (refusal.status, b"Send `queue` too" in refusal.body) == (400, True)
 
 
+@pytest.mark.long
 def test_encryption_covers_earlier_and_later_queued_writes(
     shop: QueuingShop, tmp_path: Path
 ) -> None:

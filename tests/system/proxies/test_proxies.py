@@ -43,7 +43,7 @@ from tests.system.conformance.running import running
 from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy, write_certificate
 from tests.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 KEYS = ("a/b", "a%2Fb", "a//b", "/a", "a/", "a/../b", "../../../x", "./a", "a b+c?d#e;f", "é" * 256)
 METADATA = "\x7f" * (limits.METADATA_BYTES_MAX - 2)  # each byte takes six in a header
@@ -349,7 +349,6 @@ def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_pat
             assert client.health().name == "n1"
 
 
-@pytest.mark.long
 def test_haproxy_keeps_ready_nodes_up(cluster: Cluster, tmp_path: Path, capfd: Any) -> None:
     node, (dead,) = cluster.node("n1"), choose_ports(1)
     printed = ""
@@ -382,7 +381,6 @@ def test_largest_value_and_largest_bulk_body_pass(
     assert kv.get(space, "bulk") == b"v"
 
 
-@pytest.mark.long
 @ONLY_NGINX
 def test_command_line_needs_only_the_proxy(
     site: Site, cluster: Cluster, space: str, tmp_path: Path
@@ -422,7 +420,6 @@ print(client.kv.namespaces.values.get("a//b", **at).text())
 """
 
 
-@pytest.mark.long
 @ONLY_NGINX
 def test_javascript_client_wrangler_and_sdk_take_a_base_url(
     site: Site, cluster: Cluster, kv: Client, space: str, tmp_path: Path
@@ -459,7 +456,6 @@ WORKER = """export default {
 };"""
 
 
-@pytest.mark.long
 @ONLY_HAPROXY
 def test_worker_of_kvp2p_dev_reaches_its_namespace(site: Site, space: str) -> None:
     folder, (port,) = Path(site.ca_file).parent, choose_ports(1)

@@ -262,6 +262,7 @@ def test_deposed_leader_answers_no_read_and_no_412_from_its_old_state() -> None:
 # --- random schedules
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_nodes_agree_and_keep_acknowledged_writes_under_random_faults(seed: int) -> None:
     random, cluster = Random(seed), Cluster(seed)

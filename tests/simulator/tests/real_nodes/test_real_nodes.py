@@ -36,7 +36,7 @@ def short_plan(faults: dict[str, float], nodes: int = 3, voters: int = 1) -> Run
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "faults"),
     [
