@@ -45,7 +45,6 @@ RUN_FIRST = (
     "tests/system/cluster/",
     "tests/system/conformance/",
 )
-YOUNG_OBJECTS_MAX = 50_000  # between two garbage collections. Python's 700 cost up to 9 % more
 IS_ALL_LONG = re.compile(rb"^pytestmark = .*mark\.(long|exhaustive)\b", re.MULTILINE).search
 MEASURED = "tests/core/"
 # These tests run servers and their clients in one event loop, with short timeouts.
@@ -146,7 +145,6 @@ def pytest_collection_finish() -> None:
     """Enable garbage collection, but exclude all objects that exist now."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(YOUNG_OBJECTS_MAX)
     gc.enable()
 
 

@@ -8,12 +8,14 @@ the bug with its right verdict, it counts as not found, and the exit status is 1
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
+from multiprocessing import get_context
 from statistics import median
 
 from tests.simulator.checkers import CHECKERS, check
 from tests.simulator.checkers.violations import worst_verdict
-from tests.simulator.command.run_seeds import pool_of, run_seed
+from tests.simulator.command.run_seeds import run_seed
 from tests.simulator.history import Record
 from tests.simulator.planted_bugs import needs_of, verdict_of
 from tests.simulator.run_plan import draw_plan
@@ -84,7 +86,7 @@ def grade(
     width = max(map(len, names))
     counts = []
     finders: dict[str, list[tuple[str, ...]]] = {}
-    with pool_of(jobs) as pool:
+    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         tasks = {name: [pool.submit(find, name, seeds) for seeds in ranges] for name in names}
         for name, searches in tasks.items():
             found = [search.result() for search in searches]

@@ -6,7 +6,6 @@ reports, because the histories of many runs would fill the memory.
 
 from __future__ import annotations
 
-import gc
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -45,8 +44,6 @@ class AnyReport(Protocol):
 
 
 SEEDS_AHEAD = 8  # for each process; few seeds take eight times as long as the usual one
-# Python looks for garbage after 700 new objects. With this many, a run takes 9 % less time.
-YOUNG_OBJECTS_MAX = 50_000
 AReport = TypeVar("AReport", bound=AnyReport)
 
 
@@ -64,16 +61,11 @@ def seeds_for(minutes: float, first: int) -> Iterator[int]:
         seed += 1
 
 
-def pool_of(jobs: int) -> ProcessPoolExecutor:
-    """Return a pool of processes that run seeds."""
-    return ProcessPoolExecutor(jobs, get_context("spawn"), gc.set_threshold, (YOUNG_OBJECTS_MAX,))
-
-
 def in_processes(
     run: Callable[[int], AReport], seeds: Iterable[int], jobs: int
 ) -> Iterator[AReport]:
     """Run seeds in `jobs` processes, and yield the reports in the order of the seeds."""
-    with pool_of(jobs) as pool:
+    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         running: deque[Future[AReport]] = deque()
         for seed in seeds:
             running.append(pool.submit(run, seed))
