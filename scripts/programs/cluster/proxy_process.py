@@ -6,6 +6,7 @@ A proxy that is started again has no faults.
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import signal
@@ -96,6 +97,7 @@ def _launch_proxy(directory: Path, state: State) -> State:
 
 # Keeps the `Popen` objects, because Python warns when one is deleted while its process runs.
 _started: list[subprocess.Popen[bytes]] = []
+atexit.register(lambda: [process.poll() for process in _started])  # no warning for ended ones
 
 
 def end_proxy(state: State) -> None:

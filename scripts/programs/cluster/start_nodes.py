@@ -6,6 +6,7 @@ did not start, and shows the end of its log.
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import subprocess
@@ -40,6 +41,7 @@ LOG_TAIL_BYTES = 16_384
 # Keeps the `Popen` objects of nodes, which run on when this program ends. Python warns when such an
 # object is deleted while its process runs.
 _started: list[subprocess.Popen[bytes]] = []
+atexit.register(lambda: [process.poll() for process in _started])  # no warning for ended ones
 
 
 class Launch(NamedTuple):
