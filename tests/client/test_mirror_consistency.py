@@ -152,7 +152,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["blocking", "javascript"])
 @pytest.mark.parametrize("name", SCRIPTS)
 async def test_mirror_shows_exactly_the_whole_states(kind: str, name: str) -> None:

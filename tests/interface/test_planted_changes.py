@@ -202,6 +202,7 @@ def python_before() -> Facts:
     return python()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "changes", "expected"),
     [

@@ -57,7 +57,7 @@ def test_container_without_a_limit_is_a_failure(monkeypatch: pytest.MonkeyPatch)
     assert "has no limit" in run_case([HEAD])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["acks", "appends", "entries", "stagings", "votes", "writes"])
 @pytest.mark.parametrize("votes", [0, 1, 2], ids=["pre-candidate", "candidate", "leader"])
 def test_flood_of_a_voter_leaves_all_containers_within_their_limits(kind: str, votes: int) -> None:

@@ -19,7 +19,7 @@ def add_namespace(rest: Rest) -> None:
     rest.writer.write(CreateNamespace(OTHER, rest.account, "other"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("here", "elsewhere"), [("read", "write"), ("write", "read")])
 async def test_permission_for_another_namespace_opens_no_route(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, here: str, elsewhere: str

@@ -317,6 +317,7 @@ async def compare(world: World, requests: int) -> tuple[Counter[int], Counter[in
     return statuses, +skipped
 
 
+@pytest.mark.long
 @pytest.mark.deadline_s(300)
 @pytest.mark.parametrize("seed", sample(range(1, 13), in_ci=[1]))
 async def test_random_gets_have_the_responses_and_counts_of_the_general_path(

@@ -20,7 +20,7 @@ from tests.simulator.world.virtual_time import SECOND, Schedule
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kinds", "later_release_chance"),
-    [(tuple(EDGE_FAULTS), 1), (tuple(LIES), 0)],
+    [(tuple(EDGE_FAULTS), 1), pytest.param(tuple(LIES), 0, marks=pytest.mark.long)],
     ids=["faults with a later release", "lies"],
 )
 def test_site_keeps_its_promises(

@@ -14,14 +14,13 @@ from tests.simulator.checkers import Violation, check
 from tests.simulator.checkers.run_coverage import WRITES, idle
 from tests.simulator.command import run_weeks
 from tests.simulator.command.main import main
-from tests.simulator.command.run_seeds import run_seed
 from tests.simulator.features.all_features import FEATURES
 from tests.simulator.history import from_line
 from tests.simulator.long_simulation import LongReport
 from tests.simulator.run_plan import draw_plan
 from tests.simulator.seeds import Seeds
-from tests.simulator.simulation import Report
-from tests.simulator.tests.bug_runs import short_seeds
+from tests.simulator.simulation import Report, Simulation
+from tests.simulator.tests.bug_runs import needs, short_seeds
 from tests.simulator.verdicts import Verdict
 
 pytestmark = pytest.mark.slow
@@ -54,6 +53,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     return Program(monkeypatch, capsys)
 
 
+@pytest.mark.long
 def test_good_seed_ends_with_totals_and_status_0(simulate: Program, tmp_path: Path) -> None:
     file = tmp_path / "history"
     status, output = simulate("--seeds", f"{SEED}..{SEED}", "--history", str(file))
@@ -119,7 +119,8 @@ def test_seed_gives_the_same_run_with_different_hash_seeds(simulate: Program) ->
 
 @cache
 def good_report() -> Report:
-    return replace(run_seed(SEED, None), violations=(), history=())
+    report = Simulation(SEED, plan=needs(nodes=1)).run()
+    return replace(report, violations=(), history=(), fired={WRITES: 1})
 
 
 @pytest.mark.parametrize(

@@ -167,15 +167,16 @@ def test_fault_without_an_effect_is_idle(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize(
-    ("takes_s", "verdicts"), [(19, []), (21, [Verdict.SLOW]), (79, [Verdict.SLOW]), (81, None)]
+    ("takes_s", "is_slow", "is_stuck"),
+    [(19, False, False), (21, True, False), (79, True, False), (81, True, True)],
 )
 def test_step_is_slow_after_its_usual_time_and_stuck_long_afterwards(
-    takes_s: int, verdicts: list[Verdict] | None
+    takes_s: int, is_slow: bool, is_stuck: bool
 ) -> None:
     cluster = Cluster(Seeds(0), PLAN.cluster)
-    with pytest.raises(NotReached) if verdicts is None else nullcontext():
+    with pytest.raises(NotReached) if is_stuck else nullcontext():
         cluster.reach("it is late", 20.0, lambda: cluster.schedule.now_ns >= takes_s * SECOND)
-    assert [violation.verdict for violation in check(cluster.history)] == (verdicts or [])
+    assert [violation.verdict for violation in check(cluster.history)] == [Verdict.SLOW] * is_slow
 
 
 class _Failing:

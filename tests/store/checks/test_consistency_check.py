@@ -222,7 +222,7 @@ def test_check_reports_each_kind_of_damage_with_its_key(store: LmdbStore, name: 
     assert what(check_store(store.directory)) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (2, 3, 4))]
 )

@@ -133,6 +133,7 @@ def encrypt_all(
     return progress
 
 
+@pytest.mark.long
 def test_contents_are_the_same_before_during_and_after_the_encryption(
     store: LmdbStore, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -305,6 +306,7 @@ def rows_of(store: LmdbStore) -> list[KeyedRow]:
         return list(reader.all_rows())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("table", [ROWS, LONG_KEYS, PENDING, CHUNKS, LOG, HASHES, TAIL, JOURNAL])
 def test_damaged_and_swapped_values_are_errors_and_scrub_finds_them(
     store: LmdbStore, master: MasterKey, table: str

@@ -15,7 +15,7 @@ from tests.system.bad_input.mesh_table import MEMBERS, MESH_GROUPS
 from tests.system.bad_input.rows import PlayRow
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROWS = [
     pytest.param(row, id=f"{group}: {row.what}")
@@ -110,7 +110,6 @@ async def assert_logged(cluster: Cluster, line: str, acted: Acted) -> None:
 
 
 @pytest.mark.parametrize("row", ROWS)
-@pytest.mark.long
 async def test_link_of_a_bad_peer_ends_as_documented_and_changes_nothing(
     cluster: Cluster, began: float, slow: Acted, row: PlayRow
 ) -> None:

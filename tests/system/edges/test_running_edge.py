@@ -115,6 +115,7 @@ def test_namespace_that_the_edge_does_not_hold_is_never_a_missing_key(
     assert (unknown.status, b"only the tokens for its own" in unknown.body) == (401, True)
 
 
+@pytest.mark.long
 def test_client_asks_the_next_node_for_what_an_edge_cannot_do(
     cluster: EdgeCluster, reader: Served
 ) -> None:
@@ -166,6 +167,7 @@ def test_writes_through_an_edge_are_visible_there_at_once(
     assert check_store(edge.directory / "store") == check_store(neighbour.directory / "store") == []
 
 
+@pytest.mark.long
 def test_batch_through_an_edge_has_the_outcome_of_each_key(
     cluster: EdgeCluster, edge: Served, reader: Served
 ) -> None:
