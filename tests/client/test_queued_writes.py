@@ -128,6 +128,7 @@ def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Served) ->
         assert raised.value.code == "write_not_found"
 
 
+@pytest.mark.exhaustive
 def test_javascript_follows_the_same_rules(tills: TwoTills, older: Served) -> None:
     with (
         CuttingProxy(tills.first.url, b"HTTP/1.1") as loses,

@@ -93,8 +93,11 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 @pytest.mark.deadline_s(1_200)
 @pytest.mark.parametrize("release", sample(read_releases(), in_ci=[*read_releases()][-1:]))
 async def test_cluster_is_upgraded_under_load_from_each_release(
-    directory: Path, release: str
+    directory: Path, release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The steps take minutes, so a light load is enough. `scripts/chaos` has the full one.
+    monkeypatch.setattr("tests.chaos.chaos_run.SESSIONS", 5)
+    monkeypatch.setattr("tests.chaos.chaos_run.WATCHERS", 3)
     # A copy without the history can only rehearse the steps, with its own code on both sides.
     old = release if has_history() else str(ROOT)
     kinds = {"kill_gateway": KINDS["kill_gateway"]}
