@@ -23,7 +23,7 @@ from kvp2p.core.edges.messages import EdgeMessage, Push, Slice, SliceRequest
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, CHUNK_PART_BYTES, EDGE_PUSH_BYTES_MAX
 from kvp2p.store.reads.key_history import has_chunks, versions_of
-from tests.core.edges.test_transfers import LARGE, change_slice
+from tests.core.edges.test_transfers import LARGE, change_slice, trim_log
 from tests.core.edges.world import (
     ACCOUNT,
     MENU,
@@ -237,7 +237,27 @@ def test_replaced_value_is_served_or_fails_only_after_the_newer_row(has_history:
     assert (fetch.content, fetch.failure) == (LARGE * has_history, "")
     world.member.filter = lambda _, message: message
     world.run_until(lambda: edge.value(b"k") == b"newer")
+    world.run(0.1)  # the edge asks once more
     assert ("does not have this version" in fetch.failure) != has_history
+
+
+def test_edge_that_has_missed_a_rename_and_its_reversal_asks_the_member_again() -> None:
+    world = bucket_world()
+    edge = world.add_edge("till")
+    put_object(world, b"k", LARGE)
+    world.run(1)
+    world.member.filter = lambda _, message: message if isinstance(message, Slice) else None
+    world.write(RenameNamespace(MENU, "other"))
+    fetch = edge.fetch(b"k")
+    world.run(0.5)
+    assert "does not have this version" in edge.got(Slice)[0].refusal
+    world.write(RenameNamespace(MENU, "menu"))
+    trim_log(world)  # so the edge catches up by a snapshot
+    world.run(0.5)
+    world.member.filter = lambda _, message: message
+    world.put(b"other")
+    world.run_until(lambda: bool(fetch.failure) or fetch.content == LARGE)
+    assert fetch.failure == ""
 
 
 def test_refusal_is_forgotten_when_its_namespace_returns_to_the_stream() -> None:

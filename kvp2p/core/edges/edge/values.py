@@ -91,6 +91,7 @@ class _Miss:
     timeouts: Counter[int] = field(default_factory=Counter)  # by link
     refusals: set[int] = field(default_factory=set)
     member_refusal: Slice | None = None
+    early_refusal: Slice | None = None  # the first one from a position that this edge lacked
     needs_member: bool = False
 
     def size_of(self, index: int) -> int:
@@ -151,7 +152,11 @@ class MissFetcher:
     def _review(self, fetch: _Miss) -> None:
         """Change the source if it is gone or has taken too long. Fail if none is left."""
         state, attempt = self.state, fetch.attempt
-        if fetch.holding != state.holding:  # the namespace may have left the stream, and returned
+        # The namespace may have left the stream, and returned. An edge that was behind may have
+        # skipped both changes. So it asks once more when it has caught up.
+        early = fetch.early_refusal
+        has_caught_up = early is not None and early is fetch.member_refusal and self._shows(early)
+        if fetch.holding != state.holding or has_caught_up:
             fetch.holding, fetch.member_refusal = state.holding, None
             fetch.refusals.clear()
         if attempt is not None and attempt.link.number in state.links:
@@ -211,11 +216,15 @@ class MissFetcher:
 
     def _failure(self, fetch: _Miss) -> str:
         """Return why a fetch without a source fails, or "" if it should wait."""
-        store, refusal = self.state.store, fetch.member_refusal
+        refusal = fetch.member_refusal
         if refusal is None:
             return "no neighbour has it, and no member is reached" if self.links.is_cut_off else ""
-        is_shown = store.pending.visible(store.position) >= (refusal.replaced_at or VERSION_ZERO)
-        return f"a member cannot serve it: {refusal.refusal}" if is_shown else ""
+        return f"a member cannot serve it: {refusal.refusal}" if self._shows(refusal) else ""
+
+    def _shows(self, refusal: Slice) -> bool:
+        """Return whether readers see the position at which a member has refused a row."""
+        store = self.state.store
+        return store.pending.visible(store.position) >= (refusal.replaced_at or VERSION_ZERO)
 
     # --- slices
 
@@ -292,7 +301,10 @@ class MissFetcher:
         elif piece.refusal:
             fetch.attempt = None
             fetch.refusals.add(link.number)
-            fetch.member_refusal = piece if link.is_member else fetch.member_refusal
+            if link.is_member:
+                fetch.member_refusal = piece
+                if fetch.early_refusal is None and not self._shows(piece):
+                    fetch.early_refusal = piece
         else:
             heappush(attempt.unasked, asked.place)
             attempt.ask_at_ns = state.now_ns + _RETRY_NS
