@@ -26,6 +26,7 @@ from tests.chaos.clients.client_sessions import Probes
 from tests.chaos.journal import issued_positions
 from tests.chaos.target_cluster import NAMESPACE, POLL_SECONDS, TargetCluster, in_thread
 from tests.simulator.checkers.violations import SYSTEM
+from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Measured, StoreState
 from tests.simulator.observers.store_inspection import state_of
 from tests.simulator.verdicts import Verdict
@@ -68,8 +69,10 @@ async def wait_for_final_state(
     leader = ""
     with suppress(CannotError):  # then the journal has an alarm already
         leader, _ = await target.leader()
-    # A wrong clock excuses early expiries only as far as the cluster has followed it.
-    ahead_ms = min(target.clock_ahead_ms, journal.stamps_ahead_ms() + ANSWER_MS_MAX)
+    ahead_ms = 0
+    if Exemption.MAJORITY_OF_CLOCKS_AHEAD.applies(target.clock_ahead_ms):
+        # A wrong clock excuses early expiries only as far as the cluster has followed it.
+        ahead_ms = min(target.clock_ahead_ms, journal.stamps_ahead_ms() + ANSWER_MS_MAX)
     for issued in issued_positions(journal.records, ahead_ms):
         journal.add(issued)
     states: list[StoreState] = []

@@ -109,6 +109,19 @@ class Exemption(Enum):
     COPIED_OUTBOX = "A copy of a directory may ask for more than the cluster remembers."
     TWO_THIN_LINES = "An uplink is not timed while its member may be behind a thin line, too."
 
+    # --- Runs that no seed draws (`run_plan.py`)
+
+    PUT_BACK_DISK_MEETS_NO_RECOVERY = (
+        "Nothing is promised for a new epoch, other voters or a restore after an unmarked copy of "
+        "a disk."
+    )
+    WRONG_ROWS_MEET_NO_ARCHIVE = (
+        "A store that loses rows unnoticed uploads a snapshot that no restore accepts."
+    )
+    LOG_OUTLASTS_A_TRANSFER = (
+        "The documents demand a log that lasts longer than a snapshot takes on the line."
+    )
+
     def applies(self, condition: object = True) -> bool:
         """Return the truth of `condition`, and count this exemption if it is true.
 

@@ -24,6 +24,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.member.settings import ReplicaSettings
 from tests.simulator.clients.client_habits import HABITS
 from tests.simulator.clients.workload import WorkloadPlan
+from tests.simulator.exemptions import Exemption
 from tests.simulator.faults.all_faults import FAULTS, SCENARIOS
 from tests.simulator.faults.disk_faults import BEGIN_AN_EPOCH, UNMARKED_PURGE_AFTER_MS
 from tests.simulator.faults.nemesis import FaultPlan
@@ -77,12 +78,17 @@ _OF_FEATURES: Final = (
 )
 NAMES: Final = (*HABITS, *_OF_FEATURES, *FAULTS, *SCENARIOS)  # all that a seed may draw
 _NEVER_WITH: Final = {
-    # Nothing is promised for a new epoch or a second copy after an unmarked copy of a disk.
     "leader_rolled_back": {*BEGIN_AN_EPOCH, "restore", "change_voters"},
-    # A store that loses rows unnoticed uploads a snapshot that no restore accepts.
     "rows_are_damaged": {"archive", *FEATURES["archive"].KINDS},
     "join": set(SCENARIOS),  # a scenario needs all nodes
     "thin_line": set(SCENARIOS),  # the steps of a scenario have the times of fast links
+}
+# Why a run with one of these lacks some others, or some settings.
+_EXEMPTIONS: Final = {
+    "leader_rolled_back": Exemption.PUT_BACK_DISK_MEETS_NO_RECOVERY,
+    "rows_are_damaged": Exemption.WRONG_ROWS_MEET_NO_ARCHIVE,
+    "thin_line": Exemption.LOG_OUTLASTS_A_TRANSFER,
+    "thin_uplink": Exemption.LOG_OUTLASTS_A_TRANSFER,
 }
 # The sizes of the history: enough for a whole run, enough for about ten rows, and none.
 HISTORY_BYTES: Final = (HISTORY_BYTES_DEFAULT, HISTORY_BYTES_DEFAULT, 2_000, 0)
@@ -102,6 +108,11 @@ class RunPlan:
     def names(self) -> frozenset[str]:
         """Return the names of all features and faults."""
         return frozenset((*self.features, *(fault.kind for fault in self.faults)))
+
+    @property
+    def exemptions(self) -> frozenset[Exemption]:
+        """Return the exemptions that have restricted this plan."""
+        return frozenset(_EXEMPTIONS[name] for name in self.names & _EXEMPTIONS.keys())
 
     @property
     def keeps_history(self) -> bool:

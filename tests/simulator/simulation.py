@@ -152,7 +152,7 @@ class Simulation:
         began = time.perf_counter()
         with recording_exemptions() as exemptions:
             self._run_and_check()
-        return self._report(time.perf_counter() - began, frozenset(exemptions))
+        return self._report(time.perf_counter() - began, self.plan.exemptions | exemptions)
 
     def _run_and_check(self) -> None:
         try:

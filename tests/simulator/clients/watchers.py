@@ -173,7 +173,7 @@ class _Client:
                 self._watch = None
                 return
             clock_ms = cluster.estimated_clock_ms(host)
-            if watch.position is None:  # the node may have rejected the position at once
+            if watch.position is None:  # `open_watch` may have lost the watcher's position
                 self._check_reset(watch, self._seen, txn, clock_ms / 1_000)
             groups = host.read_watch(watch, txn, clock_ms / 1_000)
             self._check_reset(watch, watch.position, txn, clock_ms / 1_000)

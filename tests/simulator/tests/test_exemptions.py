@@ -12,6 +12,8 @@ from scripts.programs.cluster.bit_flips import Flip
 from tests.simulator.clients.chunked_uploads import CHUNK_BYTES
 from tests.simulator.exemptions import Exemption, recording_exemptions
 from tests.simulator.faults.flipped_bits import _is_in_tail
+from tests.simulator.run_plan import plan_with
+from tests.simulator.seeds import Seeds
 from tests.simulator.tests.simulated_cluster import NAMESPACE, SimulatedCluster
 
 
@@ -29,6 +31,12 @@ def test_exemption_is_recorded_only_where_it_applies() -> None:
         assert Exemption.COPIED_OUTBOX.applies(["a copy"])
     Exemption.TWO_THIN_LINES.applies()
     assert applied == {Exemption.COPIED_OUTBOX}
+
+
+def test_plan_names_the_exemptions_that_restrict_it() -> None:
+    assert plan_with(Seeds(0), ["join"]).exemptions == set()
+    restricted = plan_with(Seeds(0), ["rows_are_damaged"])
+    assert restricted.exemptions == {Exemption.WRONG_ROWS_MEET_NO_ARCHIVE}
 
 
 @pytest.mark.slow
