@@ -176,6 +176,53 @@ ALL_PLANTED_BUGS: dict[str, type] = {
     **PLANTED_BACKUP_BUGS,
 }
 
+# The faults that bring a bug to light. Few seeds draw them, so a search for that bug adds them.
+TRIGGERS: dict[str, tuple[str, ...]] = {
+    "old term committed by counting": ("leaders_take_turns",),
+    "vote for an older log": ("lagging_node_stands",),
+    "restored disk votes twice": ("voter_forgets_its_acks",),
+    "voter added before it can ack": ("change_voters", "thin_links", "large_values"),
+    "late voter counts as a spare one": ("thin_links", "large_values"),
+    "acknowledge before persist": ("crash_leader",),
+    "position stored before its rows": ("crash_replica",),
+    "transit member refuses a write that it has sent": ("members_without_leader_link",),
+    "transit member pushes nothing": ("members_without_leader_link",),
+    "increment forgets its counter": ("counters",),
+    "quota checked against an old usage": ("quotas",),
+    "arriving bytes are no progress": ("thin_line",),
+    "watch ignores the log start": ("return_after_purge",),
+    "watch ignores expiries": ("expiry",),
+    "clock trusted at the start": ("boot_with_wrong_clock",),
+    "reset by an earlier Purge": ("most_clocks_ahead", "expiry"),
+    "snapshot removes nothing": ("return_after_purge",),
+    "snapshot leaves the log start behind": ("return_after_purge",),
+    "snapshot ends at its last position": ("return_after_purge",),
+    "version without a checksum": ("flip_bits",),
+    "value checked only by a scrub": ("flip_bits",),
+    "repair keeps a greater version": ("rows_are_damaged",),
+    "repair from a peer without a majority": ("rows_are_damaged",),
+    "edge ignores signatures": ("forge",),
+    "edge ignores a gap": ("drop_some",),
+    "edge keeps purged rows": ("crash_edge", "cut_site"),
+    "relay feeds a removed edge": ("remove_edge", "change_edge"),
+    "lag counts from the restart": ("cut_site", "crash_edge", "cut_power"),
+    "wait ignores large values": ("forge_slices", "fill_edge_disk"),
+    "wait counts unstored deltas": ("fill_edge_disk", "change_site"),
+    "edge trusts a slice": ("forge_slices",),
+    "edge ignores arriving bytes": ("thin_uplink",),
+    "cached rows stay without chunks": ("change_caching",),
+    "restart loses a queued write": ("restart_offline",),
+    "repeated batch applied again": ("put_edge_back", "kill_links"),
+    "dropped session taken as new": ("put_edge_back",),
+    "session reused after a put-back": ("put_edge_back",),
+    "hold by the wall clock": ("clock",),
+    "copy removes its source": ("force_leader",),
+    "move without a condition": ("bucket_slow",),
+    "failed move counts as done": ("bucket_outage",),
+    "backup while catching up": ("join",),
+    "backup without all chunks": ("large_values",),
+}
+
 # All other bugs are unsafe.
 _MILDER_VERDICTS: dict[str, Verdict] = {
     "deposed leader goes on": Verdict.STUCK,
@@ -195,13 +242,12 @@ def verdict_of(name: str) -> Verdict:
 
 
 def needs_of(name: str) -> list[str]:
-    """Return the features and faults without which a bug cannot show."""
+    """Return the features and faults that each seed has if it looks for this bug."""
     bugs: dict[str, Container[str]] = {
         "edges": PLANTED_EDGE_BUGS,
         "archive": PLANTED_ARCHIVE_BUGS,
         "bucket": PLANTED_BUCKET_BUGS,
         "backups": PLANTED_BACKUP_BUGS,
-        "thin_line": ("arriving bytes are no progress",),
-        "flip_bits": ("version without a checksum", "value checked only by a scrub"),
     }
-    return [needed for needed, names in bugs.items() if name in names]
+    features = [feature for feature, names in bugs.items() if name in names]
+    return [*features, *TRIGGERS.get(name, ())]

@@ -19,28 +19,6 @@ PLAN = RunPlan(
     (),
     SECONDS,
 )
-# For each planted bug: the faults that show it, and the claim that it breaks.
-BUG_RUNS: dict[str, tuple[tuple[str, ...], str]] = {
-    "edge ignores signatures": (("forge",), "E1"),
-    "edge ignores a gap": (("drop_some",), "E1"),
-    "edge keeps purged rows": (("crash_edge", "cut_site"), "E1"),
-    "edge keeps a revoked token": ((), "E2"),
-    "relay feeds a removed edge": (("remove_edge", "change_edge"), "E3"),
-    "renamed namespace stays in its stream": ((), "E3"),
-    "lag counts from the restart": (("cut_site", "crash_edge", "cut_power"), "E5"),
-    "write judged by another token": ((), "E6"),
-    "wait ignores large values": (("forge_slices", "fill_edge_disk"), "E11"),
-    "wait counts unstored deltas": (("fill_edge_disk", "change_site"), "E11"),
-    "edge trusts a slice": (("forge_slices",), "B6"),
-    "edge ignores arriving bytes": (("thin_uplink",), "L"),
-    "cached rows stay without chunks": (("change_caching",), "E1"),
-    "restart loses a queued write": (("restart_offline",), "O1"),
-    "repeated batch applied again": (("put_edge_back", "kill_links"), "O2"),
-    "batch sent in reverse order": ((), "O2"),
-    "rejected write called applied": ((), "O3"),
-    "dropped session taken as new": (("put_edge_back",), "O2"),
-    "session reused after a put-back": (("put_edge_back",), "O3"),
-}
 
 
 def short_run(seed: int, kinds: tuple[str, ...], bug: type = EdgeHost) -> Report:

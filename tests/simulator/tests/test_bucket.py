@@ -8,7 +8,7 @@ from tests.simulator.clients.workload import WorkloadPlan
 from tests.simulator.faults.all_faults import FAULTS
 from tests.simulator.faults.nemesis import FaultPlan
 from tests.simulator.features.bucket.hosts import KeeperHost
-from tests.simulator.planted_bugs import PLANTED_BUCKET_BUGS
+from tests.simulator.planted_bugs import PLANTED_BUCKET_BUGS, TRIGGERS
 from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Report, Simulation
 from tests.simulator.tests.bug_runs import claim_of, shows_bug
@@ -16,13 +16,6 @@ from tests.simulator.world.cluster import ClusterPlan
 from tests.tiers import sample
 
 pytestmark = pytest.mark.slow
-
-FAULT_OF_BUG = {
-    "hold by the wall clock": "clock",
-    "copy removes its source": "force_leader",
-    "failed move counts as done": "bucket_outage",
-    "move without a condition": "bucket_slow",
-}
 
 
 def short_run(seed: int, bug: type = KeeperHost, fault: str = "calm") -> Report:
@@ -47,5 +40,5 @@ def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() 
 @pytest.mark.parametrize("name", sample(PLANTED_BUCKET_BUGS, in_ci=["move drops the expiry"]))
 def test_planted_bug_of_the_bucket_breaks_its_promise(name: str) -> None:
     bug = PLANTED_BUCKET_BUGS[name]
-    fault = FAULT_OF_BUG.get(name, "calm")
+    [fault] = TRIGGERS.get(name, ("calm",))
     assert any(shows_bug(short_run(seed, bug, fault), name, claim_of(bug)) for seed in range(30))

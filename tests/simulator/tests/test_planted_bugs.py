@@ -16,18 +16,20 @@ from tests.simulator.checkers.violations import worst_verdict
 from tests.simulator.command.grading import checkers_with, finders_of
 from tests.simulator.faults.nemesis import FaultPlan
 from tests.simulator.planted_bugs import (
+    ALL_PLANTED_BUGS,
     PLANTED_ARCHIVE_BUGS,
     PLANTED_BACKUP_BUGS,
     PLANTED_BUCKET_BUGS,
     PLANTED_BUGS,
     PLANTED_EDGE_BUGS,
+    TRIGGERS,
     verdict_of,
 )
 from tests.simulator.run_plan import RunPlan, fit_to_thin_line
 from tests.simulator.simulation import Simulation
 from tests.simulator.tests import bug_scenarios as scenarios
-from tests.simulator.tests.bug_runs import needs, shows_bug, with_clients
-from tests.simulator.tests.edge_runs import BUG_RUNS, short_run
+from tests.simulator.tests.bug_runs import claim_of, needs, shows_bug, with_clients
+from tests.simulator.tests.edge_runs import short_run
 from tests.simulator.verdicts import Verdict
 from tests.simulator.world.host import Host
 from tests.simulator.world.network_links import NetworkProfile
@@ -239,18 +241,18 @@ def is_found(finders: tuple[str, ...], checker: str, *, is_alone: bool) -> bool:
 
 def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
     assert sorted([*SEEDS, *SCENARIOS]) == sorted(PLANTED_BUGS)
-    assert list(BUG_RUNS) == list(PLANTED_EDGE_BUGS)
+    assert TRIGGERS.keys() <= ALL_PLANTED_BUGS.keys()
 
 
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "name", sample(BUG_RUNS, in_ci=["edge ignores a gap", "batch sent in reverse order"])
+    "name", sample(PLANTED_EDGE_BUGS, in_ci=["edge ignores a gap", "batch sent in reverse order"])
 )
 def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
-    kinds, claim = BUG_RUNS[name]
-    runs = (short_run(seed, kinds, PLANTED_EDGE_BUGS[name]) for seed in range(10))
-    assert any(shows_bug(run, name, claim) for run in runs)
+    bug = PLANTED_EDGE_BUGS[name]
+    runs = (short_run(seed, TRIGGERS.get(name, ()), bug) for seed in range(10))
+    assert any(shows_bug(run, name, claim_of(bug)) for run in runs)
 
 
 @pytest.mark.slow
@@ -323,7 +325,6 @@ def test_every_planted_bug_is_documented() -> None:
         rows.append(f"| {name} | {summary} | {verdict_of(name)} | {run} | {finder} | {alone} |")
     for name, bug in PLANTED_EDGE_BUGS.items():
         summary = (bug.__doc__ or "").splitlines()[0]
-        assert summary.endswith(f"[{BUG_RUNS[name][1]}].")
         rows.append(f"| {name} | {summary} | {verdict_of(name)} | scenario | no alarm | no |")
     for name, host in (PLANTED_ARCHIVE_BUGS | PLANTED_BUCKET_BUGS | PLANTED_BACKUP_BUGS).items():
         rows.append(f"| {name} | {host.__doc__} | {verdict_of(name)} | scenario | no alarm | no |")
