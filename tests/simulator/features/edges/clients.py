@@ -277,6 +277,9 @@ class EdgeClients:
             VERSION_ZERO if Exemption.OLD_DISK_HAS_OLD_RIGHTS.applies(has_old_disk) else write.known
         )
         log = self._inspector.log
+        if version not in log.states:
+            yield Problem("C9", f"has acknowledged write {write.number} with an unknown version")
+            return
         states = [log.states[first], *(state for _, state in log.between(first, version))]
         if Exemption.AFTER_A_FORK.applies(self._cluster.recorder.ledger.may_fork):
             states = list(log.states.values())
