@@ -68,6 +68,8 @@ def find(name: str, seeds: Iterable[int]) -> Found:
     for tried, seed in enumerate(seeds, 1):
         report = run_seed(seed, name)
         violations = report.violations
+        if any(found.claim == "machine" for found in violations):
+            continue  # an exception shows nothing about the checkers
         if worst_verdict(violations) is Verdict.SLOW is verdict:
             # A run can miss a time without any bug.
             plan = draw_plan(Seeds(seed), needs_of(name))

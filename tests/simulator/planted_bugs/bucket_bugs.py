@@ -52,7 +52,7 @@ class CutoffIgnored(Host):
 
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         def row(namespace: NamespaceId, key: bytes) -> bytes | None:
-            found = txn.row(namespace, key)
+            found = txn.ignoring_losses().row(namespace, key)
             if found is None or key != BUCKET_KEY or (bucket := decode_bucket_row(found)) is None:
                 return found
             value = system_rows.encode_value(structs.replace(bucket, cutoff_ms=0))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from kvp2p.core.data.row import STATE_HASH_MASK, is_tombstone, row_state_hash
+from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NodeStateBatch
@@ -31,7 +32,11 @@ class AcknowledgeBeforePersist(Host):
             self._report(lambda: self.on_persist_failed(ticket))
             return
         # readers see the batch at once, even if a crash loses it later
-        result = self.disk.apply(batch)
+        try:
+            result = self.disk.apply(batch)
+        except StoreCorrupt:
+            self._report(self.end_at_damage)
+            return
         self._unsynced.append(batch)
         # The batch is applied already. An empty batch takes its place in the queue, so that
         # `_on_synced` is called when the real sync would end.

@@ -15,7 +15,8 @@ class CounterForgotten(Host):
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         puts = [put for write in group.writes for put in write if isinstance(put, Put)]
         counters = {put.row_key for put in puts if put.is_increment}
-        view = changed_view(txn, row=lambda *at: None if at in counters else txn.row(*at))
+        read = txn.ignoring_losses().row
+        view = changed_view(txn, row=lambda *at: None if at in counters else read(*at))
         return super().judge(view, group)
 
 

@@ -68,7 +68,7 @@ class ProgressForgotten(Host):
 
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         def read(namespace: NamespaceId, key: bytes) -> bytes | None:
-            row = txn.row(namespace, key)
+            row = txn.ignoring_losses().row(namespace, key)
             sessions = key.startswith(SESSIONS_PREFIX) and decode_row_value(row, SessionsRow)
             if row and sessions:
                 return row[:ROW_HEAD_BYTES] + encode_value(self.misread(sessions))
