@@ -121,9 +121,7 @@ def parse() -> argparse.Namespace:
         "--jobs", type=int, help="how many processes share the seeds (default: one for each core)"
     )
     kind = parser.add_mutually_exclusive_group()
-    kind.add_argument(
-        "--weeks", type=int, default=0, help="simulate clusters that live for this many weeks"
-    )
+    kind.add_argument("--weeks", type=int, help="simulate clusters that live for this many weeks")
     kind.add_argument(
         "--real",
         action="store_true",
@@ -188,7 +186,12 @@ def parse() -> argparse.Namespace:
 
 
 def _find_wrong_usage(options: argparse.Namespace) -> str:
-    """Return why the given options cannot be combined, or "" if they can."""
+    """Return what is wrong with the given options, or "" if nothing is."""
+    for name in ("minutes", "jobs", "weeks"):
+        if (number := getattr(options, name)) is not None and not number > 0:
+            return f"--{name} must be greater than 0, not {number:g}"
+    if options.history is not None and not options.history.parent.is_dir():
+        return f"--history needs a file in a folder that exists, not in {options.history.parent}"
     other = options.shrink or options.twice or options.grade
     if options.release and (other or options.weeks or options.edges or options.planted):
         return "--release can be combined only with --first, --jobs and --real"

@@ -170,6 +170,9 @@ def test_weeks_are_reported_with_their_faults_and_violations(
 
 def test_wrong_command_lines_end_with_status_2(simulate: Program) -> None:
     simulate.wrong_usage("--seeds", "9..1")
+    for option, number in (("--minutes", "nan"), ("--jobs", "0"), ("--weeks", "0")):
+        assert f"{option} must be greater than 0" in simulate.wrong_usage(option, number)
+    assert "a folder that exists" in simulate.wrong_usage("--history", "no/such/folder")
     simulate.wrong_usage("--seed", "1", "--minutes", "1")
     assert "--real cannot be combined" in simulate.wrong_usage("--real", "--seed", "1", "--twice")
     driver_bug = "batches reported in reverse order"
