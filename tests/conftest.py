@@ -12,10 +12,8 @@ import inspect
 import logging
 import os
 import re
-import shutil
 import signal
 import sys
-import tempfile
 import threading
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
@@ -28,6 +26,7 @@ import trio
 from hypothesis import is_hypothesis_test, settings
 
 from tests import node_logs
+from tests.early_failures import EarlyFailures
 from tests.processor_time import ProcessorTime
 from tests.scheduling import OwnSessions, SharedClusterScheduling, group_of
 from tests.stall_free_clock import stall_free_clock
@@ -90,7 +89,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> SharedC
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    for plugin in (OwnSessions(), node_logs, ProcessorTime()):
+    for plugin in (OwnSessions(), node_logs, EarlyFailures(config), ProcessorTime()):
         config.pluginmanager.register(plugin)
     # Let Hypothesis try fewer examples for each property, unless all tests run.
     if "not exhaustive" in config.option.markexpr:
@@ -205,9 +204,8 @@ def restored_signal_handlers() -> Iterator[None]:
 @pytest.fixture
 def short_tmp_path() -> Iterator[Path]:
     """Return an empty directory whose path is short enough for the unix sockets of a node."""
-    path = Path(tempfile.mkdtemp(prefix="kvp2p-"))  # see `node_logs.own_temporary_folder`
-    yield path
-    shutil.rmtree(path)
+    with node_logs.folder_for_nodes() as folder:
+        yield folder
 
 
 @pytest.fixture(scope="session")

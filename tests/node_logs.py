@@ -11,7 +11,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -45,6 +45,17 @@ def own_temporary_folder(
         patch.setattr(tempfile, "tempdir", str(folder))
         yield
     shutil.rmtree(folder, ignore_errors=True)
+
+
+@contextmanager
+def folder_for_nodes() -> Iterator[Path]:
+    """Yield a new folder whose path is short enough for the unix sockets of a node.
+
+    After an exception it stays until the session ends, because its logs are not copied yet.
+    """
+    folder = Path(tempfile.mkdtemp(prefix="kvp2p-")).resolve()
+    yield folder
+    shutil.rmtree(folder)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -13,10 +13,12 @@ from tests.node_logs import KEPT
 
 CONFTEST = """
 from tests import node_logs
+from tests.early_failures import EarlyFailures
 from tests.processor_time import ProcessorTime
 
 def pytest_configure(config):
     config.pluginmanager.register(node_logs)
+    config.pluginmanager.register(EarlyFailures(config))
     config.pluginmanager.register(ProcessorTime())
 """
 COMPUTES_IN_A_CHILD = """
@@ -28,6 +30,7 @@ def test_child_computes():
 """
 FAILS_BESIDE_A_NODE = """
 import pathlib, tempfile, pytest
+from tests.node_logs import folder_for_nodes
 
 @pytest.fixture
 def log():
@@ -39,6 +42,11 @@ def log():
 def test_node(log, outcome):
     log.write_text(f"the node {outcome}")
     assert outcome == "passes"
+
+def test_own_node():
+    with folder_for_nodes() as folder:
+        (folder / "log").write_text("its own node fails")
+        assert False
 """
 
 
@@ -61,9 +69,12 @@ def test_run_shows_the_time_of_each_folder_and_keeps_the_logs_of_a_failure(tmp_p
         text=True,
         check=False,
     )
-    assert "1 failed, 2 passed" in done.stdout
+    assert "2 failed, 2 passed" in done.stdout
+    progress, _, _ = done.stdout.partition("= FAILURES =")
+    assert "test_failing.py::test_own_node" in progress
     seconds = {name: int(time) for time, name in re.findall(r"(\d+) s  (\S+)", done.stdout)}
     assert seconds.keys() == {"(collection)", "suite/busy", "suite/failing", "all"}
     assert seconds["suite/busy"] >= 1
-    assert [log.read_text() for log in (tmp_path / KEPT).rglob("log")] == ["the node fails"]
+    kept = sorted(log.read_text() for log in (tmp_path / KEPT).rglob("log"))
+    assert kept == ["its own node fails", "the node fails"]
     assert "\nthe node fails\n" in done.stdout

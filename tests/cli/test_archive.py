@@ -31,6 +31,7 @@ from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result
+from tests.node_logs import folder_for_nodes
 from tests.system.edges.rig import Served
 from tests.waiting import wait_until
 
@@ -66,9 +67,9 @@ class Archived(NamedTuple):
 
 @pytest.fixture(scope="module")
 def archived() -> Iterator[Archived]:
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as folder:
+    with folder_for_nodes() as folder:
         ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-        created = create_cluster(Path(folder, "n1"), "n1", {**ports, "gateways": 1})
+        created = create_cluster(folder / "n1", "n1", {**ports, "gateways": 1})
         node = Served(created.directory, created.admin_token)
         node.start()
         try:

@@ -6,7 +6,6 @@ import json
 import random
 import re
 import shutil
-import tempfile
 import time
 import tracemalloc
 from base64 import b64decode
@@ -50,6 +49,7 @@ from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.ports import choose_ports
 from tests.cli.conftest import Result
+from tests.node_logs import folder_for_nodes
 from tests.system.edges.rig import Served
 from tests.waiting import wait_until
 
@@ -82,10 +82,10 @@ class Bucketed(NamedTuple):
 
 @pytest.fixture(scope="module")
 def bucketed() -> Iterator[Bucketed]:
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as folder:
+    with folder_for_nodes() as folder:
         ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-        created = create_cluster(Path(folder, "n1"), "n1", {**ports, "gateways": 1})
-        made = Bucketed(Served(created.directory, created.admin_token), Path(folder))
+        created = create_cluster(folder / "n1", "n1", {**ports, "gateways": 1})
+        made = Bucketed(Served(created.directory, created.admin_token), folder)
         made.node.start()
         try:
             with made.node.client() as client:

@@ -11,7 +11,6 @@ import os
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -47,6 +46,7 @@ from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wa
 from scripts.programs.cluster.state_file import Node, State, read_state
 from scripts.programs.cluster_clients import config_for
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
+from tests.node_logs import folder_for_nodes
 from tests.simulator.observers.store_inspection import chunk_states
 from tests.waiting import WAIT_S
 
@@ -266,8 +266,8 @@ def running_cluster(
     nodes: int = 3, *, has_faults: bool = False, settings: dict[str, object] | None = None
 ) -> Iterator[Cluster]:
     """Run a cluster whose nodes have one gateway each."""
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
-        cluster = Cluster(Path(name).resolve() / "c")
+    with folder_for_nodes() as folder:
+        cluster = Cluster(folder / "c")
         try:
             start_cluster(
                 cluster.directory, nodes, gateways=1, has_faults=has_faults, settings=settings

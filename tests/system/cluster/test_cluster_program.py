@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from scripts.programs.cluster.start_nodes import add_node, start_cluster, wait_u
 from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
 from tests.documents.tables.metrics_table import type_of
 from tests.http.api.metric_rules import described_metrics, faults
+from tests.node_logs import folder_for_nodes
 from tests.system.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
 from tests.waiting import wait_until
 
@@ -53,8 +53,8 @@ class Started(NamedTuple):
 @pytest.fixture(scope="module")
 def started() -> Iterator[Started]:
     """Start a cluster of two nodes."""
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
-        cluster = Cluster(Path(name).resolve() / "c")
+    with folder_for_nodes() as folder:
+        cluster = Cluster(folder / "c")
         try:
             document = cluster.document("start", "--nodes", "2", "--gateways", "1")
             pids = {node["pid"] for node in document["nodes"]}
@@ -445,8 +445,8 @@ def test_start_refuses_settings_for_a_cluster_that_exists(cluster: Cluster) -> N
 
 
 def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
-    with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
-        broken = Cluster(Path(name).resolve() / "c")
+    with folder_for_nodes() as folder:
+        broken = Cluster(folder / "c")
         broken.directory.mkdir()
         start_cluster(broken.directory, 2, gateways=1)
         broken.run("stop")

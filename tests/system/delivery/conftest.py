@@ -1,13 +1,13 @@
 """One member for each file of tests. Without nginx, its tests run only with CI=true, and fail."""
 
 import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from tests.node_logs import folder_for_nodes
 from tests.system.delivery.rig import Fleet
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.system.proxies.programs import PROGRAMS
@@ -25,8 +25,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def cluster() -> Iterator[EdgeCluster]:
     """It keeps no history, because an undo must not depend on one."""
     with (
-        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
-        edge_cluster(Path(name), {"store.history_bytes_max": 0}) as running,
+        folder_for_nodes() as folder,
+        edge_cluster(folder, {"store.history_bytes_max": 0}) as running,
     ):
         yield running
 

@@ -5,7 +5,6 @@ import secrets
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.runtime.config import edit_settings
+from tests.node_logs import folder_for_nodes
 from tests.system.disks.nodes import Nodes, running_nodes
 from tests.system.disks.test_scrub_of_a_running_node import KEYS, PROGRAM, Writer, scrub
 from tests.waiting import wait_until
@@ -26,8 +26,8 @@ SECRET = b"a secret value "
 def nodes() -> Iterator[Nodes]:
     """Run one node that has values of several sizes."""
     with (
-        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
-        running_nodes(Path(name), 1) as running,
+        folder_for_nodes() as folder,
+        running_nodes(folder, 1) as running,
     ):
         for number in range(40):
             value = SECRET * (10 if number % 2 else 20_000)

@@ -1,11 +1,10 @@
 """`kvp2p scrub` finds damage in the file of a running node, which repairs it from its peers."""
 
 import os
-import tempfile
-from pathlib import Path
 
 import pytest
 
+from tests.node_logs import folder_for_nodes
 from tests.system.disks.nodes import Nodes, running_nodes
 from tests.system.disks.test_scrub_of_a_running_node import scrub
 from tests.waiting import wait_until
@@ -35,8 +34,8 @@ def values_at(nodes: Nodes, node: int) -> dict[str, bytes]:
 
 def test_leader_repairs_rows_and_a_chunk_that_scrub_has_found() -> None:
     with (
-        tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
-        running_nodes(Path(name), 3) as nodes,
+        folder_for_nodes() as folder,
+        running_nodes(folder, 3) as nodes,
     ):
         for key, value in VALUES.items():
             assert nodes.put(key, value).status == 200

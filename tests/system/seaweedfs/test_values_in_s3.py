@@ -9,7 +9,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import httpx
 import pytest
@@ -28,6 +27,7 @@ from scripts.programs.cluster.bucket import object_rows, set_storage
 from scripts.programs.cluster.seaweedfs import BUCKET, READER, SeaweedFs
 from scripts.programs.cluster.signals import stop_cluster
 from tests.core.harness import SPACE
+from tests.node_logs import folder_for_nodes
 from tests.store.batches import IDENTITY, write
 from tests.system.cluster.rig import Cluster
 from tests.waiting import WAIT_S, wait_until
@@ -77,8 +77,8 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Shop]:
-    with TemporaryDirectory(prefix="kvp2p-") as folder:
-        cluster = Cluster(Path(folder).resolve() / "c")
+    with folder_for_nodes() as folder:
+        cluster = Cluster(folder / "c")
         try:
             cluster.run("start", "--nodes", "1", "--gateways", "1", "--bucket", URL)
             with httpx.Client(
