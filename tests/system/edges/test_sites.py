@@ -129,10 +129,11 @@ def test_import_that_fails_says_which_sites_it_has_written(
 def test_replaced_till_gets_the_large_values_from_its_neighbour(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
-    large = os.urandom(2_000_000)
+    large, later = os.urandom(2_000_000), os.urandom(30_000)
     cluster.admin.put("menu", "large", large)
     old, _ = (cluster.add_edge(name, site="rome") for name in ("rome-1", "rome-2"))
     join_token = cluster.admin.admin("POST", "/join-tokens", {"site": "rome"})["join_token"]
+    wait_until(lambda: sent_bytes(cluster.member) > len(large))  # for the first two tills
     before = sent_bytes(cluster.member)
     ports = "--data-port {} --mesh-port {}".format(*choose_ports(2)).split()
     directory = tmp_path / "rome-1"
@@ -142,11 +143,12 @@ def test_replaced_till_gets_the_large_values_from_its_neighbour(
     try:
         new.start()
         wait_until(lambda: new.ask("GET", "/v1/menu/large").body == large)
-        version = cluster.admin.put("menu", "later", "only for the new till")
+        version = cluster.admin.put("menu", "later", later)
         wait_until(lambda: new.ask("GET", "/v1/menu/later", KV_Min_Version=version).status == 200)
     finally:
         new.stop()
-    assert before < sent_bytes(cluster.member) < before + len(large) // 10
+    wait_until(lambda: sent_bytes(cluster.member) > before + len(later))
+    assert sent_bytes(cluster.member) < before + len(large) // 10
     wait_until(lambda: b"replaced" in old.ask("GET", "/readyz").body)
     assert old.ask("GET", "/v1/menu/later").status == 404
     for name in ("rome-1", "rome-2"):
@@ -155,6 +157,7 @@ def test_replaced_till_gets_the_large_values_from_its_neighbour(
 
 
 def sent_bytes(member: Served) -> float:
+    """Return what a member has sent to edges. The publisher reports it only once a second."""
     found = re.search(
         rb"^kvp2p_publisher_sent_bytes_total (\S+)",
         member.ask("GET", "/metrics").body,
