@@ -12,7 +12,7 @@ import pytest
 from scripts.programs import ROOT
 from tests.simulator.checkers import Violation, check
 from tests.simulator.checkers.run_coverage import WRITES, idle
-from tests.simulator.command import run_weeks
+from tests.simulator.command import grading, run_weeks
 from tests.simulator.command.main import main
 from tests.simulator.features.all_features import FEATURES
 from tests.simulator.history import from_line
@@ -166,6 +166,18 @@ def test_weeks_are_reported_with_their_faults_and_violations(
     assert "  unsafe C2: a write is lost" in output
     assert "reproduce: scripts/simulate --weeks 1 --seed 2 --trace" in output
     assert "2, 1 of them failed" in output
+
+
+def test_grade_counts_neither_an_exception_nor_a_milder_verdict(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    report = Simulation(SEED).run()
+    outcomes = (Violation("machine", "it raises"), SLOW, Violation("C2", "a write is lost"))
+    reports = [replace(report, violations=(outcome,)) for outcome in outcomes]
+    monkeypatch.setattr(grading, "run_seed", lambda seed, _bug: reports[seed])
+    assert grading.find(BUG, range(2)).seeds == 0
+    found = grading.find(BUG, range(3))
+    assert (found.seed, found.claim) == (2, "unsafe C2")
 
 
 def test_wrong_command_lines_end_with_status_2(simulate: Program) -> None:
