@@ -306,7 +306,7 @@ def test_scrub_names_the_key_of_a_damaged_object(
 def test_object_with_the_right_key_must_also_match_its_hashes(
     kvp2p: Run, bucketed: Bucketed, logo: Path, tmp_path: Path
 ) -> None:
-    cipher, other = ValueCipher.of(bucketed.row("assets", "logo")), LARGE[::-1]
+    cipher, other = ValueCipher.of(bucketed.row("assets", "logo"), b""), LARGE[::-1]
     parts = (other[:CHUNK_BYTES], other[CHUNK_BYTES:])
     logo.write_bytes(b"".join(starmap(cipher.encrypt, enumerate(parts))))
     assert scrub(bucketed)[1].damaged == 1

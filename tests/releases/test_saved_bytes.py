@@ -12,6 +12,7 @@ import pytest
 from kvp2p import Client, Replica
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.row import row_body, row_version
+from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.state.namespace_table import NamespaceTable
 from kvp2p.runtime.tokens.url_tokens import UrlTokenClaims, parse_url_token
@@ -31,6 +32,7 @@ from tests.waiting import wait_until
 
 __all__ = ["run_command"]  # a fixture
 Run = Callable[..., Result]
+WITH_READABLE_CACHE = ("0.1.0", "0.2.0")  # an encrypted edge ignores their files; see SECURITY.md
 
 
 class Saved(NamedTuple):
@@ -114,7 +116,9 @@ def test_each_record_is_decoded_and_encoded_to_the_same_bytes(release: str) -> N
 
 
 @pytest.mark.parametrize("name", [*MEMBERS, *EDGES])
-def test_store_of_a_stopped_node_has_its_keys_history_and_log(saved: Saved, name: str) -> None:
+def test_store_of_a_stopped_node_has_its_keys_history_and_log(
+    saved: Saved, release: str, name: str
+) -> None:
     node = saved.folder / name
     expected = saved.expected
     with LmdbStore.open(node / "store") as store:
@@ -123,7 +127,12 @@ def test_store_of_a_stopped_node_has_its_keys_history_and_log(saved: Saved, name
     with Replica(node) as replica:
         saved.assert_keys(replica, ["menu", "features"])
         # Without a node, this value can only come from the cache.
-        assert described(replica.find("pictures", "icon")) == expected["keys"]["pictures"]["icon"]
+        if name == "encrypted-edge" and release in WITH_READABLE_CACHE:
+            with pytest.raises(KvError, match="cache"):
+                replica.find("pictures", "icon")
+        else:
+            icon = expected["keys"]["pictures"]["icon"]
+            assert described(replica.find("pictures", "icon")) == icon
         changes = replica.watch("menu", "price", after=expected["watch"]["position"])
         events = [(change.event, change.version) for change in iter_until_ready(changes)]
         assert events[-1] == ("put", expected["watch"]["last_version"])

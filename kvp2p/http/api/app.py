@@ -92,7 +92,7 @@ class Api:
         self._permissions = ClusterPermissions(replica, node)
         guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
         self.endpoints = Endpoints(guard, node)
-        self.cache = CacheReads(replica.data_directory)
+        self.cache = CacheReads(lambda: replica.cache_layout)
         self.pauses = PauseDetector(IdleClock())
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])

@@ -40,7 +40,7 @@ class CurrentView:
     def __init__(self, replica: Replica, token_checker: TokenChecker) -> None:
         self.replica = replica
         self.token_checker = token_checker
-        self.cache = CacheReads(replica.data_directory)  # for the values that the store lacks
+        self.cache = CacheReads(lambda: replica.cache_layout)  # for the values that the store lacks
         self.view: View | None = None
         # A commit, and its position if readers see all writes up to it. Otherwise VERSION_ZERO.
         self._shown = (-1, VERSION_ZERO)

@@ -26,7 +26,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.ids import ID_BYTES, NamespaceId
 from kvp2p.core.limits import CACHE_FREE_BYTES_MIN, CACHE_VALUES_MAX, KEY_BYTES_MAX
 from kvp2p.runtime.cache.eviction import SMALL_PARTS, S3Fifo
-from kvp2p.store.reads.cached_values import FILE_SUFFIX, VISITED, slot_of
+from kvp2p.store.reads.cached_values import VISITED, slot_of
 
 SLOT_CHARS: Final = 32
 _NAME: Final = re.compile(r"[0-9a-f]{72}\.[0-9]+")  # of any format
@@ -59,17 +59,17 @@ class CacheFiles:
     def used_bytes(self) -> int:
         return self._queues.used_bytes + sum(self._unfinished.values())
 
-    def scan(self) -> list[tuple[int, str, int, int]]:
+    def scan(self, suffix: str) -> list[tuple[int, str, int, int]]:
         """Return time, name, size and mode of each file, oldest first. A thread may call this.
 
-        Remove unfinished files, and those that another release has written in another format.
+        Remove unfinished files, and those with another suffix: of another format, or another key.
         """
         found = []
         with suppress(OSError), os.scandir(self._directory) as entries:
             for entry in entries:
                 with suppress(OSError):
                     is_value = _NAME.fullmatch(entry.name)
-                    if is_value and entry.name.endswith(FILE_SUFFIX):
+                    if is_value and entry.name.endswith(suffix):
                         facts = entry.stat()
                         found.append((facts.st_mtime_ns, entry.name, facts.st_size, facts.st_mode))
                     elif is_value or entry.name.endswith(_UNFINISHED):
@@ -145,6 +145,11 @@ class CacheFiles:
         self._queues.remove(slot)
         if slot in self.names:
             self._unlink(self.names.pop(slot))
+
+    def keep_only(self, suffix: str) -> None:
+        """Remove all files with another suffix."""
+        for slot in [slot for slot, name in self.names.items() if not name.endswith(suffix)]:
+            self.remove(slot)
 
     def key_in(self, slot: str) -> RowKey | None:
         """Return the key whose file is in a slot, or None if the file is lost or damaged."""

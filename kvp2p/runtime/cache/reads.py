@@ -7,6 +7,7 @@ In and out: rows in, chunks out. `store/reads/cached_values.py` does the reading
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
 from io import BytesIO
 
@@ -22,15 +23,16 @@ from kvp2p.store.reads.cached_values import (
     NO_ANSWER,
     READER_WAIT_SECONDS,
     CachedValue,
+    CacheLayout,
     read_small_hit,
 )
 
 
 class CacheReads:
-    """The reads of one process. `directory` is the data directory of its node."""
+    """The reads of one process. `layout` returns the present layout of its node's cache."""
 
-    def __init__(self, directory: str) -> None:
-        self.directory = directory
+    def __init__(self, layout: Callable[[], CacheLayout]) -> None:
+        self._layout = layout
         self.hits = self.misses = self.hit_bytes = self.miss_bytes = self.failures = 0
         # For responses that a slow source may delay. They must not use up the streams of hits.
         self.streams = ValueStreams(HTTP_MISS_STREAMS_MAX)
@@ -41,12 +43,12 @@ class CacheReads:
 
         If one reader opens a value several times, only the read that `is_first` counts.
         """
-        value = CachedValue(self.directory, at, row, is_visit=is_first)
+        value = CachedValue(self._layout(), at, row, is_visit=is_first)
         return CacheRead(self, value, index, is_counted=not is_first)
 
     def small_hit(self, at: RowKey, row: bytes) -> bytes | None:
         """Return what `read_small_hit` returns, and count a hit."""
-        value = read_small_hit(self.directory, at, row)
+        value = read_small_hit(self._layout(), at, row)
         if value is not None:
             self.hits += 1
             self.hit_bytes += len(value)

@@ -30,9 +30,9 @@ class SliceServer:
     """Answers the requests of edges for values that the store does not have."""
 
     def __init__(
-        self, nursery: trio.Nursery, directory: str, transmit: Callable[[Transmit], None]
+        self, nursery: trio.Nursery, reads: CacheReads, transmit: Callable[[Transmit], None]
     ) -> None:
-        self.reads = CacheReads(directory)
+        self.reads = reads
         self._nursery = nursery
         self._transmit = transmit
         self._waiting: Counter[LinkId] = Counter()

@@ -43,12 +43,11 @@ from kvp2p.runtime.cache.files import CacheFiles
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import (
     CACHE_DIRECTORY,
-    CACHE_FORMAT,
     FAILED,
     READY,
     REQUEST_HEAD,
+    CacheLayout,
     ValueCipher,
-    file_name,
     needs_cache,
     slot_of,
 )
@@ -102,11 +101,13 @@ class Fetch:
     nothing. Then it calls `add` for each chunk, from any thread.
     """
 
-    def __init__(self, at: RowKey, row: bytes, begin: Callable[[Fetch], Awaitable[None]]) -> None:
+    def __init__(
+        self, layout: CacheLayout, at: RowKey, row: bytes, begin: Callable[[Fetch], Awaitable[None]]
+    ) -> None:
         self.at = at
         self.row = row
-        self.cipher = ValueCipher.of(row)
-        self.name = file_name(at, row)
+        self.cipher = ValueCipher.of(row, layout.secret)
+        self.name = layout.file_name(at, row)
         self.begin = partial(begin, self)
         self.memory_bytes = 0  # the size of its file, if that is in memory
         self.obstacle = ""  # why it waits, unless it waits for its source
@@ -201,6 +202,8 @@ class ValueCache:
     ) -> None:
         self.files = CacheFiles(directory / CACHE_DIRECTORY, bytes_max)
         self._store = store
+        with store.read() as txn:
+            self._layout = CacheLayout.of(str(directory), txn)
         self._source = source
         self._source_name = source_name
         self._fetches: dict[str, Fetch] = {}  # by the name of the file
@@ -223,6 +226,12 @@ class ValueCache:
     @property
     def is_fetching(self) -> bool:
         return any(fetch.readers and not fetch.is_whole for fetch in self._fetches.values())
+
+    def layout(self) -> CacheLayout:
+        """Return the present layout. `kvp2p encrypt` may change it at any time."""
+        with suppress(StoreError), self._store.read() as txn:  # such as too many readers
+            self._layout = CacheLayout.of(self._layout.directory, txn)
+        return self._layout
 
     def samples(self) -> CacheSamples:
         files = self.files
@@ -260,8 +269,9 @@ class ValueCache:
         try:
             with connection, suppress(OSError), trio.move_on_after(HTTP_STREAM_SECONDS_MAX):
                 request = await connection.recv(_REQUEST_BYTES_MAX)
-                if request and request[0] != CACHE_FORMAT:
-                    await connection.send(FAILED + _other_format(request[0]).encode())
+                own = self.layout().format
+                if request and request[0] != own:
+                    await connection.send(FAILED + _other_format(request[0], own).encode())
                 elif len(request) > REQUEST_HEAD.size:
                     await self._answer(connection, request)
         finally:
@@ -273,12 +283,11 @@ class ValueCache:
         at = (namespace, rest[:key_bytes])
         row = rest[key_bytes:]
         try:
-            cipher = _cipher_of(row)
+            chunks = _chunk_count(row)
         except StoreCorrupt:
             await connection.send(FAILED + b"its row is damaged; run `kvp2p scrub`")
             return
-        name = file_name(at, row)
-        chunks = len(cipher.chunks.ids)
+        name = self._layout.file_name(at, row)
         if name not in self._fetches and (file := self.files.open(name, inode)) is not None:
             try:  # the file was finished after the reader had looked for it
                 await _send_ready(connection, chunks, file)
@@ -306,9 +315,9 @@ class ValueCache:
     @contextmanager
     def _reading(self, at: RowKey, row: bytes) -> Iterator[Fetch]:
         """Join the fetch of a value, or start it. Its file stays open meanwhile."""
-        name = file_name(at, row)
+        name = self._layout.file_name(at, row)
         if name not in self._fetches:
-            self._fetches[name] = Fetch(at, row, self._open_file)
+            self._fetches[name] = Fetch(self._layout, at, row, self._open_file)
             self._nursery.start_soon(self._run_fetch, self._fetches[name])
         fetch = self._fetches[name]
         fetch.readers += 1
@@ -378,7 +387,7 @@ class ValueCache:
 
     def _finish(self, fetch: Fetch) -> None:
         self._fetched_bytes += fetch.cipher.chunks.value_bytes
-        if not fetch.memory_bytes:
+        if not fetch.memory_bytes and fetch.name.endswith(self.layout().suffix):
             self.files.finish(fetch.name)
             self._has_files.unpark()
             self._review(fetch.at)  # the log may have passed a change of the key meanwhile
@@ -414,12 +423,13 @@ class ValueCache:
             return
         if (row := self._cacheable_row(at)) is None:
             self.files.remove(slot_of(at))
-        elif file_name(at, row) != name:
+        elif self._layout.file_name(at, row) != name:
             self._changed.setdefault(at, 0)
             self._has_changed.unpark()
 
     async def _keep_current(self) -> None:
-        for count, file in enumerate(await trio.to_thread.run_sync(self.files.scan)):
+        suffix = self._layout.suffix
+        for count, file in enumerate(await trio.to_thread.run_sync(self.files.scan, suffix)):
             _, name, size, mode = file
             self.files.adopt(name, size, mode)
             if count % _STEP_ITEMS == 0:
@@ -429,6 +439,9 @@ class ValueCache:
         while True:
             if not self.files.names:
                 await self._has_files.park()
+            if self.layout().suffix != suffix:
+                suffix = self._layout.suffix
+                self.files.keep_only(suffix)
             self.files.make_room()  # the store may have grown
             with suppress(StoreError):
                 followed = await self._follow_log(followed)
@@ -470,7 +483,7 @@ class ValueCache:
             slot = slot_of(at)
             row = self._cacheable_row(at)
             earlier = self.files.names.get(slot)
-            if row is not None and earlier not in (None, file_name(at, row)):
+            if row is not None and earlier not in (None, self._layout.file_name(at, row)):
                 with self._reading(at, row) as fetch:
                     while not (fetch.failure or fetch.ready == len(fetch.cipher.chunks.ids)):
                         await fetch.changed.wait()
@@ -482,17 +495,17 @@ class ValueCache:
             await trio.lowlevel.checkpoint()
 
 
-def _other_format(asked: int) -> str:
+def _other_format(asked: int, own: int) -> str:
     return (
-        f"this program reads cache format {asked}, but the node, kvp2p {__version__}, supports only"
-        f" {CACHE_FORMAT}. Use the same release of kvp2p for both"
+        f"this program reads cache format {asked}, but the node, kvp2p {__version__}, uses format"
+        f" {own}. Use the same release of kvp2p for both"
     )
 
 
-def _cipher_of(row: bytes) -> ValueCipher:
+def _chunk_count(row: bytes) -> int:
     if not row_checksum_holds(row):
         raise StoreCorrupt("a row does not match its checksum")
-    return ValueCipher.of(row)
+    return len(ValueCipher.of(row, b"").chunks.ids)
 
 
 async def _send_ready(connection: trio.socket.SocketType, chunks: int, file: int | None) -> None:

@@ -31,6 +31,7 @@ from kvp2p.core.state.apply import state_of
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edges.links import EdgeLinks
 from kvp2p.net.tcp import TcpSockets
+from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.slice_server import SliceServer
 from kvp2p.runtime.cache.value_cache import ValueCache
 from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
@@ -109,7 +110,7 @@ async def _serve(
             claims=ClaimedAddresses(config.mesh_url, machine.links.is_claimed),
             data_url=config.data_url,
         )
-        driver.slices = SliceServer(nursery, str(config.directory), driver.links.perform)
+        driver.slices = SliceServer(nursery, CacheReads(cache.layout), driver.links.perform)
         await nursery.start(driver.run)
         nursery.start_soon(cache.run, reads)
         _, listeners = await TcpSockets().listen(listen_address(config), config.mesh_port)

@@ -42,6 +42,7 @@ from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime import log_output
 from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.slice_server import SliceServer
 from kvp2p.runtime.child_process import ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
@@ -115,7 +116,8 @@ class PublisherHost:
             handshakes_max=PUBLISHER_UNPROVEN_MAX,
             first_bytes_max=PUBLISHER_FIRST_BYTES_MAX,
         )
-        self._slices = SliceServer(nursery, str(replica.store.directory.parent), self.links.perform)
+        reads = CacheReads(lambda: replica.cache_layout)
+        self._slices = SliceServer(nursery, reads, self.links.perform)
         self._replica = replica
         self._node = node
         self._policy = policy

@@ -243,6 +243,11 @@ class DataKeys:
         except StoreCorrupt:
             return None
 
+    def derive_secret(self, number: int, purpose: bytes) -> bytes:
+        """Derive 32 bytes from a data key. `purpose` has 1 to 16 bytes."""
+        data_key = self._data_keys[number]
+        return blake2b(digest_size=_KEY_BYTES, key=data_key, person=purpose).digest()
+
     def _add_cipher(self, value_key: bytes) -> AESGCM:
         if len(self._ciphers) >= _CIPHERS_MAX:
             self._ciphers = {}

@@ -107,6 +107,10 @@ class EncryptedTables(LmdbTables):
         """Prepare for writes. Call this at the start of a write transaction."""
         self._keys.begin_writing(self._ring.current)
 
+    def derive_secret(self, purpose: bytes) -> bytes:
+        """Return a secret for files beside the store. It changes with the current data key."""
+        return self._keys.derive_secret(self._ring.current, purpose)
+
     def get(self, table: str, key: bytes) -> bytes | None:
         value = super().get(table, key)
         if value is None:

@@ -5,12 +5,13 @@ Keeps true
 * B5: the name of a file has the version of its row, so a cache is never stale.
 * B6: each chunk is authenticated before it is returned. A damaged file counts as a miss.
 * A hit needs no other process.
+* On an encrypted node, the key of each file depends on a secret.
 In and out: a row in, the chunks of its value out. Errors are ValueUnavailable. Nothing waits,
 except `read_cached_value`.
 
     object   for each chunk: AES-256-GCM with the row's key, and the chunk's number as the nonce
     file     the object ‖ namespace (16) ‖ key ‖ length of the key (2)
-    request  CACHE_FORMAT (1) ‖ inode of a damaged file, or 0 (8) ‖ namespace (16) ‖ length of the
+    request  cache format (1) ‖ inode of a damaged file, or 0 (8) ‖ namespace (16) ‖ length of the
              key (2) ‖ key ‖ row
     replies  READY ‖ number of chunks that can be read (1). The first one above 0 brings a file
              descriptor. A repeated number says that bytes are still arriving
@@ -18,9 +19,13 @@ except `read_cached_value`.
 
 A reader opens one connection for each value, and closes it when it has read the value.
 
-A `Replica` may be of another release than its node. CACHE_FORMAT covers file, request and replies.
-It ends the name of a file, so a file of another format is a miss. All releases keep the first byte
-of a request, and FAILED.
+A `Replica` may be of another release than its node. The cache format covers file, request and
+replies. It is in the name of a file, so a file of another format is a miss. All releases keep the
+first byte of a request, and FAILED.
+
+The row of an object has its key. For a value in chunks, the key is a hash of the row. In format 1,
+anybody can compute it: the hashes of the chunks and the version are readable on each disk. So an
+encrypted edge has format 2, in which that hash is keyed with a secret of the store.
 """
 
 from __future__ import annotations
@@ -31,6 +36,7 @@ import socket
 import stat
 import struct
 from contextlib import closing, suppress
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from io import BytesIO
 from typing import Final
@@ -53,13 +59,13 @@ from kvp2p.core.data.row import (
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt, ValueUnavailable
 from kvp2p.core.limits import CACHE_WAIT_SECONDS, CHUNK_BYTES, EXPLANATION_CHARS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.store.encryption.encrypted_tables import EncryptedTables
+from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.key_history import has_chunks
 from kvp2p.store.reads.large_values import chunk_list_of
 
 CACHE_DIRECTORY: Final = "cache"  # both are in the data directory of a node
 CACHE_SOCKET_FILE: Final = "cache.sock"
-CACHE_FORMAT: Final = 1
-FILE_SUFFIX: Final = f".{CACHE_FORMAT}"
 # A reader sets this bit in the mode of a file. So all processes share it, and a restart keeps it.
 VISITED: Final = stat.S_IXUSR
 REQUEST_HEAD: Final = struct.Struct(">BQ16sH")
@@ -83,9 +89,31 @@ def slot_of(at: RowKey) -> str:
     return xxh3_128_hexdigest(at[0] + at[1])
 
 
-def file_name(at: RowKey, row: bytes) -> str:
-    """Return the name of the file with the value of a row: its slot, version and format."""
-    return slot_of(at) + row[ROW_VERSION].hex() + FILE_SUFFIX
+@dataclass(frozen=True, slots=True)
+class CacheLayout:
+    """How the cache in the data directory `directory` names and encrypts its files.
+
+    `suffix` ends the name of each file: a dot, the format, and in format 2 a number that identifies
+    the `secret`. So when `kvp2p encrypt` changes the secret, all earlier files are misses.
+    """
+
+    directory: str
+    format: int = 1
+    suffix: str = ".1"
+    secret: bytes = field(default=b"", repr=False)
+
+    @classmethod
+    def of(cls, directory: str, txn: StoreReadTransaction) -> CacheLayout:
+        """Return the layout that belongs to a store, as a transaction sees it."""
+        if txn.enrolment is None or not isinstance(txn.tables, EncryptedTables):
+            return cls(directory)
+        secret = txn.tables.derive_secret(b"kvp2p cache")
+        number = int.from_bytes(blake2b(secret, digest_size=8).digest(), "big")
+        return cls(directory, 2, f".2{number:020}", secret)
+
+    def file_name(self, at: RowKey, row: bytes) -> str:
+        """Return the name of the file with the value of a row: its slot, version and suffix."""
+        return slot_of(at) + row[ROW_VERSION].hex() + self.suffix
 
 
 class ValueCipher:
@@ -98,10 +126,13 @@ class ValueCipher:
         self._cipher = AESGCM(key)
 
     @classmethod
-    def of(cls, row: bytes) -> ValueCipher:
-        """Return the cipher of a row that `needs_cache`. Raises StoreCorrupt."""
+    def of(cls, row: bytes, secret: bytes) -> ValueCipher:
+        """Return the cipher of a row that `needs_cache`, for a `CacheLayout` with this secret.
+
+        Raises StoreCorrupt.
+        """
         if is_chunked(row):  # derive a key from the row, whose chunk hashes identify the value
-            key = blake2b(row, digest_size=32, person=b"kvp2p cache").digest()
+            key = blake2b(row, digest_size=32, key=secret, person=b"kvp2p cache").digest()
             return cls(chunk_list_of(row), key)
         try:
             stored = decode_object(row_body(row))
@@ -130,8 +161,8 @@ class ValueCipher:
             return None
 
 
-def _open_file(directory: str, at: RowKey, row: bytes, *, is_visit: bool) -> int:
-    file = os.open(f"{directory}/{CACHE_DIRECTORY}/{file_name(at, row)}", os.O_RDONLY)
+def _open_file(layout: CacheLayout, at: RowKey, row: bytes, *, is_visit: bool) -> int:
+    file = os.open(f"{layout.directory}/{CACHE_DIRECTORY}/{layout.file_name(at, row)}", os.O_RDONLY)
     try:
         if is_visit and not (mode := os.fstat(file).st_mode) & VISITED:
             os.fchmod(file, mode | VISITED)
@@ -140,7 +171,7 @@ def _open_file(directory: str, at: RowKey, row: bytes, *, is_visit: bool) -> int
     return file
 
 
-def read_small_hit(directory: str, at: RowKey, row: bytes) -> bytes | None:
+def read_small_hit(layout: CacheLayout, at: RowKey, row: bytes) -> bytes | None:
     """Return the value of an object if it is one chunk, and the cache has it. Otherwise None.
 
     This is a fast version of `CachedValue`, which takes twice as long for 20 KiB (measured).
@@ -149,7 +180,7 @@ def read_small_hit(directory: str, at: RowKey, row: bytes) -> bytes | None:
     if size > CHUNK_BYTES:
         return None
     try:
-        file = _open_file(directory, at, row, is_visit=True)
+        file = _open_file(layout, at, row, is_visit=True)
         try:
             encrypted = os.pread(file, size + _TAG_BYTES, 0)
         finally:
@@ -162,22 +193,24 @@ def read_small_hit(directory: str, at: RowKey, row: bytes) -> bytes | None:
 class CachedValue:
     """The value of a row that `needs_cache`. Close it at the end.
 
-    `directory` is the data directory of the node. With `is_visit`, a hit protects the value from
-    eviction. It needs no transaction, and stays readable if its file is evicted meanwhile.
+    With `is_visit`, a hit protects the value from eviction. It needs no transaction, and stays
+    readable if its file is evicted meanwhile.
     """
 
-    __slots__ = ("_at", "_directory", "_file", "_ready", "_row", "cipher", "connection")
+    __slots__ = ("_at", "_file", "_layout", "_ready", "_row", "cipher", "connection")
 
-    def __init__(self, directory: str, at: RowKey, row: bytes, *, is_visit: bool = True) -> None:
-        self.cipher = ValueCipher.of(row)
+    def __init__(
+        self, layout: CacheLayout, at: RowKey, row: bytes, *, is_visit: bool = True
+    ) -> None:
+        self.cipher = ValueCipher.of(row, layout.secret)
         self.connection: socket.socket | None = None  # only after a miss
-        self._directory = directory
+        self._layout = layout
         self._at = at
         self._row = row
         self._file = -1
         self._ready = 0
         try:
-            self._file = _open_file(directory, at, row, is_visit=is_visit)
+            self._file = _open_file(layout, at, row, is_visit=is_visit)
         except OSError:
             return
         self._ready = len(self.cipher.chunks.ids)
@@ -210,7 +243,7 @@ class CachedValue:
         self.connection = socket.socket(
             socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK
         )
-        directory = os.open(self._directory, os.O_PATH)  # the whole path may be too long
+        directory = os.open(self._layout.directory, os.O_PATH)  # the whole path may be too long
         try:
             self.connection.connect(f"/proc/self/fd/{directory}/{CACHE_SOCKET_FILE}")
         except BlockingIOError as error:
@@ -220,7 +253,7 @@ class CachedValue:
         finally:
             os.close(directory)
         namespace, key = self._at
-        head = REQUEST_HEAD.pack(CACHE_FORMAT, inode, namespace, len(key))
+        head = REQUEST_HEAD.pack(self._layout.format, inode, namespace, len(key))
         self.connection.send(head + key + self._row)
         return self.connection
 
@@ -248,10 +281,10 @@ class CachedValue:
             self.connection.close()
 
 
-def read_cached_value(directory: str, at: RowKey, row: bytes) -> bytes:
+def read_cached_value(layout: CacheLayout, at: RowKey, row: bytes) -> bytes:
     """Return the whole value of a row that `needs_cache`. After a miss, this blocks."""
     whole = BytesIO()
-    with closing(CachedValue(directory, at, row)) as value:
+    with closing(CachedValue(layout, at, row)) as value:
         for index in range(len(value.cipher.chunks.ids)):
             while (content := value.chunk(index)) is None:
                 assert value.connection is not None, "it has asked the node"

@@ -68,13 +68,13 @@ from kvp2p.core.limits import (
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.store.encryption.data_keys import ENCRYPTED_START
+from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.arriving_values import readable_row, wait_until_arrived
-from kvp2p.store.reads.cached_values import needs_cache, read_cached_value
+from kvp2p.store.reads.cached_values import CacheLayout, needs_cache, read_cached_value
 from kvp2p.store.reads.known_namespaces import KnownNamespaces
 from kvp2p.store.reads.large_values import OpenValue, read_whole_value
 from kvp2p.store.reads.listing import (
@@ -287,7 +287,6 @@ class Replica:
         self._wall_s = wall_s
         self._account = account
         self._directory = directory.absolute()
-        self.data_directory = str(self._directory.parent)
         self._open(directory)
         _replicas.add(self)
 
@@ -305,6 +304,8 @@ class Replica:
         self._known = _Known(-1, 0, b"", KnownNamespaces())
         self._hot = (self._known.transaction, self._known.names.ids)
         self._generation = (-1, b"")  # with the number of its transaction
+        self.cache_layout = CacheLayout(str(self._directory.parent))
+        self._ring: bytes | None = None  # the stored key ring to which `cache_layout` belongs
         try:
             with self.store.read() as reader:
                 self.is_edge = reader.enrolment is not None
@@ -434,7 +435,7 @@ class Replica:
             if failure is not None and failure[0] == row:
                 break
             try:
-                value = read_cached_value(self.data_directory, at, row) if value is None else value
+                value = read_cached_value(self.cache_layout, at, row) if value is None else value
             except ValueUnavailable as error:
                 failure = row, error  # the key may have a newer value by now
             else:
@@ -586,6 +587,8 @@ class Replica:
         has_all_tables = not self.store.check_format(transaction)
         if self.plain_rows_end and not self.store.plain_rows_end(transaction):
             self.plain_rows_end = b""
+        if self.is_edge:
+            self._follow_ring(transaction)
         stored = transaction.get(meta.LOST_RANGES.name, None, self.tables[META])
         if stored and stored != self._nothing_lost:
             with suppress(StoreCorrupt):  # each read of a row will raise it
@@ -596,6 +599,13 @@ class Replica:
         if has_all_tables:
             self.checked_transaction = transaction.id()
         return has_all_tables
+
+    def _follow_ring(self, transaction: lmdb.Transaction[bytes]) -> None:
+        ring = transaction.get(RING_NAME, None, self.tables[META])
+        if ring != self._ring:
+            reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+            self.cache_layout = CacheLayout.of(self.cache_layout.directory, reader)
+            self._ring = ring
 
     def system_generation(self, transaction: lmdb.Transaction[bytes]) -> bytes:
         """Return bytes that change with the system rows, or an edge's key or loading state."""
@@ -724,8 +734,11 @@ def _change(
 def _fetched(store: LmdbStore, event: Event, position: str | None) -> ReplicaChange:
     at = (event.namespace, event.key)
     value = None
+    with store.read() as txn:
+        layout = CacheLayout.of(str(store.directory.parent), txn)
+    del txn
     try:
-        value = read_cached_value(str(store.directory.parent), at, event.row)
+        value = read_cached_value(layout, at, event.row)
     except ValueUnavailable:
         with store.read() as txn:
             is_replaced = shown_row(txn, *at) != event.row

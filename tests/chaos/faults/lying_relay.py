@@ -35,11 +35,13 @@ from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.net.clocks import WallClock
 from kvp2p.net.edges.links import EdgeLinks, LinkEvent
+from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.slice_server import SliceServer
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, NodeConfig, load_config
 from kvp2p.server.node.certificates import edge_credentials
 from kvp2p.server.node.edge_driver import EdgeDriver
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.cached_values import CacheLayout
 
 _TICK_SECONDS: Final = 0.2
 _HONEST_DELTAS: Final = 20  # it passes on so many before it lies
@@ -167,7 +169,8 @@ async def _serve(directory: Path, lie: Lie) -> None:
         async with trio.open_nursery() as nursery:
             driver.links = links = LyingLinks(nursery, driver, config, lie)
             # No process fills its cache, so it refuses all values of the bucket.
-            driver.slices = SliceServer(nursery, str(directory), links.perform)
+            reads = CacheReads(partial(CacheLayout, str(directory)))
+            driver.slices = SliceServer(nursery, reads, links.perform)
             await nursery.start(driver.run)
             listen = partial(trio.serve_tcp, links.accept, config.mesh_port, host=config.host)
             await nursery.start(listen)

@@ -19,7 +19,7 @@ def test_parsing_for_seconds_does_not_count_as_a_pause(monkeypatch: pytest.Monke
     passed_ns = computed_ns = 0
     monkeypatch.setattr("kvp2p.net.clocks.MonotonicClock.with_sleep_ns", lambda _: passed_ns)
     monkeypatch.setattr(time, "thread_time_ns", lambda: computed_ns)
-    nothing = cast("Any", SimpleNamespace(data_directory="/n1"))
+    nothing = cast("Any", SimpleNamespace())
     pauses = Api(
         nothing, nothing, NodeConfig(directory=Path("/n1")), nothing, nothing, nothing
     ).pauses

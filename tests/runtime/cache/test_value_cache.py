@@ -24,7 +24,7 @@ from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_cache import Fetch, ValueCache
 from kvp2p.runtime.listeners import open_cache_listener
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.reads.cached_values import CACHE_SOCKET_FILE, file_name
+from kvp2p.store.reads.cached_values import CACHE_SOCKET_FILE, CacheLayout
 from kvp2p.store.reads.replica import Replica
 from tests.core.harness import chunk_list, chunks_of_value
 from tests.store.batches import IDENTITY, NAMESPACES, apply, write
@@ -42,7 +42,8 @@ class Node:
 
     def __init__(self, directory: Path, store: LmdbStore) -> None:
         self.directory, self.store = directory, store
-        self.reads = CacheReads(str(directory))
+        self.reads = CacheReads(lambda: self.layout)
+        self.layout = CacheLayout(str(directory))
         self.rows: dict[bytes, bytes] = {}
         self.values: dict[bytes, bytes] = {}  # by row
         self.fetched: list[bytes] = []
@@ -85,7 +86,7 @@ class Node:
         return await self.reads.whole((SPACE, key), self.rows[key])
 
     def file(self, key: bytes) -> Path:
-        return self.directory / "cache" / file_name((SPACE, key), self.rows[key])
+        return self.directory / "cache" / self.layout.file_name((SPACE, key), self.rows[key])
 
     def disk_bytes(self) -> int:
         return sum(512 * path.stat().st_blocks for path in self.directory.glob("cache/*"))
@@ -117,13 +118,11 @@ async def test_file_of_another_format_is_a_miss_and_is_removed(node: Node) -> No
     assert node.fetched == [b"a", b"a"]
 
 
-async def test_reader_of_another_format_gets_both_versions(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reader_of_another_format_gets_both_versions(node: Node) -> None:
     node.put(b"a")
-    monkeypatch.setattr("kvp2p.store.reads.cached_values.CACHE_FORMAT", 99)
+    node.layout = CacheLayout(str(node.directory), format=99)
     async with node.running():
-        with pytest.raises(ValueUnavailable, match=r"cache format 99, .* only 1\. Use the same"):
+        with pytest.raises(ValueUnavailable, match=r"cache format 99, .* format 1\. Use the same"):
             await node.read(b"a")
     assert node.fetched == []
 

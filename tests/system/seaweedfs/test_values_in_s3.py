@@ -62,7 +62,9 @@ class Shop:
         row = object_rows(node, "assets")[path.partition("/")[2].encode()]
         with Replica(node.directory) as replica, replica.store.read() as txn:
             stored = decode_object(row[row_value_at(row) :])
-            return object_names(txn.identity.cluster, txn.epoch, stored)[0], ValueCipher.of(row)
+            return object_names(txn.identity.cluster, txn.epoch, stored)[0], ValueCipher.of(
+                row, b""
+            )
 
     def check_what_needs_no_bucket(self, cached: str, uncached: str) -> None:
         hit = self.http.get(cached)
