@@ -31,6 +31,7 @@ from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.file_locks import DATA_FILE, try_lock_out_others
 from kvp2p.store.lmdb_environment import COMPACTED_FILE, LIB_VERSION, TABLES_MAX, bytes_of
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.owner_rights import as_owner_of
 
 # Room for one slice. Entries need at most twice their size in pages; the rest is for large ones.
 _SPARE_MAP_BYTES: Final = 16 * COMPACTION_SLICE_BYTES
@@ -78,9 +79,14 @@ def compact_store(
         history_bytes = _drop_history(store) if drops_history else _history_bytes(store)
         try:
             try:
-                _create_like(old, new)
-                _copy(store, new, on_progress)
-                bytes_after = new.stat().st_size
+                # The owner of the directory may swap names meanwhile, so use descriptors.
+                with as_owner_of(directory) as place:
+                    flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
+                    created = os.open(place / COMPACTED_FILE, flags, 0o600)
+                stack.callback(os.close, created)
+                _copy_owner_and_mode(_path_of(lock), _path_of(created))
+                _copy(store, _path_of(created), on_progress)
+                bytes_after = os.fstat(created).st_size
                 store.close()
                 new.replace(old)
             finally:
@@ -107,9 +113,11 @@ def _drop_history(store: LmdbStore) -> int:
     return _history_bytes(store)
 
 
-def _create_like(old: Path, new: Path) -> None:
-    """Create an empty file with the owner and the permissions of another."""
-    new.touch(mode=0o600, exist_ok=False)
+def _path_of(descriptor: int) -> Path:
+    return Path(f"/proc/self/fd/{descriptor}")
+
+
+def _copy_owner_and_mode(old: Path, new: Path) -> None:
     status = old.stat()
     os.chown(new, status.st_uid, status.st_gid)
     shutil.copystat(old, new)

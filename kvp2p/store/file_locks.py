@@ -33,11 +33,11 @@ _READERS_FILE_BYTES: Final = 128 + 64 * STORE_READERS_MAX  # a head, and 64 byte
 _FLOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length (0: no end), process
 
 
-def lock_data_file(directory: Path, *, readonly: bool) -> int:
+def lock_data_file(directory: Path, *, readonly: bool, shown: Path) -> int:
     """Return a descriptor of the data file that holds the lock of this process.
 
     Raises OSError, StoreLocked during a compaction, and StoreAccessError if other processes use
-    another lock file.
+    another lock file. Their texts name the directory as `shown`.
     """
     with ExitStack() as on_error:
         descriptor = os.open(directory / DATA_FILE, os.O_RDONLY if readonly else os.O_RDWR)
@@ -47,10 +47,10 @@ def lock_data_file(directory: Path, *, readonly: bool) -> int:
         identity = blake2b(f"{status.st_dev} {status.st_ino}".encode(), digest_size=7).digest()
         own = 1 + int.from_bytes(identity, "big")
         if not _try_lock(descriptor, fcntl.F_RDLCK, own, 1):
-            raise StoreLocked(f"`kvp2p compact` is working on {directory}; wait until it has ended")
+            raise StoreLocked(f"`kvp2p compact` is working on {shown}; wait until it has ended")
         if _is_locked(descriptor, 0, own) or _is_locked(descriptor, own + 1, 0):
             raise StoreAccessError(
-                f"other processes use the store in {directory} with another {READERS_FILE}. In a"
+                f"other processes use the store in {shown} with another {READERS_FILE}. In a"
                 " container, mount the whole directory of the store. If the file was removed or"
                 " replaced, stop the node and all programs that read the store, and start them"
                 " again"

@@ -53,6 +53,7 @@ from kvp2p.store.full_disk import (
     map_advice,
     means_full_disk,
 )
+from kvp2p.store.owner_rights import as_owner_of
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat, check_format, decode_format
 from kvp2p.store.tables.upgrade_steps import known_tables
@@ -356,15 +357,17 @@ def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> Environmen
     """Lock the data file, open it, and check that this process gets reader slots."""
     with ExitStack() as on_error:
         try:
-            lock = lock_data_file(directory, readonly=readonly)
-            on_error.callback(os.close, lock)
-            status = os.fstat(lock)
-            file = status.st_dev, status.st_ino
-            _require_in_place(directory, file)  # from now on, no compaction can replace it
-            # A killed process with the same id may have left slots, as in a restarted container.
-            # They look alive now, so the file would grow for ever. Closing frees them.
-            _map_file(directory, map_bytes, readonly=readonly).close()
-            handle = _map_file(directory, map_bytes, readonly=readonly)
+            with as_owner_of(directory) as place:
+                lock = lock_data_file(place, readonly=readonly, shown=directory)
+                on_error.callback(os.close, lock)
+                status = os.fstat(lock)
+                file = status.st_dev, status.st_ino
+                _require_in_place(place, file)  # from now on, no compaction can replace it
+                # A killed process with the same id may have left slots, as in a restarted
+                # container. They look alive now, so the file would grow for ever. Closing frees
+                # them.
+                _map_file(place, map_bytes, readonly=readonly).close()
+                handle = _map_file(place, map_bytes, readonly=readonly)
             on_error.callback(handle.close)
             _require_slot(directory, handle)
         except (OSError, lmdb.Error) as error:

@@ -21,6 +21,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -80,6 +81,8 @@ static void record(
 }
 
 static int opened(const char *path, int flags, int fd) {
+    char target[PATH_MAX];  /* a compaction names its new file by a descriptor */
+    if (!strncmp(path, "/proc/self/fd/", 14) && realpath(path, target)) path = target;
     const char *end = getenv("DISK_SHIM_FILE");
     size_t length = strlen(path), end_length = end ? strlen(end) : 0;
     if (fd < 0 || fd >= DESCRIPTORS) return fd;

@@ -19,7 +19,7 @@ _NUMBER_BYTES: Final = 8
 
 def report_damage(directory: Path, transaction: int) -> None:
     """Ask the node of the store in a directory for a salvage, if this process may write there."""
-    _write(directory, transaction, os.O_WRONLY)
+    _write(directory, transaction, os.O_WRONLY | os.O_NOFOLLOW)
 
 
 def clear_damage_flag(directory: Path) -> None:

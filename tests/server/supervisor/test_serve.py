@@ -125,7 +125,7 @@ def test_node_stops_while_its_name_server_is_silent(short_tmp_path: Path) -> Non
 def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_path: Path) -> None:
     directory, log = make_node(short_tmp_path / "d", choose_ports(2)), short_tmp_path / "log"
     command = [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)]
-    lock = lock_data_file(directory / "store", readonly=False)
+    lock = lock_data_file(directory / "store", readonly=False, shown=directory)
     assert try_lock_out_others(lock)
     with log.open("w") as output, subprocess.Popen(command, stderr=output) as node:
         try:
