@@ -51,7 +51,7 @@ touch worker.js
 kvp2p dev worker.js --bind KV=settings --print-config | grep -c kvNamespace
 kvp2p scrub --dir n1 --mib-per-second 0
 kvp2p backup n1 n1.backup
-kvp2p export settings --from-backup n1.backup
+kvp2p export settings --from-backup n1.backup --master-key file:master.key
 kvp2p deploy kubernetes.yaml > kubernetes.yaml
 """
 

@@ -11,6 +11,8 @@ Each process takes a shared lock on one byte of the data file, and the identity 
 decides which byte. So a lock on any other byte belongs to a process with another lock file. A
 compaction locks all bytes. The locks are advisory, and belong to the open file (F_OFD_SETLK in
 fcntl(2)). So they work between containers, and end when their process is killed.
+
+The file `lock` of a data directory shows commands whether its node runs, and in which state.
 """
 
 from __future__ import annotations
@@ -62,6 +64,38 @@ def lock_data_file(directory: Path, *, readonly: bool, shown: Path) -> int:
 def try_lock_out_others(descriptor: int) -> bool:
     """Make a lock of `lock_data_file` exclusive. Return False if another process has a lock."""
     return _try_lock(descriptor, fcntl.F_WRLCK, 0, 0)
+
+
+def running_supervisor(path: Path) -> int | None:
+    """Return the process id of the node that holds the lock file, or None if no node runs."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return None
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
+        return int(holder) if holder.isdecimal() else 0
+    finally:
+        os.close(descriptor)
+    return None
+
+
+def announce_clean_memory(lock_file: Path) -> int:
+    """Announce that this process has never had plain values of its store in LMDB's buffers.
+
+    `lock_file` is that of the node. Return a descriptor; closing it ends the announcement.
+    """
+    descriptor = os.open(lock_file, os.O_RDONLY | os.O_CREAT, 0o644)
+    _try_lock(descriptor, fcntl.F_RDLCK, 0, 1)
+    return descriptor
+
+
+def has_clean_memory(lock_file: Path) -> bool:
+    """Return whether a running process has called `announce_clean_memory`."""
+    with lock_file.open("rb") as file:
+        return _is_locked(file.fileno(), 0, 1)
 
 
 def create_readers_file(directory: Path) -> None:

@@ -60,7 +60,7 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
         exported = cluster.printed_by("export", "settings").encode()
         make_backup(node, folder / "plain")
         # Run these as programs, because a process remembers the master keys that it has read.
-        cluster.kvp2p("encrypt", "--dir", str(node), "--master-key", f"file:{key}")
+        cluster.kvp2p("encrypt", "--dir", str(node), "--master-key", f"file:{key}", status=9)
         cluster.kvp2p("backup", str(node), str(folder / "encrypted"))
     moved = key.rename(folder / "moved.key")
     return Backups(str(folder / "plain"), str(folder / "encrypted"), moved, created["id"], exported)
@@ -104,7 +104,10 @@ def test_encrypted_backup_needs_the_right_master_key(
 ) -> None:
     monkeypatch.setenv("WRONG_KEY", secrets.token_hex(32))
     arguments = ("export", "settings", "--from-backup", backups.encrypted)
-    for options, reason in [((), "cannot be read"), (("environment:WRONG_KEY",), "is not the key")]:
+    for options, reason in [
+        ((), "needs the master key"),
+        (("environment:WRONG_KEY",), "is not the key"),
+    ]:
         result = run_command(*arguments, *(f"--master-key={option}" for option in options))
         assert (result.status, result.out) == (3, b"")
         assert f"{backups.encrypted} is encrypted" in result.err

@@ -27,6 +27,7 @@ from kvp2p.cli.commands.local_node import (
     Advertise,
     DataPort,
     Directory,
+    ExaminedKey,
     Host,
     MasterKey,
     MeshPort,
@@ -81,6 +82,7 @@ def backup(
         Argument(parser=file_or_dash, metavar="FILE", help="File to write; - is stdout."),
     ],
     overwrite: Annotated[bool, Option("--overwrite", help="Replace an existing FILE.")] = False,
+    master_key: ExaminedKey = None,
     as_json: Json = False,
 ) -> None:
     """Write a backup of a node to one file, while the node runs.
@@ -104,6 +106,7 @@ def backup(
       kvp2p backup ./n1 - | ssh vault 'umask 077; cat > n1.backup'
     """
     from kvp2p.server.offline.backup import make_backup, stream_backup
+    from kvp2p.store.own_directory import examining
 
     if file == DASH and as_json:
         usage("--json and the backup cannot both go to stdout; remove --json, or name a file")
@@ -112,7 +115,10 @@ def backup(
             "stdout is a terminal, and a backup is binary and secret; redirect it, or name a file"
         )
     stdout = sys.stdout.buffer  # a progress bar replaces sys.stdout
-    with byte_progress("copying") as on_progress:
+    with (
+        examining(directory, absolute_key_file(master_key)),
+        byte_progress("copying") as on_progress,
+    ):
         if file == DASH:
             # Unlike other output, a backup is a failure if its reader leaves early.
             with exit_code_kept(REFUSED, "the backup is incomplete"):
@@ -295,6 +301,7 @@ def scrub(
     checks_bucket: Annotated[
         bool, Option("--bucket", help="Also check the values that are in the bucket.")
     ] = False,
+    master_key: ExaminedKey = None,
     as_json: Json = False,
 ) -> None:
     """Check the store of a node for damage.
@@ -317,21 +324,24 @@ def scrub(
       kvp2p scrub --dir ./n1 --mib-per-second 4 --json
     """
     from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
+    from kvp2p.store.own_directory import examining
 
-    load_config(directory / CONFIG_FILE)
-    mode = "consistent" if consistent else "slices"
-    arguments = [str(directory / STORE_DIRECTORY), str(mib_per_second << 20), mode]
-    found, summary = _check(arguments, prints=not as_json)
-    if not as_json:
-        _say_summary(summary)
-    repair = _repair(directory, arguments, found) if found else None
-    if checks_bucket and found:
-        summary["bucket"] = None
-        say("The bucket was not checked. Run the command again when the store is sound.")
-    elif checks_bucket:
-        store = directory / STORE_DIRECTORY
-        found, summary["bucket"] = _check_bucket(store, mib_per_second << 20, prints=not as_json)
-        summary["damaged"] = summary["bucket"].damaged
+    store = directory / STORE_DIRECTORY
+    rate = mib_per_second << 20
+    key = absolute_key_file(master_key)
+    with examining(directory, key):
+        load_config(directory / CONFIG_FILE)
+        arguments = [str(store), str(rate), "consistent" if consistent else "slices", key or ""]
+        found, summary = _check(arguments, prints=not as_json)
+        if not as_json:
+            _say_summary(summary)
+        repair = _repair(directory, arguments, found) if found else None
+        if checks_bucket and found:
+            summary["bucket"] = None
+            say("The bucket was not checked. Run the command again when the store is sound.")
+        elif checks_bucket:
+            found, summary["bucket"] = _check_bucket(store, rate, prints=not as_json)
+            summary["damaged"] = summary["bucket"].damaged
     if as_json:
         with exit_code_kept(DAMAGED if found else 0, _LOST_DAMAGE):
             print_json({"damage": found, **summary, "repair": repair})
@@ -405,8 +415,8 @@ def _repair(directory: Path, arguments: list[str], found: list[dict[str, Any]]) 
 
     from kvp2p.runtime import log_output
     from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY
-    from kvp2p.server.supervisor.startup_checks import running_supervisor
     from kvp2p.store.checks.damage_flag import damaged_transaction
+    from kvp2p.store.file_locks import running_supervisor
 
     log_output.configure("error", "console", "scrub")
     if any(damage["what"] in _UNREADABLE for damage in found):

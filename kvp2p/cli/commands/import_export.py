@@ -283,8 +283,7 @@ def export(
     version or `now`. Values that have expired since then are left out.
 
     --from-backup prints the keys as of the time of a backup, and needs no node and no token.
-    It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key, unless the
-    key is still at the place that the node used.
+    It unpacks the backup into TMPDIR. An encrypted backup needs its --master-key.
 
     --from-archive needs no node either, but the credentials of the bucket and its --key. It
     restores the last state into TMPDIR. With it, --at takes a time, and no version.

@@ -74,6 +74,15 @@ MasterKey = Annotated[
         help="Where the key is that encrypts the store: 64 hex digits.",
     ),
 ]
+ExaminedKey = Annotated[
+    str | None,
+    Option(
+        "--master-key",
+        metavar="file:PATH|environment:NAME|command:TEXT",
+        help="Where the key of an encrypted store is. The setting in its kvp2p.toml counts only "
+        "if the node runs, or has run on this machine since the last boot.",
+    ),
+]
 
 
 def init(
@@ -346,6 +355,7 @@ def compact(
         bool,
         Option("--drop-history", help="Also drop this node's replaced and deleted values."),
     ] = False,
+    master_key: ExaminedKey = None,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
@@ -364,20 +374,22 @@ def compact(
       kvp2p compact --dir ./n1 --drop-history
     """
     from kvp2p.runtime.config import CONFIG_FILE, LOCK_FILE, STORE_DIRECTORY, load_config
-    from kvp2p.server.supervisor.startup_checks import running_supervisor
     from kvp2p.store.compaction import compact_store
+    from kvp2p.store.file_locks import running_supervisor
+    from kvp2p.store.own_directory import examining
 
-    load_config(directory / CONFIG_FILE)
-    if running_supervisor(directory / LOCK_FILE) is not None:
-        message = f"the node in {directory} is running; nothing was changed"
-        raise Failure(REFUSED, "refused", message, "Stop it, compact it, and start it again.")
-    if drop_history and not yes:
-        question = f"Drop the history of {directory}? This node can then undo no earlier write."
-        confirm(question, "nothing was changed")
-    with byte_progress("compacting") as on_progress:
-        done = compact_store(
-            directory / STORE_DIRECTORY, drops_history=drop_history, on_progress=on_progress
-        )
+    with examining(directory, absolute_key_file(master_key)):
+        load_config(directory / CONFIG_FILE)
+        if running_supervisor(directory / LOCK_FILE) is not None:
+            message = f"the node in {directory} is running; nothing was changed"
+            raise Failure(REFUSED, "refused", message, "Stop it, compact it, and start it again.")
+        if drop_history and not yes:
+            loss = "This node can then undo no earlier write."
+            confirm(f"Drop the history of {directory}? {loss}", "nothing was changed")
+        with byte_progress("compacting") as on_progress:
+            done = compact_store(
+                directory / STORE_DIRECTORY, drops_history=drop_history, on_progress=on_progress
+            )
     if as_json:
         print_json({"directory": str(directory.absolute()), **done._asdict()})
         return

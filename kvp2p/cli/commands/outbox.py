@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
+from kvp2p.cli.commands.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.failures import Failure, refused, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
@@ -62,6 +63,7 @@ def export(
         Path | None,
         Option("--dir", "-d", parser=path_only, metavar="DIR", help="Read this data directory."),
     ] = None,
+    master_key: ExaminedKey = None,
 ) -> None:
     """Print the queued writes that are not applied, as JSON. They stay in the outbox.
 
@@ -69,16 +71,20 @@ def export(
     the leader may have applied a waiting or an unknown write already.
 
     With --dir, the command needs no token, and gets all writes. The edge may be running or not.
+    The directory may come from another machine: the command runs nothing that it names.
 
     Examples:
       kvp2p outbox export > outbox.json
       kvp2p outbox export --dir ./till-1 > outbox.json
+      kvp2p outbox export --dir /mnt/returned/till-2 --master-key file:till-2.key
     """
     if directory is None:
+        if master_key is not None:
+            usage("--master-key is only for --dir; a running edge already has its key")
         found = _fetch(session, state)
         edge, writes = found.edge, found.writes
     else:
-        edge, writes = _read_store(directory, state)
+        edge, writes = _read_store(directory, absolute_key_file(master_key), state)
     print_json({"edge": edge, "writes": writes})
     if not session.as_json:
         say(f"Exported {counted(len(writes), 'write')} of {edge}.")
@@ -156,14 +162,22 @@ def _fetch(session: Session, state: str | None) -> OutboxPage:
     return found
 
 
-def _read_store(directory: Path, state: str | None) -> tuple[str, list[QueuedWrite]]:
+def _read_store(
+    directory: Path, master_key: str | None, state: str | None
+) -> tuple[str, list[QueuedWrite]]:
     """Return the name of an edge, and its writes in a state."""
     require_extra("server", "an export from a data directory")
+    from kvp2p.runtime.config import STORE_DIRECTORY
     from kvp2p.runtime.outbox_listing import rescue_writes
-    from kvp2p.store.reads.replica import Replica
+    from kvp2p.store.lmdb_store import LmdbStore
+    from kvp2p.store.own_directory import examining
 
-    with Replica(directory) as replica, replica.store.read() as txn:
-        if not replica.is_edge:
+    with (
+        examining(directory, master_key),
+        LmdbStore.open(directory / STORE_DIRECTORY, readonly=True, is_replica=True) as store,
+        store.read() as txn,
+    ):
+        if txn.enrolment is None:
             usage(f"{directory} is the directory of a member, and only edges have an outbox")
         writes, damaged = rescue_writes(txn)
         if damaged:

@@ -75,6 +75,7 @@ from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.own_directory import mark_as_own
 from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS
 
@@ -317,6 +318,7 @@ def new_directory(directory: Path) -> Iterator[Path]:
         new.mkdir(parents=True, mode=0o700)
         (new / ".gitignore").write_text("# Do not commit the keys and data of this node.\n*\n")
         yield new
+        mark_as_own(new)
         sync_directory(new)
         new.rename(directory)
         sync_directory(directory.parent)

@@ -33,7 +33,6 @@ from kvp2p.runtime.config import (
     edit_settings,
     load_config,
 )
-from kvp2p.server.supervisor.startup_checks import running_supervisor
 from kvp2p.store.encryption.master_key import SETTING, MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import (
     DONE,
@@ -43,8 +42,9 @@ from kvp2p.store.encryption.whole_store import (
     key_ring,
     steps,
 )
-from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.file_locks import DATA_FILE, running_supervisor
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.own_directory import mark_as_own
 
 _CREATE_KEY: Final = "`(umask 077; openssl rand -hex 32 > master.key)` creates a key"
 
@@ -136,6 +136,7 @@ def _encrypt(
         progress = begin(store, masters)
         if chosen != present:
             edit_settings(path, {SETTING: chosen})
+        mark_as_own(directory)
         keep_master_key(store, master)
     is_continued = progress.bytes_done > 0
     try:

@@ -26,7 +26,7 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -50,7 +50,7 @@ from kvp2p.server.offline import backup
 from kvp2p.server.offline.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.offline.data_directory import new_directory
 from kvp2p.store.atomic_file import sync_directory
-from kvp2p.store.encryption.master_key import setting_of
+from kvp2p.store.encryption.master_key import only_known_keys, setting_of
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -278,7 +278,8 @@ def open_backup(
     """Return a reader of the store in a backup, and its manifest. The caller closes the reader.
 
     LMDB cannot read a store inside a tar file. So the backup is unpacked into the directory for
-    temporary files. The arguments, checks and errors are those of `restore_backup`.
+    temporary files. The arguments, checks and errors are those of `restore_backup`, but the
+    setting `master_key` of the backup is ignored: the file may come from an attacker.
 
     The unpacked copy has the keys of the node. Only this user can read it, and its files are
     removed as soon as they are open. So no copy remains if the program is killed while it reads.
@@ -286,9 +287,10 @@ def open_backup(
     """
     with tempfile.TemporaryDirectory(prefix="kvp2p-backup-") as folder:
         try:
-            restored = restore_backup(
-                source, Path(folder, "node"), master_key=master_key, on_progress=on_progress
-            )
+            with only_known_keys() if master_key is None else nullcontext():
+                restored = restore_backup(
+                    source, Path(folder, "node"), master_key=master_key, on_progress=on_progress
+                )
         except ConfigError as error:
             if not isinstance(error.__cause__, OSError) or folder not in str(error):
                 raise

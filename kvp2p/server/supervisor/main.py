@@ -37,6 +37,7 @@ from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.supervisor import startup_checks
 from kvp2p.server.supervisor.supervisor import ChildSpec, Supervisor
 from kvp2p.store.encryption.master_key import read_master_key
+from kvp2p.store.own_directory import mark_as_own
 
 # The module of each kind of child process, in the order of their start. The node process is first,
 # because writes need it. The supervisor imports each module before it forks. So the children share
@@ -75,6 +76,7 @@ def serve(config: NodeConfig) -> int:
     log_output.configure(config.log_level, config.log_format, "supervisor")
     startup_checks.lead_process_group()
     lock = startup_checks.lock_directory(config.directory / LOCK_FILE)
+    mark_as_own(config.directory)
     try:
         while True:
             status = _run_at(with_address(config), follows_address=config.host == AUTO)

@@ -83,22 +83,6 @@ def lock_directory(path: Path) -> int:
     return descriptor
 
 
-def running_supervisor(path: Path) -> int | None:
-    """Return the process id of the node that holds the lock file, or None if no node runs."""
-    try:
-        descriptor = os.open(path, os.O_RDONLY)
-    except FileNotFoundError:
-        return None
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
-        return int(holder) if holder.isdecimal() else 0
-    finally:
-        os.close(descriptor)
-    return None
-
-
 def check_versions(config: NodeConfig) -> None:
     """Raise StoreVersionError if this release cannot run on the store. This changes no file.
 

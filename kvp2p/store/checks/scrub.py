@@ -36,6 +36,7 @@ from kvp2p.store.checks.damage_flag import report_damage
 from kvp2p.store.checks.salvage import require_own_state
 from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.own_directory import examining
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import ROWS, split_key
 
@@ -198,8 +199,8 @@ def title_of(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str
 
 
 def main() -> int:
-    """Run a check. The arguments are the directory, bytes per second (0: no limit) and the mode
-    (`slices` or `consistent`).
+    """Run a check. The arguments are the directory, bytes per second (0: no limit), the mode
+    (`slices` or `consistent`), and the caller's setting `master_key` or "".
     """
     path = Path(sys.argv[1])
     bytes_per_second = int(sys.argv[2])
@@ -217,13 +218,14 @@ def main() -> int:
             report(progress=progress._asdict())
 
     try:
-        done = scrub(
-            path,
-            on_found=lambda found: report(damage=found.document()),
-            on_progress=on_progress,
-            bytes_per_second=bytes_per_second or None,
-            is_consistent=mode == "consistent",
-        )
+        with examining(path.parent, sys.argv[4] or None):
+            done = scrub(
+                path,
+                on_found=lambda found: report(damage=found.document()),
+                on_progress=on_progress,
+                bytes_per_second=bytes_per_second or None,
+                is_consistent=mode == "consistent",
+            )
     except StoreBeyondRepair as error:
         report(damage=Finding(Damage("fact", None, None, str(error)), "").document())
         return 0

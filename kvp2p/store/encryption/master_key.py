@@ -12,6 +12,8 @@ Keeps true:
   has changed the master key of a running node, its children read the new file.
 * A running node never runs the command, because its requests would wait. It runs the command only
   when it starts, and `kvp2p encrypt` refuses a change that would need it (`encrypt_node.py`).
+* The environment of a command has no token of kvp2p. If root only reads the store of another user,
+  the command in that user's settings runs as that user, and without the variables of root.
 * `repr`, error texts and logs never show a key. They show its fingerprint: 16 hex digits of a hash.
 In and out: a setting in, a `MasterKey` out. `data_keys.py` uses it to encrypt the other keys.
 """
@@ -19,16 +21,18 @@ In and out: a setting in, a `MasterKey` out. `data_keys.py` uses it to encrypt t
 from __future__ import annotations
 
 import os
+import pwd
 import re
 import signal
 import subprocess
 import time
 import tomllib
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvp2p.core.errors import ConfigError, KvError, MasterKeyError, MasterKeyUnavailable
 
@@ -41,6 +45,9 @@ _RETRY_SECONDS: Final = 5.0
 _KEY_FORM: Final = re.compile(r"[0-9a-fA-F]{64}", re.ASCII)
 _FORMS: Final = "file:PATH, environment:NAME or command:TEXT"
 _SETTINGS_FILE: Final = "kvp2p.toml"
+_TOKEN_VARIABLES: Final = ("KVP2P_TOKEN", "KVP2P_JOIN_TOKEN")
+# Other variables may have a token too, such as CLOUDFLARE_API_TOKEN. All tokens have this form.
+_TOKEN_FORM: Final = re.compile(r"\bkv[a-z]{0,16}_(\d{1,3}\.)?[\w-]{43}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +62,7 @@ class MasterKey:
 _known: dict[str, MasterKey] = {}
 # The last failure for each data directory: when it happened, and the error.
 _failures: dict[Path, tuple[float, MasterKeyError]] = {}
+_follows_settings = True  # see `only_known_keys`
 
 
 def check_setting(setting: str) -> None:
@@ -65,11 +73,12 @@ def check_setting(setting: str) -> None:
         raise ConfigError(f"{SETTING} must be {_FORMS}; it cannot be the key itself")
 
 
-def read_master_key(setting: str, directory: Path) -> MasterKey:
+def read_master_key(setting: str, directory: Path, *, author: int | None = None) -> MasterKey:
     """Read the master key from the place that the setting names, and remember it.
 
-    `directory` is the data directory. Raises MasterKeyUnavailable if there is no key, and
-    MasterKeyError if it has an invalid form, or if every user of the machine can read its file.
+    `directory` is the data directory. Root runs a command as the user with the id `author`. Raises
+    MasterKeyUnavailable if there is no key, and MasterKeyError if it has an invalid form, or if
+    every user of the machine can read its file.
     """
     check_setting(setting)
     kind, _, rest = setting.partition(":")
@@ -78,7 +87,7 @@ def read_master_key(setting: str, directory: Path) -> MasterKey:
     elif kind == "environment":
         text = _read_variable(rest)
     else:
-        text = _run_command(rest, directory)
+        text = _run_command(rest, directory, author)
     if not _KEY_FORM.fullmatch(text.strip()):
         raise MasterKeyError(
             f"the master key from {shown(setting)} is invalid ({len(text.strip())} characters);"
@@ -87,6 +96,17 @@ def read_master_key(setting: str, directory: Path) -> MasterKey:
     key = bytes.fromhex(text.strip())
     fingerprint = blake2b(key, digest_size=8, person=b"kvp2p master key").hexdigest()
     return _known.setdefault(fingerprint, MasterKey(key, fingerprint))
+
+
+@contextmanager
+def only_known_keys() -> Iterator[None]:
+    """Within the block, this process ignores the setting of each data directory."""
+    global _follows_settings
+    followed, _follows_settings = _follows_settings, False
+    try:
+        yield
+    finally:
+        _follows_settings = followed
 
 
 def find_master_key(fingerprints: Collection[str], directory: Path) -> MasterKey:
@@ -99,6 +119,18 @@ def find_master_key(fingerprints: Collection[str], directory: Path) -> MasterKey
     for fingerprint in fingerprints:
         if fingerprint in _known:
             return _known[fingerprint]
+    if not _follows_settings:
+        needed = f"the master key with the fingerprint {' or '.join(fingerprints)}"
+        if _known:
+            raise MasterKeyError(
+                f"the store in {directory} needs {needed}, but the given one has"
+                f" {[*_known][-1]}. Say with --master-key where the right one is"
+            )
+        raise MasterKeyError(
+            f"the store in {directory} needs {needed}. Say with --master-key where it is. An"
+            f" attacker may have written the setting in {_SETTINGS_FILE}, so it counts only if this"
+            " release has run the node with it on this machine since the last boot"
+        )
     failed_at, failure = _failures.get(directory, (0.0, None))
     if failure is not None and time.monotonic() - failed_at < _RETRY_SECONDS:
         raise type(failure)(str(failure))
@@ -125,7 +157,9 @@ def restart_problem(fingerprints: Collection[str], directory: Path) -> str:
 def _read_fitting(fingerprints: Collection[str], directory: Path) -> MasterKey:
     try:
         setting = setting_of(directory)
-        found = None if setting is None else read_master_key(setting, directory)
+        found = None
+        if setting is not None:
+            found = read_master_key(setting, directory, author=_author_of_settings(directory))
     except ConfigError as error:
         raise MasterKeyError(str(error)) from error
     if setting is None or found is None:
@@ -140,6 +174,12 @@ def _read_fitting(fingerprints: Collection[str], directory: Path) -> MasterKey:
             " Put the right key back. Only `kvp2p encrypt --master-key` can change it"
         )
     return found
+
+
+def _author_of_settings(directory: Path) -> int:
+    """Return the id of a user who can change the settings: root only if no other user can."""
+    settings = directory / _SETTINGS_FILE
+    return directory.stat().st_uid or settings.stat().st_uid
 
 
 def setting_of(directory: Path) -> str | None:
@@ -191,16 +231,32 @@ def _read_variable(name: str) -> str:
     return text
 
 
-def _run_command(command: str, directory: Path) -> str:
+def _run_command(command: str, directory: Path, author: int | None) -> str:
     what = "the command that prints the master key"
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in _TOKEN_VARIABLES and not _TOKEN_FORM.search(value)
+    }
+    identity: dict[str, Any] = {}
+    if author and os.geteuid() == 0:
+        identity = {"user": author, "group": author, "extra_groups": []}
+        environment = {"PATH": os.environ.get("PATH", os.defpath)}
+        with suppress(KeyError):  # a user of a container may have no entry
+            user = pwd.getpwuid(author)
+            groups = os.getgrouplist(user.pw_name, user.pw_gid)
+            identity |= {"group": user.pw_gid, "extra_groups": groups}
+            environment["HOME"] = user.pw_dir
     try:
-        process = subprocess.Popen(
+        process: subprocess.Popen[bytes] = subprocess.Popen(
             ["/bin/sh", "-c", command],
             cwd=directory,
+            env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             start_new_session=True,  # so that all processes of the command can be killed
+            **identity,
         )
     except OSError as error:
         raise MasterKeyUnavailable(f"{what} cannot be run: {error}") from error

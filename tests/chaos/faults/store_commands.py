@@ -67,7 +67,8 @@ async def backup(target: TargetCluster, strike: Strike) -> Effect:
         except CannotError:
             return Effect("", trio.current_time())
         if target.objects is not None:
-            await target.objects.check_export(f"the backup of {name}", "--from-backup", str(file))
+            options = ("--from-backup", str(file), "--master-key", master_key(target.directory))
+            await target.objects.check_export(f"the backup of {name}", *options)
         state = await in_thread(_unpack, file, name)
     for text in differences_from_history(state, target.journal.records):
         target.journal.add_alarm(f"the backup of {name}", "C9", f"at {state.position}, {text}")
