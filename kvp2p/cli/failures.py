@@ -19,7 +19,7 @@ NOT_PRINTED: Final = 5  # the programs in scripts/ use it too
 READ_ONLY: Final = 6  # only for `status`: no node accepts writes
 EXEC_FAILED: Final = 7  # only for `watch`: the command of --exec has failed
 UNDONE: Final = 8  # only for `rollout`: it has failed, and the stages have their old keys
-UNFINISHED: Final = 9  # only for `rollout`: it needs --continue or --undo
+UNFINISHED: Final = 9  # `rollout` needs --continue or --undo; `encrypt` needs another run
 NOT_STARTED: Final = 127  # only for `run`: the program cannot be started, as in shells
 INTERRUPTED: Final = 130  # 128 + SIGINT, as in shells
 

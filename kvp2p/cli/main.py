@@ -42,7 +42,7 @@ _EPILOG: Final = (
     "there is a problem), 2 wrong usage, 3 refused (nothing was written), 4 unknown (a write was "
     "sent but not confirmed), 5 done, but the output could not be written, 6 no node accepts "
     "writes (status), 7 the command of --exec failed (watch), 8 failed and undone (rollout), "
-    "9 unfinished (rollout), 130 interrupted before a write was sent."
+    "9 unfinished (rollout, encrypt), 130 interrupted before a write was sent."
 )
 _MAY_BE_EMPTY: Final = {("put", "value")}  # the pairs of command and parameter that accept ""
 

@@ -143,6 +143,11 @@ class Reserve:
         if facts["last_pgno"] > self._last_page:
             self._last_page = facts["last_pgno"]
             self._grown_in = facts["last_txnid"]
-        # After a heading, each line has a process, a thread, and a commit number or "-".
-        commits = (line.split()[-1] for line in handle.readers().splitlines())
-        return any(commit.isdecimal() and int(commit) < self._grown_in for commit in commits)
+        return any(commit < self._grown_in for _, commit in open_readers(handle))
+
+
+def open_readers(handle: lmdb.Environment) -> list[tuple[int, int]]:
+    """Return the process id and the commit number of each open read transaction of a file."""
+    # After a heading, each line has a process, a thread, and a commit number or "-".
+    lines = map(str.split, handle.readers().splitlines())
+    return [(int(line[0]), int(line[-1])) for line in lines if line[-1].isdecimal()]

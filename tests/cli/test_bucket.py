@@ -554,7 +554,7 @@ def test_copies_stay_readable_after_the_documented_procedures(
         run("namespace set-storage assets local")
         run("namespace delete assets --forever --yes")
         run("archive stop --yes")
-        run("encrypt --dir n1 --master-key file:key")
+    run("encrypt --dir n1 --master-key file:key")
     state = f"{archive} --key file:key --at {at}"
     for source in ("--from-backup backup", f"--from-archive {state}"):
         assert "add --bucket NEW-URL" in run_command("export", "assets", *source.split()).err

@@ -604,11 +604,13 @@ def test_status_says_which_stores_are_encrypted_and_what_is_missing(kvp2p: Run, 
     node.says = {"encryption": state}
     told = kvp2p("status")
     assert (told.status, "The store is encrypted on n1." in told.err) == (0, True)
-    node.says = {"encryption": {**state, "bytes_left": 5 << 20, "problem": "the key is missing"}}
+    node.says = {"encryption": {**state, "bytes_left": 1}}
     told = kvp2p("status")
-    assert told.status == 1
-    assert "n1 has about 5 MiB left to encrypt or to overwrite." in told.err
-    assert "n1: the key is missing." in told.err
+    assert (told.status, "The encryption of n1 is unfinished" in told.err) == (1, True)
+    assert "is encrypted" not in told.err
+    node.says = {"encryption": {**state, "problem": "the key is missing"}}
+    told = kvp2p("status")
+    assert (told.status, "n1: the key is missing." in told.err) == (1, True)
 
 
 def test_join_token_of_a_loopback_address_is_explained(kvp2p: Run) -> None:

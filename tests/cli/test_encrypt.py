@@ -64,7 +64,10 @@ def test_encrypt_says_when_old_values_are_left(
 ) -> None:
     monkeypatch.setattr(LmdbStore, "free_bytes", lambda _: 2 * STORE_RESERVE_BYTES - 1)
     done = kvp2p("encrypt", "--dir", str(directory), "--master-key", "file:master.key")
-    assert (done.status, "Free some space, and run the command again" in done.err) == (0, True)
+    assert (done.status, "Free some space on the disk" in done.err) == (9, True)
+    assert "is encrypted" not in done.err
+    told = kvp2p("encrypt", "--dir", str(directory), "--json").document
+    assert (told["has_remains"], told["needs_second_run"]) == (True, True)
 
 
 def test_interrupted_encrypt_says_how_to_continue(

@@ -375,6 +375,9 @@ def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) 
 @pytest.mark.long
 def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
     (commands,) = code_blocks(DOCS / "guides/secure/encryption.md", "Encrypt the disk")
+    restart = f"{ROOT}/scripts/cluster restart --dir {five_minutes.directory} n1"
+    commands = commands.replace("systemctl restart kvp2p", restart)
+    commands = commands.replace("# while the node runs; exits with 9", "&& exit 1 || test $? = 9")
     run_shell(commands, five_minutes.directory, five_minutes.environment)
     status = json.loads(run_shell("kvp2p status --json", ROOT, five_minutes.environment))
     encrypted = [

@@ -15,12 +15,12 @@ import socket
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from msgspec import structs
 
 from kvp2p.cli.deploy import FILES, path_of
-from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNKNOWN, Failure, usage
+from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
@@ -30,6 +30,9 @@ from kvp2p.client import OutboxSummary
 from kvp2p.client.status.edges import outbox_warning
 from kvp2p.client.status.wording import shown_size
 from kvp2p.net.tls.names import advice_on_missing
+
+if TYPE_CHECKING:
+    from kvp2p.server.offline.encrypt_node import Encrypted
 
 _HELLO_SECONDS: Final = 2.0  # a node sends its first message at once; guess
 
@@ -309,6 +312,9 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
     With another --master-key, it also changes the master key. Keep a copy of the master key:
     without it, the data is lost.
 
+    The exit code is 9 while old values may still be readable on the disk. The command then says
+    why. For example, a node that ran beside plain values needs a restart and a second run.
+
     Examples:
       (umask 077; openssl rand -hex 32 > master.key)
       kvp2p encrypt --dir ./n1 --master-key file:master.key
@@ -326,27 +332,33 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
             "interrupted; the node works, but some values may not be encrypted yet",
             "Run the command again: it continues.",
         ) from error
+    document: dict[str, object] = {
+        "directory": str(directory.absolute()),
+        "was_encrypted": done.was_encrypted,
+        "has_remains": done.lacks_space or bool(done.old_readers),
+        "needs_second_run": not done.is_finished,
+    }
+    if not done.is_finished:
+        message = f"the encryption of {directory} is unfinished: old values may still be readable"
+        raise Failure(UNFINISHED, "encryption_unfinished", message, _next_steps(done), document)
     if as_json:
-        print_json(
-            {
-                "directory": str(directory.absolute()),
-                "was_encrypted": done.was_encrypted,
-                "has_remains": done.has_remains,
-                "needs_second_run": done.needs_second_run,
-            }
-        )
+        print_json(document)
     else:
         say(f"{directory} is encrypted{' with new keys' if done.was_encrypted else ''}.")
-        if done.has_remains:
-            say(
-                "The disk has too little free space to overwrite the old values in unused parts of "
-                "the file. Free some space, and run the command again."
-            )
-        if done.needs_second_run:
-            say(
-                "Parts of old values may remain in the node's memory and in unused parts of the "
-                "file. Restart the node if it runs, and run the command once more."
-            )
+
+
+def _next_steps(done: Encrypted) -> str:
+    steps = []
+    if done.has_old_memory:
+        steps.append("Restart the node, because its memory may have old values.")
+    if done.old_readers:
+        steps.append(
+            "A long read protects old parts of the file, such as a backup or a view of a Replica. "
+            f"Let it end (process {', '.join(map(str, done.old_readers))})."
+        )
+    if done.lacks_space:
+        steps.append("Free some space on the disk, so that old values can be overwritten.")
+    return " ".join((*steps, "Then run this command again."))
 
 
 def compact(

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
+from kvp2p.client.admin_documents import EdgeTotals, EncryptionStatus, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
 from kvp2p.client.status.archive import archive_problem
 from kvp2p.client.status.bucket import bucket_remarks
@@ -78,7 +78,7 @@ def state_of(results: Sequence[MemberReport]) -> State:
         and not answer.status.diverged
         and answer.status.repair == "none"
         and not answer.status.copied_nodes
-        and not answer.status.encryption.problem
+        and not any(_encryption_problems(answer.name, answer.status.encryption))
         for answer in answered
     )
     are_one = len(epochs_of(answered)) == 1 and not _are_different(_hashes(answered))
@@ -201,7 +201,7 @@ def _day(seconds: int) -> str:
 def _disk_encryption(answered: Sequence[Answer]) -> Iterator[Remark]:
     """Yield remarks about encrypted stores, if there are any."""
     states = {answer.name: answer.status.encryption for answer in answered}
-    encrypted = [name for name, state in states.items() if state.is_encrypted]
+    encrypted = [name for name, state in states.items() if _is_encrypted(state)]
     plain = states.keys() - encrypted
     if encrypted:
         yield _fact(
@@ -209,13 +209,22 @@ def _disk_encryption(answered: Sequence[Answer]) -> Iterator[Remark]:
             + (f", but not on {listed(plain)}." if plain else ".")
         )
     for name, state in states.items():
-        if state.problem:
-            yield Remark(f"{name}: {state.problem}.")
-        if state.bytes_left:
-            yield Remark(
-                f"{name} has about {state.bytes_left >> 20} MiB left to encrypt or to "
-                "overwrite. If `kvp2p encrypt` was interrupted, run it again."
-            )
+        yield from map(Remark, _encryption_problems(name, state))
+
+
+def _is_encrypted(state: EncryptionStatus) -> bool:
+    return state.is_encrypted and not state.bytes_left
+
+
+def _encryption_problems(name: str, state: EncryptionStatus) -> Iterator[str]:
+    if state.problem:
+        yield f"{name}: {state.problem}."
+    if state.bytes_left:
+        yield (
+            f"The encryption of {name} is unfinished: old values may still be readable on its "
+            "disk. Unless `kvp2p encrypt` is still at work there, run it again, and follow its "
+            "advice."
+        )
 
 
 def _unseen(node: str) -> str:
@@ -393,8 +402,8 @@ def row_of_edge(edge: NodeStatus) -> tuple[str, ...]:
 
 def is_edge_well(edge: NodeStatus) -> bool:
     """Return whether an edge is ready, intact, and gets the writes of its cluster."""
-    has_problem = _is_behind(edge) or edge.encryption.problem or edge.repair != "none"
-    return bool(edge.ready and edge.upstream and not has_problem)
+    is_intact = edge.repair == "none" and not any(_encryption_problems(edge.name, edge.encryption))
+    return bool(edge.ready and edge.upstream and is_intact and not _is_behind(edge))
 
 
 def _is_behind(edge: NodeStatus) -> bool:
@@ -433,8 +442,7 @@ def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
             "and revocations of tokens. See its log."
         )
     yield from _remarks_of(name, edge)
-    if edge.encryption.problem:
-        yield f"{name}: {edge.encryption.problem}."
+    yield from _encryption_problems(name, edge.encryption)
     yield "To see the cluster, ask a member."
 
 

@@ -198,8 +198,8 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_node_store_encrypted": "1 if the store is encrypted (`kvp2p encrypt`).",
     "kvp2p_node_encryption_left_bytes": (
-        "About how much `kvp2p encrypt` has still to encrypt or to overwrite. The number stays if"
-        " the command was interrupted: run it again."
+        "About how much `kvp2p encrypt` has still to encrypt or to overwrite. While it is above 0,"
+        " old values may be readable on the disk. If it stays, run the command again."
     ),
     "kvp2p_node_master_key_lost": (
         "1 if the master key of an encrypted store is missing or has changed. The node works until"

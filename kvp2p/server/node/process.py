@@ -26,7 +26,7 @@ from kvp2p.net.clocks import WallClock
 from kvp2p.net.tls.names import advice_on_missing
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.child_process import ChildProcess, Drain
-from kvp2p.runtime.config import STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.runtime.own_address import has_lost_address, listen_address
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
@@ -34,6 +34,7 @@ from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauge
 from kvp2p.server.node.store_upgrade import finish_upgrades
 from kvp2p.store.encryption.master_key import restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
+from kvp2p.store.file_locks import announce_clean_memory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.upgrade import begin_due_upgrade, format_of, require_runnable
 from kvp2p.version import CLUSTER_VERSIONS, __version__
@@ -65,6 +66,8 @@ def node_process(
         store.backlog_bytes_max = config.store.backlog_bytes_max
         salvage_if_damaged(store)
         require_runnable(store)
+        if (ring := key_ring(store)) is not None and not ring.has_plain:
+            announce_clean_memory(config.directory / LOCK_FILE)  # until this process ends
         begin_due_upgrade(store)
         with store.read() as txn:
             name = txn.identity.name

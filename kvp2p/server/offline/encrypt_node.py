@@ -7,6 +7,7 @@ Keeps true:
 * The node may run meanwhile. Between two slices, its writes get at least as much time as a slice
   took. A running node never has to run the command of a master key, because its requests would
   wait for it.
+* The work counts as finished only when no old value is readable in the data directory.
 * In `kvp2p.toml`, only the setting `master_key` changes.
 `store/encryption/whole_store.py` does the work in the store.
 """
@@ -20,11 +21,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
+from kvp2p.runtime.cache.files import CacheFiles
 from kvp2p.runtime.config import (
     CONFIG_FILE,
     LOCK_FILE,
@@ -38,31 +41,39 @@ from kvp2p.store.encryption.whole_store import (
     DONE,
     EncryptionProgress,
     begin,
+    finish,
     keep_master_key,
     key_ring,
     steps,
+    wait_for_old_readers,
 )
-from kvp2p.store.file_locks import DATA_FILE, running_supervisor
+from kvp2p.store.file_locks import DATA_FILE, has_clean_memory, running_supervisor
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.own_directory import mark_as_own
+from kvp2p.store.reads.cached_values import CACHE_DIRECTORY, CacheLayout
 
 _CREATE_KEY: Final = "`(umask 077; openssl rand -hex 32 > master.key)` creates a key"
 
 
 @dataclass(frozen=True, slots=True)
 class Encrypted:
-    """The result.
+    """The result. `was_encrypted` is False if the store had no key ring before.
 
-    `was_encrypted` is False if the store had values in clear text before. `has_remains` is True if
-    the disk had too little space to overwrite the old values in unused parts of the file.
-    `needs_second_run` is True if the node ran beside values in clear text, because LMDB may write
-    parts of them from its memory to the file. It is also True for work that was continued, because
-    it is unknown how that work began.
+    Each other field is a reason why old values may still be readable in unused parts of the file:
+    * `has_old_memory`: the node has run since the store had plain values. LMDB may write parts of
+      them from its memory to the file.
+    * `old_readers`: the processes with these ids had a read transaction that protected old pages.
+    * `lacks_space`: the disk had too little space to overwrite the old pages.
     """
 
     was_encrypted: bool
-    has_remains: bool
-    needs_second_run: bool
+    has_old_memory: bool = False
+    old_readers: tuple[int, ...] = ()
+    lacks_space: bool = False
+
+    @property
+    def is_finished(self) -> bool:
+        return not (self.has_old_memory or self.old_readers or self.lacks_space)
 
 
 def encrypt_node(
@@ -76,8 +87,8 @@ def encrypt_node(
 
     `setting` is the new value of `master_key`; by default it does not change. Before any value has
     changed, this can raise ConfigError, MasterKeyError, or StoreLocked if another call is at work.
-    It raises StoreFull when the disk is full. After that, and after an interruption, the same call
-    continues the work.
+    It raises StoreFull when the disk is full. After that, after an interruption, and after a result
+    that is not finished, the same call completes the work.
     """
     directory = directory.absolute()
     config = load_config(directory / CONFIG_FILE)
@@ -120,7 +131,7 @@ def _encrypt(
     process = running_supervisor(directory / LOCK_FILE)
     if process is not None:
         _require_able_node(process, directory / LOCK_FILE, chosen)
-    with LmdbStore.open(directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes) as store:
+    with _open_store(config) as store:
         # The values of an unknown table would stay plain, or lose their data key.
         store.environment.require_known_tables("encrypt")
         ring = key_ring(store)
@@ -138,34 +149,54 @@ def _encrypt(
             edit_settings(path, {SETTING: chosen})
         mark_as_own(directory)
         keep_master_key(store, master)
-    is_continued = progress.bytes_done > 0
+    work = partial(_do_stage, on_progress=on_progress, sleep=sleep)
     try:
-        while progress.stage != DONE:
-            with LmdbStore.open(
-                directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes
-            ) as store:
-                progress = _work(store, progress, on_progress, sleep)
+        with _open_store(config) as store:
+            progress = work(store, progress)
+        # A node process that starts from now on finds no plain value.
+        lock = directory / LOCK_FILE
+        is_running = running_supervisor(lock) is not None
+        has_old_memory = is_running and not has_clean_memory(lock)
+        with _open_store(config) as store:
+            if not is_running:  # a running node does this itself
+                _remove_old_cache_files(store)
+            progress = work(store, progress)
+            old_readers = wait_for_old_readers(store, sleep)
+            while progress.stage != DONE:
+                progress = work(store, progress)
+            done = Encrypted(
+                was_encrypted=ring is not None,
+                has_old_memory=has_old_memory,
+                old_readers=tuple(old_readers),
+                lacks_space=progress.has_remains,
+            )
+            if done.is_finished:
+                finish(store)
     except StoreFull as error:
         raise StoreFull(
             f"{error}. The node works, and a part of its values is encrypted. When there is space,"
             " run the command again: it continues"
         ) from error
-    had_plain = ring is None or ring.has_plain
-    has_run = process is not None or running_supervisor(directory / LOCK_FILE) is not None
-    return Encrypted(
-        was_encrypted=ring is not None,
-        has_remains=progress.has_remains,
-        needs_second_run=is_continued or (had_plain and has_run),
-    )
+    return done
 
 
-def _work(
+def _open_store(config: NodeConfig) -> LmdbStore:
+    return LmdbStore.open(config.directory / STORE_DIRECTORY, map_bytes=config.store.map_bytes)
+
+
+def _remove_old_cache_files(store: LmdbStore) -> None:
+    directory = store.directory.parent
+    with store.read() as reader:
+        layout = CacheLayout.of(str(directory), reader)
+    CacheFiles(directory / CACHE_DIRECTORY, 0).scan(layout.suffix)
+
+
+def _do_stage(
     store: LmdbStore,
     progress: EncryptionProgress,
     on_progress: OnProgress | None,
     sleep: Callable[[float], object],
 ) -> EncryptionProgress:
-    """Work until the end, or until the store must be opened again."""
     started = time.monotonic()
     for step in steps(store, progress):
         progress = step

@@ -7,8 +7,9 @@ Keeps true
 * As soon as `begin` has ended, all writes are encrypted with the new data key. So one pass over
   each table is enough.
 * The old data key is removed as soon as no value needs it.
+* The store has a record of unfinished work from `begin` until `finish`.
 In and out: an open store and master keys in. The caller calls `begin`, stores the setting
-`master_key`, and then runs `steps` until the end (`server/offline/encrypt_node.py`).
+`master_key`, and runs `steps` for each stage (`server/offline/encrypt_node.py`).
 
 The first stage encrypts all values. The others overwrite the old values, which are still in unused
 parts of the file. There are two kinds of these parts:
@@ -24,12 +25,13 @@ LMDB copies pages into memory that it has used before, and writes this memory to
 new page. So a process must open the store again before the stage `rewrite`, and this stage also
 covers the indexes, which have no secret values of their own.
 The memory of a running node can still have old values, and a long read transaction protects old
-pages. So a second run after a restart of the node removes the last remains.
+pages. The caller calls `finish` only if it has seen neither. So only the first stage can be
+continued: an interrupted caller has not recorded what it has seen.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -49,6 +51,7 @@ from kvp2p.store.encryption.data_keys import (
 )
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
 from kvp2p.store.encryption.master_key import MasterKey
+from kvp2p.store.full_disk import open_readers
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import META, ReadableTables, WritableTables
@@ -65,6 +68,8 @@ _ZEROS_NAME: Final = b"\xffzeros"  # begins the names of the zeros, after all ot
 _TABLES: Final = tuple(CONTEXTS)
 _PAGE_HEAD_BYTES: Final = 16
 _PAGES_FREED: Final = 1_000  # in one transaction; guess
+_READERS_WAIT_SECONDS: Final = 10  # guess
+_POLLS_PER_SECOND: Final = 20
 
 
 class EncryptionProgress(MapStruct, frozen=True):
@@ -91,7 +96,7 @@ class EncryptionProgress(MapStruct, frozen=True):
 class EncryptionState(NamedTuple):
     """Whether a store is encrypted, and about how many bytes are left to encrypt or to overwrite.
 
-    After `kvp2p encrypt` was interrupted, the number stays until the command is repeated.
+    The number is at least 1 while old values may be readable in the file.
     """
 
     is_encrypted: bool
@@ -117,17 +122,21 @@ def key_ring(store: LmdbStore) -> KeyRing | None:
 def begin(store: LmdbStore, masters: Sequence[MasterKey]) -> EncryptionProgress:
     """Draw a new data key, and encrypt all data keys with each of the master keys.
 
-    From now on, all writes are encrypted. If earlier work is unfinished, continue it instead of
-    drawing another data key. For an encrypted store, `masters` must include a present one.
+    From now on, all writes are encrypted. If earlier work has not encrypted all values, continue it
+    instead of drawing another data key. For an encrypted store, `masters` must include a present
+    one.
     """
-    bytes_total = 2 * store.bytes_in_use() + store.used_bytes()
     with store.read() as reader:
-        is_continued = _progress_in(reader.tables) is not None
-    # If the zeros of an interrupted run fill the disk, this run must be able to remove them.
-    with store.write(may_use_reserve=is_continued) as writer:
+        earlier = _progress_in(reader.tables)
+    while earlier is not None and earlier.pages:  # the zeros of an interrupted run
+        with store.write(may_use_reserve=True) as writer:
+            earlier = _free(writer.tables, replace(earlier, stage=FREE))
+            _store_record(writer.tables, earlier)
+    progress = earlier if earlier is not None and earlier.stage == ENCRYPT else None
+    bytes_total = 2 * store.bytes_in_use() + store.used_bytes()
+    with store.write() as writer:
         tables = writer.tables
         ring = tables.get(META, RING_NAME)
-        progress = _progress_in(tables)
         data_keys: dict[int, bytes] = {}
         current = None
         has_plain = True
@@ -166,16 +175,40 @@ def encrypt_new_store(store: LmdbStore, master: MasterKey) -> None:
 
 
 def steps(store: LmdbStore, progress: EncryptionProgress) -> Iterator[EncryptionProgress]:
-    """Continue the work, and yield after each step.
+    """Do the rest of one stage, and yield after each step.
 
-    If the last stage is not DONE, the process must open the store again, and repeat the call.
+    Before the stage `rewrite`, the process must open the store again.
     """
-    if progress.stage == REWRITE:
+    stage = progress.stage
+    if stage == REWRITE:
         yield from _rewrite_indexes(store, progress)
-    last_stage = REWRITE if progress.stage == ENCRYPT else DONE
-    while progress.stage not in (last_stage, DONE):
+    while progress.stage == stage:
         progress = advance(store)
         yield progress
+
+
+def wait_for_old_readers(store: LmdbStore, sleep: Callable[[float], object]) -> list[int]:
+    """Wait for the read transactions that are open now. Call this before the stage `fill`.
+
+    Return the ids of the processes that still have one after 10 s. They protect old pages.
+    """
+    last_old_commit = store.last_commit
+    with store.write(may_use_reserve=True) as writer:  # so that new readers see a later commit
+        writer.tables.put(META, _RECORD_NAME, writer.tables.get(META, _RECORD_NAME) or b"")
+    old = set[int]()
+    for _ in range(_READERS_WAIT_SECONDS * _POLLS_PER_SECOND):
+        store.reader_check()
+        readers = open_readers(store.environment.handle)
+        if not (old := {process for process, commit in readers if commit <= last_old_commit}):
+            break
+        sleep(1 / _POLLS_PER_SECOND)
+    return sorted(old)
+
+
+def finish(store: LmdbStore) -> None:
+    """Store that the file has no old values any more."""
+    with store.write(may_use_reserve=True) as writer:
+        writer.tables.delete(META, _RECORD_NAME)
 
 
 def _rewrite_indexes(
@@ -206,9 +239,9 @@ def advance(store: LmdbStore) -> EncryptionProgress:
     with store.write(may_use_reserve=frees_space) as writer:
         tables = writer.tables
         progress = _progress_in(tables)
-        if progress is None:  # earlier calls have finished the work
-            return EncryptionProgress(DONE, "", b"", 0, 0, 0)
+        assert progress is not None, "`begin` has written the record"
         file_bytes = store.used_bytes()
+        own_commit = store.last_commit + 1
         if progress.stage == FILL:
             progress = _fill(tables, progress, store.page_bytes, has_room=has_room)
         elif progress.stage == FREE:
@@ -220,8 +253,9 @@ def advance(store: LmdbStore) -> EncryptionProgress:
     # LMDB reuses a page only from the second commit after the one that has freed it. So the first
     # zeros cannot reach the last pages of `rewrite`.
     is_later_step = progress.pages > ENCRYPTION_SLICE_BYTES // store.page_bytes
-    if progress.stage == FILL and is_later_step and store.used_bytes() > file_bytes:
-        # The file has grown, so there are no more free pages.
+    # A large value of the node may extend the file although single pages are free.
+    has_grown = store.used_bytes() > file_bytes and store.last_commit == own_commit
+    if progress.stage == FILL and is_later_step and has_grown:  # there are no more free pages
         progress = _next_stage(progress)
         with store.write(may_use_reserve=True) as writer:
             _store_record(writer.tables, progress)
@@ -240,10 +274,9 @@ def _progress_in(tables: ReadableTables) -> EncryptionProgress | None:
 
 
 def _store_record(tables: WritableTables, progress: EncryptionProgress) -> None:
-    if progress.stage == DONE:
-        tables.delete(META, _RECORD_NAME)
-    else:
-        tables.put(META, _RECORD_NAME, progress.encode())
+    # DONE is stored as FREE, so that older releases also report unfinished work.
+    stored = replace(progress, stage=FREE) if progress.stage == DONE else progress
+    tables.put(META, _RECORD_NAME, stored.encode())
 
 
 def _next_stage(progress: EncryptionProgress) -> EncryptionProgress:

@@ -7,6 +7,7 @@ in the bucket can be read.
 
 from __future__ import annotations
 
+import json
 import secrets
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -16,9 +17,10 @@ from typing import Final
 
 import trio
 
+from kvp2p.cli.failures import UNFINISHED
 from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.archive import run_kvp2p
+from scripts.programs.cluster.archive import call_kvp2p, run_kvp2p
 from scripts.programs.cluster.state_file import CannotError
 from tests.chaos.clients.client_sessions import CONTESTED, LASTING
 from tests.chaos.clients.contending_sessions import ACCOUNTS
@@ -46,9 +48,12 @@ async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
     """Encrypt the store of a node, or replace its keys."""
     node = target.node(*strike.nodes)
     options = ("--dir", node.data_dir, "--master-key", master_key(target.directory))
-    command = partial(run_kvp2p, target.directory, "encrypt", *options, beside=node.name)
+    command = partial(call_kvp2p, target.directory, "encrypt", *options, beside=node.name)
     done = await in_thread(command)
-    return Effect("new keys" if done["was_encrypted"] else "first keys", trio.current_time())
+    if done.returncode not in (0, UNFINISHED):  # the first run beside a node is unfinished
+        raise CannotError(f"`kvp2p encrypt` has failed: {done.stderr.strip()}")
+    was_encrypted = json.loads(done.stdout)["was_encrypted"]
+    return Effect("new keys" if was_encrypted else "first keys", trio.current_time())
 
 
 async def back_up(target: TargetCluster, name: str, file: Path) -> None:

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -30,6 +32,7 @@ from kvp2p.store.encryption.whole_store import (
     key_ring,
     steps,
 )
+from kvp2p.store.file_locks import announce_clean_memory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META, USAGE_PREFIX
 from tests.server.offline.members import member_of
@@ -85,7 +88,7 @@ def test_encrypted_node_has_the_same_rows_and_the_new_setting(
     before = rows(directory)
     progress: list[tuple[int, int]] = []
     done = encrypt_node(directory, setting, on_progress=lambda *step: progress.append(step))
-    assert done == Encrypted(was_encrypted=False, has_remains=False, needs_second_run=False)
+    assert done == Encrypted(was_encrypted=False)
     assert all(bytes_done <= total for bytes_done, total in progress)
     assert load_config(directory / "kvp2p.toml").master_key == setting
     assert rows(directory) == before
@@ -190,7 +193,7 @@ def test_full_disk_ends_the_command_and_the_next_one_continues(
         with pytest.raises(StoreFull, match=r"the disk is full. The node works.*run the command"):
             encrypt_node(directory, setting)
     assert rows(directory) == before
-    assert encrypt_node(directory).needs_second_run
+    assert encrypt_node(directory).is_finished
     assert rows(directory) == before
 
 
@@ -275,7 +278,7 @@ def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
         done = encrypt_node(directory, setting, sleep=pauses.append, on_progress=start_node)
     finally:
         os.close(locks[0])
-    assert done.needs_second_run
+    assert done.has_old_memory
     assert len(pauses) >= 3
     assert set(pauses) == {3}
     pauses.clear()
@@ -300,8 +303,63 @@ def test_old_values_that_cannot_be_overwritten_are_reported(
 ) -> None:
     with monkeypatch.context() as patched:
         patched.setattr(LmdbStore, "free_bytes", lambda _: 2 * STORE_RESERVE_BYTES - 1)
-        assert encrypt_node(directory, setting).has_remains
-    assert not encrypt_node(directory).has_remains
+        assert encrypt_node(directory, setting).lacks_space
+    assert is_unfinished(directory)
+    assert encrypt_node(directory).is_finished
+    assert not is_unfinished(directory)
+
+
+def is_unfinished(directory: Path) -> bool:
+    with LmdbStore.open(directory / "store", readonly=True) as store, store.read() as reader:
+        return encryption_state(reader).bytes_left > 0
+
+
+READER = """
+import sys
+from kvp2p.store.reads.replica import Replica
+with Replica(sys.argv[1]) as replica, replica.store.read():
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("ends_in_time", [False, True])
+def test_encryption_beside_an_old_reader_is_finished_only_if_no_secret_is_left(
+    directory: Path, setting: str, *, ends_in_time: bool
+) -> None:
+    file = directory / "store/data.mdb"
+    command = [sys.executable, "-c", READER, str(directory)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader:
+        assert reader.stdout is not None
+        reader.stdout.readline()
+
+        def sleep(_seconds: float) -> None:
+            if ends_in_time:
+                reader.kill()
+                reader.wait()
+
+        done = encrypt_node(directory, setting, sleep=sleep)
+    assert done.old_readers == (() if ends_in_time else (reader.pid,))
+    assert is_unfinished(directory) != ends_in_time
+    assert (b"first admin token" in file.read_bytes()) != ends_in_time
+    assert encrypt_node(directory).is_finished
+    assert b"first admin token" not in file.read_bytes()
+
+
+def test_second_run_is_unfinished_until_the_node_has_restarted(
+    directory: Path, setting: str
+) -> None:
+    lock = lock_directory(directory / "lock")  # this process is the running node
+    try:
+        for _ in range(2):
+            assert encrypt_node(directory, setting, sleep=lambda _: None).has_old_memory
+            assert is_unfinished(directory)
+        announcement = announce_clean_memory(directory / "lock")
+        assert encrypt_node(directory, sleep=lambda _: None).is_finished
+        os.close(announcement)
+    finally:
+        os.close(lock)
+    assert not is_unfinished(directory)
 
 
 def test_settings_that_cannot_be_written_stop_only_a_change_of_the_master_key(

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import Kind, encode_row
-from kvp2p.core.errors import StoreCorrupt, StoreFormatError
+from kvp2p.core.errors import StoreCorrupt, StoreFormatError, StoreFull
 from kvp2p.core.ids import FIRST_DISK, Stamp, Version
 from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.state.apply import apply_batch
@@ -39,6 +39,7 @@ from kvp2p.store.encryption.whole_store import (
     begin,
     encrypt_new_store,
     encryption_state,
+    finish,
     steps,
 )
 from kvp2p.store.lmdb_store import LmdbStore
@@ -130,6 +131,7 @@ def encrypt_all(
     while progress.stage != DONE:
         on_step()
         progress = advance(store)
+    finish(store)
     return progress
 
 
@@ -246,10 +248,22 @@ def test_interrupted_encryption_continues_where_it_stopped(
     assert decode_ring(stored(store, META)[RING_NAME]).current == 0, "no new key is drawn"
     while progress.stage != DONE:
         progress = advance(store)
-    assert advance(store).stage == DONE
+    with store.read() as reader:
+        assert encryption_state(reader).bytes_left > 0
+    finish(store)
     assert contents(store) == before
     with store.read() as reader:
         assert encryption_state(reader) == (True, 0)
+
+
+def test_work_that_was_interrupted_among_its_zeros_begins_again(
+    store: LmdbStore, master: MasterKey
+) -> None:
+    progress = begin(store, [master])
+    while not progress.pages:
+        progress = advance(store)
+    assert begin(store, [master]).stage == "encrypt"
+    assert not any(name.startswith(b"\xff") for name in stored(store, META)), "zeros are left"
 
 
 def test_old_read_transaction_still_reads_values_of_the_removed_key(
@@ -567,7 +581,7 @@ def test_all_tables_with_values_are_encrypted() -> None:
     assert len(set(CONTEXTS.values())) == len(CONTEXTS)
 
 
-def test_interrupted_overwriting_can_be_finished_on_a_full_disk(
+def test_zeros_of_an_interrupted_overwriting_are_removed_on_a_full_disk(
     tmp_path: Path, master: MasterKey
 ) -> None:
     free = [1 << 30]
@@ -579,7 +593,6 @@ def test_interrupted_overwriting_can_be_finished_on_a_full_disk(
             progress = advance(store)
         assert any(name.startswith(b"\xff") for name in stored(store, META)), "there are no zeros"
         free[0] = 0
-        progress = begin(store, [master])
-        while progress.stage != DONE:
-            progress = advance(store)
+        with pytest.raises(StoreFull):
+            begin(store, [master])
         assert not any(name.startswith(b"\xff") for name in stored(store, META))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.cli.failures import UNFINISHED
 from kvp2p.runtime.config import edit_settings
 from tests.node_logs import folder_for_nodes
 from tests.system.disks.nodes import Nodes, running_nodes
@@ -51,10 +52,10 @@ def start_encrypt(nodes: Nodes, *options: str) -> "subprocess.Popen[str]":
     )
 
 
-def encrypt(nodes: Nodes, *options: str) -> str:
+def encrypt(nodes: Nodes, *options: str, status: int = 0) -> str:
     process = start_encrypt(nodes, *options)
     _, remark = process.communicate(timeout=60)
-    assert process.returncode == 0, remark
+    assert process.returncode == status, remark
     return remark
 
 
@@ -77,13 +78,11 @@ def test_no_write_is_lost_when_the_command_is_killed_again_and_again(nodes: Node
             process.kill()
             process.communicate()
             check_old_values(nodes)
-        assert "is encrypted" in encrypt(nodes, "--master-key", key)
-        assert "with new keys" in encrypt(nodes)
+        for _ in range(2):
+            assert "Restart the node" in encrypt(nodes, "--master-key", key, status=UNFINISHED)
     finally:
         writer.stop()
     assert writer.wrong == []
-    encrypted = {"is_encrypted": True, "bytes_left": 0, "problem": ""}
-    wait_until(lambda: nodes.status()["encryption"] == encrypted)
     for is_restarted in (False, True):
         if is_restarted:
             nodes.stop(1)
@@ -93,7 +92,7 @@ def test_no_write_is_lost_when_the_command_is_killed_again_and_again(nodes: Node
             assert nodes.get(name).body == value or value is None
         status, document = scrub(nodes.directory / "n1", "--consistent")
         assert (status, document["damage"]) == (0, [])
-    encrypt(nodes)  # the memory of the node that was restarted has no old values
+    assert "with new keys" in encrypt(nodes)
     assert SECRET not in nodes.data_file().read_bytes()
     assert b'"by":"ada"' not in nodes.data_file().read_bytes()
 
@@ -117,7 +116,7 @@ def restart_child(nodes: Nodes, role: str) -> None:
 @pytest.mark.long
 def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -> None:
     first, second = make_key(nodes, "first.key"), make_key(nodes, "second.key")
-    encrypt(nodes, "--master-key", f"file:{first}")
+    encrypt(nodes, "--master-key", f"file:{first}", status=UNFINISHED)
     nodes.stop(1)
     nodes.restart(1)
     first.rename(nodes.directory / "moved.key")
@@ -134,22 +133,28 @@ def test_restarted_processes_of_a_node_do_not_need_the_key_again(nodes: Nodes) -
 
 
 @pytest.mark.long
-def test_status_warns_of_a_master_key_that_is_not_used_yet(nodes: Nodes) -> None:
+def test_status_warns_until_no_old_value_is_left(nodes: Nodes) -> None:
     key = make_key(nodes, "first.key")
     nodes.stop(1)
     edit_settings(nodes.directory / "n1" / "kvp2p.toml", {"master_key": f"file:{key}"})
     nodes.restart(1)
     assert "the store is not encrypted; run `kvp2p encrypt`" in nodes.log()
     assert "run `kvp2p encrypt`" in nodes.status()["encryption"]["problem"]
+    assert "Restart the node" in encrypt(nodes, status=UNFINISHED)
+    nodes.stop(1)
+    nodes.restart(1)
+    assert nodes.status()["encryption"]["bytes_left"] > 0
+    check_old_values(nodes)
     encrypt(nodes)
     encrypted = {"is_encrypted": True, "bytes_left": 0, "problem": ""}
     wait_until(lambda: nodes.status()["encryption"] == encrypted)
+    assert SECRET not in nodes.data_file().read_bytes()
 
 
 @pytest.mark.long
 def test_node_does_not_start_with_a_wrong_or_missing_key(nodes: Nodes) -> None:
     key = make_key(nodes, "first.key")
-    encrypt(nodes, "--master-key", f"file:{key}")
+    encrypt(nodes, "--master-key", f"file:{key}", status=UNFINISHED)
     nodes.stop(1)
     command = [sys.executable, "-c", PROGRAM, "serve", "--dir", str(nodes.directory / "n1")]
     key.rename(nodes.directory / "moved.key")

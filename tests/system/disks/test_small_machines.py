@@ -62,7 +62,8 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
             """python -c 'import kvp2p; print(kvp2p.Replica("n1").get("things", "a"))'
             kvp2p scrub --dir n1 --mib-per-second 0; kvp2p backup n1 backup; kvp2p restore backup n2
             kvp2p export things --from-backup backup --prefix a
-            (umask 077; printf %064d 0 > key); kvp2p encrypt --dir n1 --master-key file:key"""
+            (umask 077; printf %064d 0 > key)
+            kvp2p encrypt --dir n1 --master-key file:key || test $? = 9"""
         )
         assert printed.count("small") == 2
         assert "is running; nothing was changed" in run("! kvp2p compact --dir n1 2>&1")

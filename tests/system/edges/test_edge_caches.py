@@ -1,5 +1,6 @@
 """Edges as caches, with real processes and a bucket in a directory."""
 
+import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,9 +12,13 @@ import httpx
 import pytest
 
 from kvp2p import Replica
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.runtime.config import CONFIG_FILE
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads.cached_values import ValueCipher
 from scripts.programs.cluster.ports import choose_ports
 from tests.system.disks.nodes import ROOT
 from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
@@ -154,6 +159,41 @@ def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(s
     finally:
         site.cluster.member.start()
     wait_until(lambda: site.second.ask("GET", "/v1/menu/unread").status == 200)
+
+
+@pytest.mark.long
+def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> None:
+    """The thief knows the row of the value, and derives the key as a plain edge does."""
+    value = Random(1).randbytes(CHUNK_BYTES + 1)
+    key_file = tmp_path / "master.key"
+    key_file.touch(mode=0o600)
+    key_file.write_text(secrets.token_hex(32))
+
+    def stolen(edge: Served) -> list[bytes | None]:
+        with LmdbStore.open(edge.directory / "store", readonly=True) as store, store.read() as txn:
+            row = txn.row(NamespaceId(bytes.fromhex(cluster.menu)), b"picture")
+        assert row is not None
+        cipher = ValueCipher.of(row, secret=b"")
+        files = (edge.directory / "cache").iterdir()
+        return [cipher.decrypt(0, file.read_bytes()[: CHUNK_BYTES + 16]) for file in files]
+
+    with edge_cluster(tmp_path) as cluster:
+        cluster.admin.put("menu", "picture", value)
+        edge = cluster.add_edge("till", {"store.cached_namespaces": ["menu"]})
+        assert get(edge, "menu/picture") == (value, "MISS")
+        wait_until(lambda: stolen(edge) == [value[:CHUNK_BYTES]])
+        edge.stop()
+        encrypt = ("encrypt", "--dir", str(edge.directory), "--master-key", f"file:{key_file}")
+        assert edge.command(*encrypt).returncode == 0
+        assert stolen(edge) == []
+        edge.start()
+        edge.wait_until_ready()
+        assert get(edge, "menu/picture") == (value, "MISS")
+        wait_until(lambda: get(edge, "menu/picture") == (value, "HIT"))
+        assert stolen(edge) == [None]
+        edge.stop()
+        with Replica(edge.directory) as replica:
+            assert replica.get("menu", "picture") == value
 
 
 @pytest.mark.long

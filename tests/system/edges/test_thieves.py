@@ -214,7 +214,10 @@ def test_thief_of_a_master_key_cannot_open_the_disk(cluster: EdgeCluster, tmp_pa
     for path in (stolen, new):
         path.touch(0o600)
         path.write_text(secrets.token_hex(32))
+    cluster.member.stop()
     run(cluster, f"encrypt --dir {directory} --master-key file:{stolen}")
+    cluster.member.start()
+    cluster.member.wait_until_ready()
     follow(cluster, "a master key", DIR=directory, NEW=f"file:{new}")
     cluster.member.stop()  # until a restart, its processes may read the new file at any time
     cluster.member.start()
