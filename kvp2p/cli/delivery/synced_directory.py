@@ -12,20 +12,21 @@ Keeps true:
   or the new state, also after a power cut. A folder without a manifest was never shown.
 * A *foreign* file, which is in no manifest, is never deleted or replaced. If it is in the folder of
   a state, it moves on to the next state.
+* No link below the directory is followed: all work goes through `OpenFolder`.
 In and out: the methods raise OSError and StateRefused.
 Source: the volumes of ConfigMaps in Kubernetes, which have no manifest and no way back.
 """
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import os
 import secrets
 import shutil
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import groupby
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import Final
@@ -35,11 +36,14 @@ from msgspec import field
 from msgspec.structs import replace
 
 from kvp2p.cli.delivery.followed_keys import CopyValue, StateRefused
+from kvp2p.cli.delivery.open_folder import OpenFolder, unless_replaced
 from kvp2p.cli.delivery.safe_names import OWN_FOLDER
 from kvp2p.cli.output import say
 from kvp2p.core.formats import MapStruct
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
+_CURRENT: Final = "current"
+_GOOD: Final = "good"
+_RELOAD_DUE: Final = "reload-due"
 _COMPARED_IN_MEMORY_BYTES_MAX: Final = 1 << 20  # guess
 
 
@@ -65,17 +69,22 @@ class StateManifest(MapStruct, frozen=True):
 
 
 class ShownState:
-    """What the folder of the current state has now. `intact` are the files that are as made."""
+    """What the folder `state` in `own` has now. `intact` are the files that are as made."""
 
-    def __init__(self, folder: Path, manifest: StateManifest | None, mode: int) -> None:
-        self.folder = folder
+    def __init__(
+        self, own: OpenFolder, state: str, manifest: StateManifest | None, mode: int
+    ) -> None:
+        self.state = state
         self.manifest = manifest
         self.intact: dict[str, SyncedFile] = {}
         self.foreign: list[str] = []
-        if manifest is None:
-            return
+        if manifest is not None:
+            with own.inner(state) as folder:
+                self._inspect(folder, manifest, mode)
+
+    def _inspect(self, folder: OpenFolder, manifest: StateManifest, mode: int) -> None:
         own_folders = set(manifest.folders)
-        for name, entry in _entries_below(folder):
+        for name, entry in folder.entries():
             is_folder = entry.is_dir(follow_symlinks=False)
             if is_folder and name in own_folders:
                 continue
@@ -99,15 +108,15 @@ class ShownState:
 class NewState:
     """A folder that is filled beside the current state. `written` counts its new files."""
 
-    def __init__(self, folder: Path, shown: ShownState, mode: int) -> None:
+    def __init__(self, own: OpenFolder, folder: OpenFolder, shown: ShownState, mode: int) -> None:
         self.folder = folder
         self.shown = shown
         self.files: dict[str, SyncedFile] = {}
         self.written = 0
+        self._own = own
         self._mode = mode
         self.folders = {""}
         self._foreign_folders: dict[str, os.stat_result] = {}
-        _make_folder(folder, _folder_mode(mode))
 
     def keep(self, names: Collection[str]) -> None:
         """Add intact files of the current state."""
@@ -116,7 +125,8 @@ class NewState:
 
     def add(self, name: str, source: str, copy: CopyValue) -> None:
         """Add a file. Keep the present one if it has the same bytes."""
-        with SpooledTemporaryFile(_COMPARED_IN_MEMORY_BYTES_MAX, dir=str(self.folder)) as content:
+        folder = str(self.folder.path)  # safe although it may be swapped: that file has no name
+        with SpooledTemporaryFile(_COMPARED_IN_MEMORY_BYTES_MAX, dir=folder) as content:
             copy(content.write)
             content.seek(0)
             digest = hashlib.file_digest(content, "sha256").hexdigest()
@@ -126,8 +136,8 @@ class NewState:
                 self.files[name] = replace(present, source=source)
                 return
             content.seek(0)
-            self._make_folders_of(name)
-            with (self.folder / name).open("xb") as file:
+            self._make_folder(_folder_of(name))
+            with self.folder.open_file(name, "xb") as file:
                 os.fchmod(file.fileno(), self._mode)
                 shutil.copyfileobj(content, file)
                 file.flush()
@@ -139,111 +149,126 @@ class NewState:
     def keep_foreign_files(self) -> None:
         """Add the foreign files and folders of the current state. Call this last."""
         for name in self.shown.foreign:
+            found = self._own.status(f"{self.shown.state}/{name}")
             try:
-                if stat.S_ISDIR((found := (self.shown.folder / name).lstat()).st_mode):
-                    self._copy_folder(name, found)
-                else:
-                    self._link([name])
-            except FileNotFoundError:
-                continue  # its program has removed it meanwhile
+                with unless_replaced():  # by its program
+                    if found is not None and stat.S_ISDIR(found.st_mode):
+                        self._copy_folder(name, found)
+                    else:
+                        self._link([name])
             except FileExistsError:
-                raise _in_the_way(self.shown.folder / name) from None
+                raise _in_the_way(self._own.path / self.shown.state / name) from None
         for name, original in reversed(self._foreign_folders.items()):
-            os.chown(self.folder / name, original.st_uid, original.st_gid)
-            (self.folder / name).chmod(stat.S_IMODE(original.st_mode) | 0o700)
+            with self.folder.inner(name) as folder:
+                os.fchown(folder.descriptor, original.st_uid, original.st_gid)
+                os.fchmod(folder.descriptor, stat.S_IMODE(original.st_mode) | 0o700)
 
     def _copy_folder(self, name: str, original: os.stat_result) -> None:
-        """Make an empty folder. Its owner gets it last, and so cannot plant a link on our way."""
-        self._make_folders_of(name)
-        (self.folder / name).mkdir(0o700)
+        """Make an empty folder. It gets its owner when it is filled."""
+        self._make_folder(_folder_of(name))
+        with self.folder.place_of(name) as (folder, last):
+            os.mkdir(last, 0o700, dir_fd=folder)
         self.folders.add(name)
         self._foreign_folders[name] = original
 
     def sync(self) -> None:
         """Write all names to the disk."""
-        for folder in self.folders:
-            sync_directory(self.folder / folder)
-        sync_directory(self.folder.parent)
+        for name in self.folders:
+            with self.folder.inner(name) as folder:
+                folder.sync()
+        self._own.sync()
 
     def _link(self, names: Iterable[str]) -> None:
-        with _opened(self.shown.folder) as old, _opened(self.folder) as new:
-            for name in names:
-                self._make_folders_of(name)
-                os.link(name, name, src_dir_fd=old, dst_dir_fd=new, follow_symlinks=False)
+        for folder, group in groupby(sorted(names, key=_folder_of), _folder_of):
+            with self._own.inner(f"{self.shown.state}/{folder}") as old:
+                self._make_folder(folder)
+                with self.folder.inner(folder) as new:
+                    for name in group:
+                        self._link_file(old.descriptor, new.descriptor, name)
 
-    def _make_folders_of(self, name: str) -> None:
-        if (folder := name.rpartition("/")[0]) not in self.folders:
-            self._make_folders_of(folder)
-            _make_folder(self.folder / folder, _folder_mode(self._mode))
-            self.folders.add(folder)
+    def _link_file(self, old: int, new: int, name: str) -> None:
+        last = name.rpartition("/")[2]
+        os.link(last, last, src_dir_fd=old, dst_dir_fd=new, follow_symlinks=False)
+        # The check would follow a link that the owner of the old folder has put there just now.
+        if name in self.shown.intact and not stat.S_ISREG(os.lstat(last, dir_fd=new).st_mode):
+            raise StateRefused(f"another program has replaced the file {name}")
+
+    def _make_folder(self, name: str) -> None:
+        if name not in self.folders:
+            self._make_folder(_folder_of(name))
+            _make_folder(self.folder, name, _folder_mode(self._mode))
+            self.folders.add(name)
 
 
 class SyncedDirectory:
     """A directory whose files have the permissions `mode`. Use it inside `locked`."""
 
+    _top: OpenFolder
+    _own: OpenFolder
+    _private: OpenFolder
+
     def __init__(self, path: Path, mode: int) -> None:
         self.path = path.absolute()
         self._mode = mode
-        self._own = self.path / OWN_FOLDER
-        self._current = self._own / "current"
-        self._private = self._own / "private"
-        self._good = self._private / "good"
-        self._reload_due = self._private / "reload-due"
         self._replaced = ""  # the state before the last switch
-        self._warned_of: set[Path] = set()
+        self._warned_of: set[str] = set()
 
     @contextmanager
     def locked(self) -> Iterator[Callable[[], bool]]:
         """Make and lock the directory, and tidy up after a crash.
 
-        Yields a function that returns whether the lock still exists.
+        Yields a function that returns whether the path still leads to the lock.
         """
         import fcntl
 
         if not self.path.exists():
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            _make_folder(self.path, _folder_mode(self._mode))
-            sync_directory(self.path.parent)
-        self._own.mkdir(0o700, exist_ok=True)
-        if self._own.is_symlink() or self._own.stat().st_uid != os.geteuid():
-            raise StateRefused(f"{self._own} is a link, or belongs to another user")
-        self._private.mkdir(0o700, exist_ok=True)
-        with (self._private / "lock").open("a") as lock:
+            with OpenFolder.at(self.path.parent) as parent:
+                _make_folder(parent, self.path.name, _folder_mode(self._mode))
+                parent.sync()
+        with ExitStack() as stack:
+            self._top = stack.enter_context(OpenFolder.at(self.path))
+            self._own = stack.enter_context(_own_folder(self._top, OWN_FOLDER))
+            self._private = stack.enter_context(_own_folder(self._own, "private"))
+            lock = stack.enter_context(self._private.open_file("lock", "ab"))
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise StateRefused("another `kvp2p sync` uses it") from None
             _set_folder_mode(self._own, 0o711)  # others cannot list the old states
             self.remove_old_states()
-            path, held = Path(lock.name), os.fstat(lock.fileno())
+            path, held = self._private.path / "lock", os.fstat(lock.fileno())
             yield lambda: path.exists() and os.path.samestat(path.stat(), held)
+
+    @property
+    def _current(self) -> str:
+        return self._own.target(_CURRENT)
 
     @property
     def manifest(self) -> StateManifest | None:
         """The manifest of the current state, or None if it is missing or damaged."""
-        return self._manifest_of(_target_of(self._current))
+        return self._manifest_of(self._current)
 
     @property
     def is_reload_due(self) -> bool:
-        return self._reload_due.exists() and self._current.exists()
+        return bool(self._private.status(_RELOAD_DUE) and self._own.status(self._current))
 
     def inspect(self) -> ShownState:
         """Look at all files of the current state."""
-        folder = self._own / _target_of(self._current)
-        if not folder.is_dir():  # another program has deleted the current state
-            return ShownState(self._own, None, self._mode)
-        return ShownState(folder, self.manifest, self._mode)
+        exists = self._own.status(self._current)  # another program may have deleted it
+        return ShownState(self._own, self._current, self.manifest if exists else None, self._mode)
 
     @contextmanager
     def building(self, shown: ShownState) -> Iterator[NewState]:
         """Yield an empty state. It is removed unless the block has switched to it."""
-        new = NewState(self._own / f"state-{secrets.token_hex(8)}", shown, self._mode)
+        state = f"state-{secrets.token_hex(8)}"
+        _make_folder(self._own, state, _folder_mode(self._mode))
         try:
-            yield new
+            with self._own.inner(state) as folder:
+                yield NewState(self._own, folder, shown, self._mode)
         finally:
-            if _target_of(self._current) != new.folder.name:
-                self._manifest_path(new.folder.name).unlink(missing_ok=True)
-                shutil.rmtree(new.folder)
+            if self._current != state:
+                self._private.remove(f"{state}.json")
+                shutil.rmtree(state, dir_fd=self._own.descriptor)
 
     def switch_to(self, new: NewState, versions: dict[str, str]) -> None:
         """Show a new state in one step. A reload is due afterwards."""
@@ -253,30 +278,29 @@ class SyncedDirectory:
         manifest = StateManifest(new.files, folders, sorted(links), versions)
         missing = self._missing_links(manifest.links)
         new.sync()
-        self._store_manifest(new.folder.name, manifest)
-        self._reload_due.touch()
-        sync_directory(self._private)
-        self._show(new.folder.name, missing)
+        self._store_manifest(new.folder.path.name, manifest)
+        self._private.open_file(_RELOAD_DUE, "ab").close()
+        self._private.sync()
+        self._show(new.folder.path.name, missing)
 
     def relabel(self, files: dict[str, SyncedFile], versions: dict[str, str]) -> None:
         """Record that the current files are also those of other versions."""
         if (old := self.manifest) and (old.files, old.versions) != (files, versions):
-            manifest = replace(old, files=files, versions=versions)
-            self._store_manifest(_target_of(self._current), manifest)
+            self._store_manifest(self._current, replace(old, files=files, versions=versions))
 
     def switch_back(self) -> bool:
         """Switch to the last good state. Return False if it is missing or already current."""
-        good = _target_of(self._good)
+        good = self._private.target(_GOOD)
         manifest = self._manifest_of(good)
-        if manifest is None or good == _target_of(self._current):
+        if manifest is None or good == self._current:
             return False
         self._show(good, self._missing_links(manifest.links))
         return True
 
     def confirm(self) -> None:
         """Record that the program has loaded the current state."""
-        self._point(self._good, _target_of(self._current))
-        self._reload_due.unlink(missing_ok=True)
+        _point(self._private, _GOOD, self._current)
+        self._private.remove(_RELOAD_DUE)
 
     def repair_links(self) -> None:
         """Make the links at the top equal to those of the current state."""
@@ -285,135 +309,138 @@ class SyncedDirectory:
             self._make_links(self._missing_links(manifest.links))
 
     def _show(self, state: str, missing_links: list[str]) -> None:
-        self._replaced = _target_of(self._current)
+        self._replaced = self._current
         try:
             self._make_links(missing_links)  # they lead nowhere until the switch
             if self._replaced:
                 # Keep the old link alive: ext4 may give a reader an empty target while it frees it.
-                retired = self._private / "retired"
-                retired.unlink(missing_ok=True)
-                os.link(self._current, retired, follow_symlinks=False)
-            self._point(self._current, state)
+                self._private.remove("retired")
+                os.link(
+                    _CURRENT,
+                    "retired",
+                    src_dir_fd=self._own.descriptor,
+                    dst_dir_fd=self._private.descriptor,
+                    follow_symlinks=False,
+                )
+            _point(self._own, _CURRENT, state)
         finally:
             self._remove_dead_links()
 
-    def _point(self, link: Path, state: str) -> None:
-        beside = link.with_suffix(".new")
-        beside.unlink(missing_ok=True)
-        beside.symlink_to(state)
-        beside.replace(link)
-        sync_directory(link.parent)
-
     def _is_own_link(self, name: str) -> bool:
-        return _target_of(f"{self.path}/{name}") == f"{OWN_FOLDER}/current/{name}"
+        return self._top.target(name) == f"{OWN_FOLDER}/{_CURRENT}/{name}"
 
     def _missing_links(self, names: list[str]) -> list[str]:
         missing = [name for name in names if not self._is_own_link(name)]
         for name in missing:
-            if os.path.lexists(self.path / name):
+            if self._top.status(name):
                 raise _in_the_way(self.path / name)
         return missing
 
     def _make_links(self, names: list[str]) -> None:
         for name in names:
-            (self.path / name).symlink_to(f"{OWN_FOLDER}/current/{name}")
+            os.symlink(f"{OWN_FOLDER}/{_CURRENT}/{name}", name, dir_fd=self._top.descriptor)
         if names:
-            sync_directory(self.path)
+            self._top.sync()
 
     def _remove_dead_links(self) -> None:
-        for path in self.path.iterdir():
-            if self._is_own_link(path.name) and not path.exists():
-                path.unlink()
+        shown: set[str] = set()
+        if current := self._current:
+            with unless_replaced(), self._own.inner(current) as folder:
+                shown = set(folder.names())
+        for name in self._top.names():
+            if name not in shown and self._is_own_link(name):
+                self._top.remove(name)
 
     def remove_old_states(self, *, keeps_replaced: bool = False) -> None:
         """Remove all states but the current and the good one.
 
         A program may still read the state before the last switch; `keeps_replaced` keeps that too.
         """
-        needed = (_target_of(self._current), _target_of(self._good))
-        for folder in self._own.glob("state-*"):
-            if folder.name in needed:
+        needed = (self._current, self._private.target(_GOOD))
+        for state in self._own.names():
+            if state in needed or not state.startswith("state-"):
                 continue
-            if self._manifest_path(folder.name).exists():
-                self._clear(folder, is_kept=keeps_replaced and folder.name == self._replaced)
+            if self._private.status(f"{state}.json"):
+                self._clear(state, is_kept=keeps_replaced and state == self._replaced)
             else:
-                shutil.rmtree(folder)
+                shutil.rmtree(state, dir_fd=self._own.descriptor)  # this follows no link either
 
-    def _clear(self, folder: Path, *, is_kept: bool) -> None:
-        manifest = self._manifest_of(folder.name)
-        for name, entry in _entries_below(folder):
-            if entry.is_dir(follow_symlinks=False):
-                continue
-            if manifest is not None and name in manifest.files:
-                is_obsolete = not is_kept
-            else:
-                is_obsolete = _is_same_file(folder / name, self._current / name)  # it has moved on
-            if is_obsolete:
-                (folder / name).unlink()
+    def _clear(self, state: str, *, is_kept: bool) -> None:
+        manifest = self._manifest_of(state)
+        folders = [state]
+        with self._own.inner(state) as folder:
+            for name, entry in folder.entries():
+                if entry.is_dir(follow_symlinks=False):
+                    folders.append(f"{state}/{name}")
+                elif manifest is not None and name in manifest.files:
+                    if not is_kept:
+                        folder.remove(name)
+                elif self._has_moved_on(state, name):
+                    folder.remove(name)
         if is_kept:
             return
-        for inner, _, _ in os.walk(folder, topdown=False):
-            with suppress(OSError):  # it has a foreign file
-                Path(inner).rmdir()
-        if not folder.exists():
-            self._manifest_path(folder.name).unlink()
-        elif folder not in self._warned_of:
-            self._warned_of.add(folder)
-            say(f"Warning: the old state {folder} stays, because it has files of another program.")
+        for name in reversed(folders):
+            with suppress(OSError), self._own.place_of(name) as (outer, last):
+                os.rmdir(last, dir_fd=outer)  # this fails if it has a foreign file
+        if not self._own.status(state):
+            self._private.remove(f"{state}.json")
+        elif state not in self._warned_of:
+            self._warned_of.add(state)
+            path = self._own.path / state
+            say(f"Warning: the old state {path} stays, because it has files of another program.")
 
-    def _manifest_path(self, state: str) -> Path:
-        return self._private / f"{state}.json"
+    def _has_moved_on(self, state: str, name: str) -> bool:
+        """Return whether the current state has the same foreign file as an old one."""
+        old, new = (self._own.status(f"{folder}/{name}") for folder in (state, self._current))
+        return old is not None and new is not None and os.path.samestat(old, new)
 
     def _manifest_of(self, state: str) -> StateManifest | None:
         try:
-            return msgspec.json.decode(self._manifest_path(state).read_bytes(), type=StateManifest)
+            stored = self._private.read_bytes(f"{state}.json")
+            return msgspec.json.decode(stored, type=StateManifest)
         except (FileNotFoundError, ValueError):
             return None
 
     def _store_manifest(self, state: str, manifest: StateManifest) -> None:
-        with replace_atomically(self._manifest_path(state), is_secret=True) as file:
+        with self._private.open_file("manifest.new", "wb") as file:
             file.write(msgspec.json.encode(manifest))
+            file.flush()
+            os.fsync(file.fileno())
+        self._private.rename("manifest.new", f"{state}.json")
 
 
 def _in_the_way(path: Path) -> StateRefused:
     return StateRefused(f"a key needs the place of {path}, which `sync` did not make; move it away")
 
 
-@contextmanager
-def _opened(folder: Path) -> Iterator[int]:
-    """Yield the descriptor of a folder. It saves the kernel a walk of the path for each file."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+def _own_folder(outer: OpenFolder, name: str) -> OpenFolder:
+    """Open a folder in which only this user can change names. Make it if it is missing."""
+    with suppress(FileExistsError):
+        os.mkdir(name, 0o700, dir_fd=outer.descriptor)
+    with unless_replaced():
+        folder = outer.inner(name)
+        if os.fstat(folder.descriptor).st_uid == os.geteuid():
+            return folder
+        os.close(folder.descriptor)
+    raise StateRefused(
+        f"{outer.path / name} is a link, or belongs to another user. If `sync` has run as that "
+        "user before, give the directory to this one with `chown -R`"
+    )
 
 
-def _entries_below(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield each entry with its relative path, a folder before its content. No link is followed."""
-    with _opened(folder) as descriptor:
-        for entry in list(os.scandir(descriptor)):
-            yield prefix + entry.name, entry
-            if entry.is_dir(follow_symlinks=False):
-                yield from _entries_below(folder / entry.name, f"{prefix}{entry.name}/")
+def _point(folder: OpenFolder, link: str, state: str) -> None:
+    folder.remove(f"{link}.new")
+    os.symlink(state, f"{link}.new", dir_fd=folder.descriptor)
+    folder.rename(f"{link}.new", link)
+    folder.sync()
+
+
+def _folder_of(name: str) -> str:
+    return name.rpartition("/")[0]
 
 
 def _top_names(names: Iterable[str]) -> set[str]:
     return {name.partition("/")[0] for name in names}
-
-
-def _target_of(link: Path | str) -> str:
-    """Return the text of a link, or "" if the path is missing or no link."""
-    try:
-        return os.readlink(link)  # noqa: PTH115  pathlib takes five times as long
-    except OSError as error:
-        if error.errno in (errno.ENOENT, errno.EINVAL):
-            return ""
-        raise
-
-
-def _is_same_file(first: Path, second: Path) -> bool:
-    return os.path.lexists(second) and os.path.samestat(first.lstat(), second.lstat())
 
 
 def _folder_mode(file_mode: int) -> int:
@@ -422,11 +449,13 @@ def _folder_mode(file_mode: int) -> int:
     return 0o700 | readers | readers >> 2
 
 
-def _make_folder(folder: Path, mode: int) -> None:
-    folder.mkdir(0o700)
-    _set_folder_mode(folder, mode)
+def _make_folder(outer: OpenFolder, name: str, mode: int) -> None:
+    with outer.place_of(name) as (descriptor, last):
+        os.mkdir(last, 0o700, dir_fd=descriptor)
+    with outer.inner(name) as folder:
+        _set_folder_mode(folder, mode)
 
 
-def _set_folder_mode(folder: Path, mode: int) -> None:
+def _set_folder_mode(folder: OpenFolder, mode: int) -> None:
     # The set-group-id bit passes the group of the directory on to new files.
-    folder.chmod(mode | folder.stat().st_mode & stat.S_ISGID)
+    os.fchmod(folder.descriptor, mode | os.fstat(folder.descriptor).st_mode & stat.S_ISGID)

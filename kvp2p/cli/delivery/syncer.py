@@ -169,12 +169,12 @@ class Syncer:
                 advance()
         new.keep([name for name in state.keys if name not in new.files])
         for template in self._options.templates:
-            render = partial(template.render, new.folder, state.keys)
+            render = partial(template.render, new.folder.read_bytes, state.keys)
             new.add(template.name, sources[template.name], render)
         new.keep_foreign_files()
 
     def _check(self, new: NewState) -> None:
-        if problem := self._run(self._options.check, new.folder):
+        if problem := self._run(self._options.check, new.folder.path):
             raise StateRefused(f"the check {problem}")
 
     def _reload_if_due(self) -> None:

@@ -44,12 +44,15 @@ class FileTemplate:
             usage(f"the template {file} is invalid in line {error.lineno}: {error.message}")
 
     def render(
-        self, folder: Path, names: Collection[str], write: Callable[[bytes], object]
+        self,
+        read: Callable[[str], bytes],
+        names: Collection[str],
+        write: Callable[[bytes], object],
     ) -> None:
-        """Pass the output to `write`. Each of `names` is a key, whose value is in `folder`."""
+        """Pass the output to `write`. Each of `names` is a key, whose value `read` returns."""
         size = 0
         try:
-            for text in self._template.generate(keys=_KeyTexts(folder, names)):
+            for text in self._template.generate(keys=_KeyTexts(read, names)):
                 size += len(part := text.encode())
                 if size > VALUE_BYTES_MAX:
                     raise ValueError(f"its output exceeds the limit of {VALUE_BYTES_MAX} bytes")
@@ -61,15 +64,15 @@ class FileTemplate:
 class _KeyTexts(Mapping[str, str]):
     """The variable `keys` of a template, in the order of the names."""
 
-    def __init__(self, folder: Path, names: Collection[str]) -> None:
-        self._folder = folder
+    def __init__(self, read: Callable[[str], bytes], names: Collection[str]) -> None:
+        self._read = read
         self._names = names
 
     def __getitem__(self, name: str) -> str:
         if name not in self._names:
             raise KeyError(name)
         try:
-            return (self._folder / name).read_bytes().decode()
+            return self._read(name).decode()
         except UnicodeDecodeError:
             raise ValueError(f"the value of {name!r} is not UTF-8") from None
 

@@ -12,9 +12,9 @@ KEYS = {"db": b'{"port": 1}', "code": b"{{ 1 + 1 }}", "binary": b"\xff"}
 
 
 def rendered(folder: Path, text: str) -> bytes:
-    write_files(folder, KEYS | {"t.j2": text.encode()})
+    write_files(folder, {"t.j2": text.encode()})
     parts: list[bytes] = []
-    FileTemplate(f"{folder}/t.j2").render(folder, KEYS, parts.append)
+    FileTemplate(f"{folder}/t.j2").render(KEYS.__getitem__, KEYS, parts.append)
     return b"".join(parts)
 
 
@@ -27,7 +27,7 @@ def test_values_are_data_and_are_never_rendered(tmp_path: Path) -> None:
     "expression",
     [
         *("port", "[port]", "keys.port", "keys.items", 'keys["items"] ~ ""', 'keys["t.j2"]'),
-        *("keys._folder", "''.__class__.__mro__", "keys.binary", "keys.code | fromjson"),
+        *("keys._read", "''.__class__.__mro__", "keys.binary", "keys.code | fromjson"),
         "keys.code * 3_000_000",
     ],
 )
