@@ -33,7 +33,7 @@ def read_directory(directory: Path, spool: Spool) -> list[KeyWrite]:
     writes = []
     try:
         directory.stat()  # `resolve` would raise another error for a loop of links
-        require_inside_checkout(directory)
+        refuse_link_of_checkout(directory)
         with count_progress("reading", None) as advance:
             for count, (key, path) in enumerate(_paths([directory.resolve()], ""), start=1):
                 if count > PATHS_MAX:
@@ -48,15 +48,35 @@ def read_directory(directory: Path, spool: Spool) -> list[KeyWrite]:
     return writes
 
 
-def require_inside_checkout(path: Path) -> None:
-    """Refuse a path if a link in a git checkout leads it out of that checkout, or into `.git`."""
-    if any(map(_is_git, path.resolve().parts)):
+def refuse_link_of_checkout(path: Path) -> None:
+    """Refuse a path that leads into `.git`, or through a link in a checkout.
+
+    The author of a commit chooses the target of such a link. Even inside the checkout, it may be a
+    file that git ignores, such as `.env`. A checkout from an archive has no `.git`, so a link to a
+    folder that contains it is refused everywhere.
+    """
+    if any(map(_is_git, Path(os.path.realpath(path)).parts)):
         usage(f"{path} leads into .git, which is never read")
-    for link in filter(Path.is_symlink, (path.absolute(), *path.absolute().parents)):
-        folders = (link.parent.resolve() / link.name).parents
-        checkout = next((folder for folder in folders if (folder / ".git").exists()), None)
-        if checkout is not None and not link.resolve().is_relative_to(checkout):
-            usage(f"the link {link} leaves its git checkout; if you mean its target, name that")
+    for link in _links_on(_as_in_the_shell(path)) if path.exists() else ():
+        if link.resolve() in link.parents or any((up / ".git").exists() for up in link.parents):
+            usage(
+                f"{link} is a link in a git checkout, or to a folder that contains it. A commit "
+                "could lead it to secret files. If you mean its target, name that"
+            )
+
+
+def _as_in_the_shell(path: Path) -> Path:
+    """Return an absolute path that still has the links which `cd` has followed."""
+    shell = Path(os.environ.get("PWD", ""))
+    return (shell / path if shell.exists() and shell.samefile(".") else path).absolute()
+
+
+def _links_on(path: Path) -> Iterator[Path]:
+    """Yield each link that the system follows for an existing path, also from another link."""
+    for found in filter(Path.is_symlink, (path, *path.parents)):
+        link = found.parent.resolve() / found.name
+        yield link
+        yield from _links_on(link.parent / link.readlink())
 
 
 def _paths(folders: list[Path], prefix: str) -> Iterator[tuple[str, Path]]:

@@ -26,10 +26,10 @@ from typing import Any, Final, TextIO
 
 from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.commands.flagd_file import flags_of
-from kvp2p.cli.commands.import_directory import require_inside_checkout
+from kvp2p.cli.commands.import_directory import refuse_link_of_checkout
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
-from kvp2p.cli.file_arguments import open_input
+from kvp2p.cli.file_arguments import DASH, open_input
 from kvp2p.cli.large_json import JsonFraction, read_large_json
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
@@ -88,6 +88,8 @@ def read_items(
         usage("--leases is only for --format etcd")
     if leases not in (None, "skip", "keep") and not _is_ttl(str(leases)):
         usage(f"--leases must be skip, keep, or a number of seconds, at least {TTL_SECONDS_MIN}")
+    if file != DASH:
+        refuse_link_of_checkout(file)
     with open_spool() as texts:
         document = _read_json(file, texts)
         if (found := _foreign_format(document)) not in (None, dump_format):
@@ -99,7 +101,6 @@ def read_items(
         elif dump_format is DumpFormat.FLAGD:
             entries = (("a flag", {"key": key, "value": flag}) for key, flag in flags_of(document))
         elif isinstance(document, dict) and document:
-            require_inside_checkout(file)  # the path could be a link to a file of credentials
             entries = _from_flat_object(document)
         else:
             entries = _entries(document, dump_format)

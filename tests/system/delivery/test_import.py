@@ -2,9 +2,13 @@
 
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
+from kvp2p.cli.commands.import_directory import read_directory
+from kvp2p.cli.failures import Failure
+from kvp2p.cli.spool import open_spool
 from tests.system.delivery.rig import Fleet, write_files
 from tests.waiting import wait_until
 
@@ -51,7 +55,29 @@ def test_git_and_links_that_leave_the_directory_are_not_read(fleet: Fleet) -> No
     assert "Skipped out: the link leaves the directory." in printed
     (source / "config").symlink_to(".git")
     assert "into .git" in fleet.run("import", space, source / "config", status=2)
-    assert "leaves its git checkout" in fleet.run("import", space, source / "up", status=2)
+    write_files(source, {".env": b"secret", "ignored.json": b'[{"key": "a", "value": "secret"}]'})
+    (source / "here").symlink_to(".")
+    (source / "dump.json").symlink_to("ignored.json")
+    for name in ("up", "here", "here/a", "dump.json"):
+        printed = fleet.run("import", space, source / name, "--dry-run", status=2)
+        assert "is a link in a git checkout" in printed
+
+
+@pytest.mark.parametrize("named", ["checkout/config", "outer", "."])
+@pytest.mark.parametrize(("has_git", "target"), [(False, "."), (True, "secrets")])
+def test_link_of_a_commit_is_refused_on_each_way_to_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str, has_git: bool, target: str
+) -> None:
+    write_files(tmp_path / "checkout", {"secrets/key": b"secret"})
+    if has_git:
+        (tmp_path / "checkout/.git").mkdir()
+    (tmp_path / "checkout/config").symlink_to(target)
+    (tmp_path / "outer").symlink_to("checkout/config")
+    here = tmp_path / "checkout/config" if named == "." else tmp_path
+    monkeypatch.chdir(here)
+    monkeypatch.setenv("PWD", str(here))
+    with pytest.raises(Failure, match="config is a link in a git checkout"), open_spool() as spool:
+        read_directory(Path(named), spool)
 
 
 def test_flat_object_keeps_the_text_of_its_values(fleet: Fleet) -> None:
