@@ -1,7 +1,7 @@
 """`kvp2p rollout`: bring a directory to one namespace after the other, and undo it on a failure.
 
 Decides: which rollout a command begins or takes over, and its exit code. `delivery/rollout.py` has
-the steps.
+the steps, and `delivery/takeover.py` finds an unfinished rollout.
 Keeps true: after the exit codes 0, 3 and 8, this command holds no stage.
 """
 
@@ -31,7 +31,8 @@ from kvp2p.cli.delivery.rollout import (
 from kvp2p.cli.delivery.rollout_records import STAGES_MAX, StagePhase, StageRecord
 from kvp2p.cli.delivery.stage import Stage, StageLost
 from kvp2p.cli.delivery.stage_health import StageFailed, StageHealth
-from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNDONE, UNFINISHED, Failure, usage
+from kvp2p.cli.delivery.takeover import agreed_record, find_hidden_stage, take_over, undo_scope
+from kvp2p.cli.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say, text_progress
 from kvp2p.cli.parameters import Argument, Option
@@ -106,7 +107,7 @@ def rollout(
     Examples:
       kvp2p rollout ./config --stage config-canary --stage config-rest --reports health --bake 5m
       kvp2p rollout ./config --stage eu --stage us --check ./error-rate-is-low --closed-max 3
-      kvp2p rollout --undo --stage config-canary
+      kvp2p rollout --undo --stage config-canary --stage config-rest
     """
     require_unix("kvp2p rollout")
     if undoes and continues:
@@ -130,10 +131,7 @@ def rollout(
             stages += [open_stage(_find_stage(client, title)) for title in titles]
             unreachable: list[str] = []
             if files is None:
-                record = _unfinished_record(stages)
-                found = list(map(open_stage, _existing_namespaces(client, record.stages)))
-                unreachable = sorted(set(record.stages) - {stage.id for stage in found})
-                stages[:] = [stage for stage in found if _is_free_for(record, stage)]
+                record, stages[:], unreachable = undo_scope(client, stages, open_stage)
             else:
                 record = _new_record(client, stages, files, reports, options)
                 if continues:
@@ -144,10 +142,12 @@ def rollout(
             if record.reports is not None:
                 _follow_reports(health, record.reports, undoes=undoes)
             steps = Rollout(stages, health, options, show)
-            claim = _take_over if undoes or continues else _claim
-            own = replace(record, owner=secrets.token_hex(8), phase=StagePhase.WAITING, plan="")
-            with _unfinished_on_errors(titles[0]):
+            claim = take_over if undoes or continues else _claim
+            own = replace(record.shared_part, owner=secrets.token_hex(8))
+            with _unfinished_on_errors(titles):
                 outcome = claim(stages, own) or _run(steps, files, unreachable)
+                if undoes and not isinstance(outcome, Failure):
+                    outcome = find_hidden_stage(client, stages, open_stage) or outcome
     document: dict[str, object] = {"stages": list(steps.results.values())}
     if isinstance(outcome, Failure):
         outcome.document |= document
@@ -174,17 +174,6 @@ def _progress_of(stages: Sequence[Stage]) -> Iterator[Callable[[str], None]]:
 def _find_stage(client: Client, title: str) -> Namespace:
     client.arrival(title)  # an edge refuses this
     return client.find_namespace(title, linearizable=True)
-
-
-def _existing_namespaces(client: Client, ids: Sequence[str]) -> list[Namespace]:
-    found = []
-    for namespace in ids:
-        try:
-            found.append(client.find_namespace(namespace, linearizable=True))
-        except RequestFailed as error:
-            if not error.is_missing_namespace:
-                raise
-    return found
 
 
 def _follow_reports(health: StageHealth, namespace: str, *, undoes: bool) -> None:
@@ -232,34 +221,15 @@ def _require_free(client: Client, stages: Sequence[Stage]) -> None:
             message = (
                 f"another rollout has held {stage.title} for {age}; its phase is {other.phase}"
             )
-            advice = f"Wait for it, unless it was killed. {_take_over_advice(stage.title)}"
+            advice = f"Wait for it, unless it was killed. {_take_over_advice([stage.title])}"
             raise Failure(REFUSED, "rollout_in_progress", message, advice)
         for mark in client.list_page(stage.id, IMPORT_PREFIX, linearizable=True).keys:
             advice = f"Complete that import, or delete its key {mark.name}."
             raise Failure(REFUSED, "incomplete", f"{stage.title} has a part of an import", advice)
 
 
-def _unfinished_record(stages: Sequence[Stage]) -> StageRecord:
-    for stage in stages:
-        if (record := stage.read()) and stage.id in record.stages:
-            return record
-    raise _no_rollout()
-
-
-def _no_rollout() -> Failure:
-    advice = "To take back a finished rollout, roll out the earlier files."
-    return Failure(
-        NOT_FOUND, "rollout_not_found", "these stages have no unfinished rollout", advice
-    )
-
-
-def _is_free_for(record: StageRecord, stage: Stage) -> bool:
-    """Return False if another rollout has taken a stage that this one had not claimed, or freed."""
-    return (stage.read() or record).rollout == record.rollout
-
-
 def _matching_record(stages: Sequence[Stage], wanted: StageRecord) -> StageRecord:
-    record = _unfinished_record(stages)
+    record = agreed_record(stages)
     for what, matches in (
         ("other files", record.files == wanted.files),
         ("other stages", record.stages == wanted.stages),
@@ -269,19 +239,18 @@ def _matching_record(stages: Sequence[Stage], wanted: StageRecord) -> StageRecor
     ):
         if not matches:
             message = f"the unfinished rollout has {what}"
-            raise Failure(REFUSED, "rollout_differs", message, _take_over_advice(stages[0].title))
+            advice = _take_over_advice([stage.title for stage in stages])
+            raise Failure(REFUSED, "rollout_differs", message, advice)
     return record
 
 
-def _take_over_advice(title: str) -> str:
-    return (
-        "Repeat its command with --continue, or run: "
-        f"kvp2p rollout --undo --stage {shlex.quote(title)}"
-    )
+def _take_over_advice(titles: Sequence[str]) -> str:
+    named = " ".join(f"--stage {shlex.quote(title)}" for title in titles)
+    return f"Repeat its command with --continue, or run: kvp2p rollout --undo {named}"
 
 
 @contextmanager
-def _unfinished_on_errors(first: str) -> Iterator[None]:
+def _unfinished_on_errors(titles: Sequence[str]) -> Iterator[None]:
     """Turn each error, Ctrl-C and SIGTERM into a failure that says how to go on."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -291,24 +260,10 @@ def _unfinished_on_errors(first: str) -> Iterator[None]:
         raise Failure(UNFINISHED, "rollout_taken_over", str(error), advice) from error
     except (KeyboardInterrupt, Failure, RequestFailed, OutcomeUnknown) as error:
         message = f"the rollout is unfinished: {str(error) or 'interrupted'}"
-        advice = (isinstance(error, Failure) and error.advice) or _take_over_advice(first)
+        advice = (isinstance(error, Failure) and error.advice) or _take_over_advice(titles)
         raise Failure(UNFINISHED, "rollout_unfinished", message, advice) from error
     finally:
         signal.signal(signal.SIGTERM, before)
-
-
-def _take_over(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
-    """Claim the stages of an unfinished rollout. Return a failure if it has ended meanwhile."""
-    for stage in stages:
-        stage.claim(record, only_if_held=True)
-    if not any(stage.is_owned for stage in stages):
-        return _no_rollout()
-    for stage in stages:
-        if not stage.is_owned:
-            # If saved values exist, the reserved key was deleted after the change began.
-            phase = StagePhase.BAKING if stage.has_saved_values() else StagePhase.WAITING
-            stage.claim(replace(record, phase=phase))
-    return None
 
 
 def _claim(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
@@ -334,6 +289,9 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
         if files is None:
             advice = "To take it back, roll out the earlier files."
             return Failure(REFUSED, "rollout_done", "all stages had passed already", advice)
+        if other := steps.stage_without(files):  # a writer of the first stage can forge `done`
+            message = f"the records say that all stages have passed, but {other} has other files"
+            return Failure(REFUSED, "bad_rollout_state", message, "Start a new rollout.")
         return "The rollout is complete."
     if files is None:
         return f"The rollout is {steps.undo(unreachable)}."

@@ -103,7 +103,7 @@ class Rollout:
 
     def advance(self, files: RolloutFiles) -> None:
         """Bring all stages to `passed`. Raises StageFailed, and the errors of a stage."""
-        if self._stages[0].own_record.phase is StagePhase.WAITING:
+        if all(stage.own_record.phase is StagePhase.WAITING for stage in self._stages):
             if not any(stage.differences(files.contents) for stage in self._stages):
                 say("No stage differs from the directory, so nothing is written or checked.")
                 return
@@ -186,8 +186,16 @@ class Rollout:
 
     def finish(self) -> None:
         """Commit the rollout, and free its stages."""
-        self._stages[0].enter(StagePhase.DONE)
+        if self.has_phase(StagePhase.PASSED, StagePhase.DONE):  # otherwise nothing was changed
+            self._stages[0].enter(StagePhase.DONE)
         self._release()
+
+    def stage_without(self, files: RolloutFiles) -> str | None:
+        """Return the title of a stage whose values differ from the files."""
+        for stage in self._stages:
+            if any(_with_other_values(stage.differences(files.contents))):
+                return stage.title
+        return None
 
     def undo(self, unreachable: Sequence[str] = ()) -> str:
         """Undo all stages, wait for that to arrive, and free them. Return the outcome in words.

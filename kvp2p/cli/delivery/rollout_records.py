@@ -55,6 +55,11 @@ class StageRecord(MapStruct, frozen=True, kw_only=True):
     def is_incomplete(self) -> bool:
         return self.phase in (StagePhase.WRITING, StagePhase.UNDOING)
 
+    @property
+    def shared_part(self) -> StageRecord:
+        """The record without the fields in which the stages of one rollout may differ."""
+        return replace(self, owner="", phase=StagePhase.WAITING, plan="")
+
     def encode(self) -> bytes:
         """Return the JSON. It has one size in all phases, so a full quota cannot refuse an undo."""
         longest = msgspec.json.encode(replace(self, phase=max(StagePhase, key=len)))

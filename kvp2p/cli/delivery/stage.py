@@ -96,7 +96,7 @@ class Stage:
         found = self._client.find(self.id, ROLLOUT_KEY, linearizable=True)
         try:
             self.record = None if found is None else StageRecord.decode(found.value)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             message = f"{ROLLOUT_KEY} in {self.title} is not from this release: {error}"
             raise self._unusable(message) from error
         self.version = None if found is None else found.version
@@ -192,7 +192,10 @@ class Stage:
         if not (digest := self.own_record.plan):
             raise self._unusable(f"{self.title} may have the change: its {ROLLOUT_KEY} was deleted")
         saved = self.retrying(lambda: self._load_saved({digest}))
-        return msgspec.json.decode(saved[digest].read(), type=StagePlan)
+        try:
+            return msgspec.json.decode(saved[digest].read(), type=StagePlan)
+        except (ValueError, RecursionError) as error:
+            raise self._unusable(f"the saved plan of {self.title} is invalid: {error}") from error
 
     def apply(self, plan: StagePlan, values: Mapping[str, SpooledValue]) -> None:
         """Write the rest of a plan, unless a key must be left alone. `values` are by digest."""

@@ -1,6 +1,7 @@
 """A rollout is killed before each of its writes, and another process takes over."""
 
 import itertools
+import json
 import signal
 
 import pytest
@@ -68,3 +69,86 @@ def test_rollout_outlasts_the_lost_answer_of_each_write(
         if "LOSE now" not in printed:
             assert step > 10
             break
+
+
+def killed_in_second_stage(fleet: Fleet) -> tuple[str, str, list[object]]:
+    """Return both stages, which have the bad files, and the command."""
+    canary, production = fleet.namespace({"a": b"good"}), fleet.namespace({"a": b"good"})
+    command = ["rollout", fleet.source({"a": b"bad"}), "--stage", canary, "--stage", production]
+    command += ["--bake", 0, "--check"]
+    fleet.run(*command, f"test $KVP2P_STAGE = {canary} || kill -9 $PPID", status=-signal.SIGKILL)
+    assert fleet.kv.get(production, "a") == b"bad"
+    return canary, production, [*command, f"test $KVP2P_STAGE = {canary}"]
+
+
+def forge(fleet: Fleet, stage: str, **fields: object) -> None:
+    record = json.loads(fleet.kv.get(stage, ".kvp2p/rollout") or b"")
+    fleet.kv.put(stage, ".kvp2p/rollout", json.dumps(record | fields))
+
+
+@pytest.mark.parametrize("forged", ["phase", "rollout", "stages", "has_check"])
+def test_forged_record_of_the_first_stage_stops_a_takeover(fleet: Fleet, forged: str) -> None:
+    canary, production, command = killed_in_second_stage(fleet)
+    unrelated = fleet.namespace()
+    ids = [fleet.kv.namespace_id(title) for title in (canary, production, unrelated)]
+    values = {"phase": "done", "rollout": "other", "stages": ids, "has_check": False}
+    forge(fleet, canary, **{forged: values[forged]})
+    before = [fleet.keys(title) for title in (canary, production, unrelated)]
+    assert "the stages disagree" in fleet.run(*command, "--continue", status=3)
+    assert "the stages disagree" in fleet.run("rollout", "--undo", "--stage", canary, status=3)
+    assert [fleet.keys(title) for title in (canary, production, unrelated)] == before
+    fleet.run("delete", canary, "--prefix", ".kvp2p/", "--yes")
+    fleet.run("rollout", "--undo", "--stage", production)
+    assert fleet.keys(production) == {"a": b"good"}
+
+
+def test_undo_finds_a_stage_that_the_first_record_hides(fleet: Fleet) -> None:
+    canary, production, _ = killed_in_second_stage(fleet)
+    forge(fleet, canary, stages=[fleet.kv.namespace_id(canary)])
+    fleet.run("rollout", "--undo", "--stage", canary, "--stage", production, status=3)
+    printed = fleet.run("rollout", "--undo", "--stage", canary, status=9)
+    fleet.run(*printed.rpartition("run: kvp2p ")[2].split())
+    assert fleet.keys(canary) == fleet.keys(production) == {"a": b"good"}
+
+
+def test_continued_rollout_checks_a_stage_although_the_first_looks_untouched(fleet: Fleet) -> None:
+    canary, production, command = killed_in_second_stage(fleet)
+    forge(fleet, canary, phase="waiting")
+    fleet.run(*command, "--continue", status=8)
+    assert fleet.keys(production) == {"a": b"good"}
+
+
+def test_undo_finds_a_stage_although_the_first_record_is_deleted(fleet: Fleet) -> None:
+    canary, production, _ = killed_in_second_stage(fleet)
+    fleet.kv.delete(canary, ".kvp2p/rollout")
+    printed = fleet.run("rollout", "--undo", "--stage", canary, status=9)
+    assert f"--undo --stage {production}" in printed
+
+
+def test_writer_of_another_namespace_cannot_prevent_an_undo(fleet: Fleet) -> None:
+    canary, production, _ = killed_in_second_stage(fleet)
+    fleet.namespace({".kvp2p/rollout": b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}"})
+    fleet.namespace({".kvp2p/rollout": fleet.kv.get(canary, ".kvp2p/rollout") or b""})
+    fleet.run("rollout", "--undo", "--stage", canary, "--stage", production, status=9)
+    assert fleet.keys(canary) == fleet.keys(production) == {"a": b"good"}
+
+
+def test_forged_end_of_a_rollout_that_has_not_reached_a_stage_is_no_success(fleet: Fleet) -> None:
+    canary, production = fleet.namespace({"a": b"old"}), fleet.namespace({"a": b"old"})
+    command = ["rollout", fleet.source({"a": b"new"}), "--stage", canary, "--stage", production]
+    command += ["--bake", 0, "--check", "true"]
+    fleet.start(*command, dies_at="KILL:write:2").process.wait()
+    forge(fleet, canary, phase="done")
+    assert "has other files" in fleet.run(*command, "--continue", status=3)
+
+
+def test_killed_rollout_without_a_change_can_be_continued(fleet: Fleet) -> None:
+    for step in itertools.count(2):
+        first, second = fleet.namespace({"a": b"same"}), fleet.namespace({"a": b"same"})
+        command = ["rollout", fleet.source({"a": b"same"}), "--stage", first, "--stage", second]
+        command += ["--bake", 0, "--check", "true"]
+        if fleet.start(*command, dies_at=f"KILL:write:{step}").process.wait() == 0:
+            break
+        fleet.run(*command, "--continue")
+        assert fleet.keys(first) == fleet.keys(second) == {"a": b"same"}
+    assert step > 4
