@@ -49,7 +49,7 @@ def run(
         list[str] | None,
         Option(
             metavar="PATTERN",
-            help="Accept exactly these variables; * matches any text. Can be repeated.",
+            help="Accept only these variables; * matches any text. Can be repeated.",
         ),
     ] = None,
     quiet_ms: QuietMs = QUIET_MS_DEFAULT,
@@ -70,15 +70,16 @@ def run(
     The keys are added to the present environment. The program gets the signals, and its exit
     code is that of this command.
 
-    A name such as LD_PRELOAD, PATH or PYTHONPATH refuses the whole state. The program then does
-    not start, or goes on with its old variables. No list of such names is complete: if you do
-    not trust all writers, name the variables of your program with --allow.
+    Name the variables of your program with --allow. Any other key refuses the whole state: the
+    program then does not start, or goes on with its old variables. So does a name that loads
+    code, such as LD_PRELOAD or NODE_OPTIONS, unless --allow has exactly that name. Without
+    --allow, only the list of these names protects you, and no such list is complete.
 
     Exit codes before the start: 1 the keys were refused; 3 there is no node, or a large change is
     incomplete; 127 the program cannot be started.
 
     Examples:
-      kvp2p run common shop-berlin --prefix env/ -- ./server --port 8080
+      kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' -- ./server --port 8080
       kvp2p run settings --prefix env/ --allow 'APP_*' --restart -- ./server
     """
     require_unix("kvp2p run")

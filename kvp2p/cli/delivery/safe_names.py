@@ -1,8 +1,8 @@
 """Which keys may become files or environment variables.
 
 Decides: one unsafe key refuses the whole state. To skip it could show half an atomic write.
-Keeps true: a writer of keys cannot name a file outside the directory. Without `--allow`, the writer
-cannot set a variable with which common loaders, shells and interpreters run other code.
+Keeps true: a writer of keys cannot name a file outside the directory. The writer cannot set a
+variable with which common tools run other code, unless `--allow` has exactly its name.
 In and out: names in. The functions raise StateRefused.
 """
 
@@ -30,6 +30,18 @@ _UNSAFE_VARIABLES: Final = (
     "PYTHON* PIP_* UV_* GUNICORN_CMD_ARGS PERL* RUBY* GEM_* BUNDLE_* PHPRC PHP_INI_* LUA_* TCL*",
     "NODE_OPTIONS NODE_PATH NODE_REPL_* NPM_CONFIG_* BUN_* DENO_* ERL_* ELIXIR_* R_PROFILE*",
     "JAVA_* *JAVA_OPTIONS JVM_* CLASSPATH DOTNET_* CORECLR_* COMPLUS_* GODEBUG GOFLAGS",
+    "ZSH* FISH_* KSH_* AWKPATH AWKLIBPATH GUILE_* JULIA_* R_ENVIRON* R_LIBS* R_HOME YARN_* PNPM_*",
+    "COREPACK_* CONDA_* POETRY_* VIRTUAL_ENV DJANGO_SETTINGS_MODULE FLASK_APP PYTEST_* CELERY_APP",
+    "UWSGI_* UVICORN_* SPRING_APPLICATION_JSON SPRING_CONFIG_*",
+    # build tools
+    "MAKE MAKEFLAGS MAKEFILES MAKEOVERRIDES MAKESHELL GNUMAKEFLAGS MFLAGS CMAKE_* CONFIG_SHELL",
+    "CC CXX CPP LD AR AS CFLAGS CXXFLAGS CPPFLAGS LDFLAGS GCC_* COMPILER_PATH CPATH LIBRARY_PATH",
+    "VPATH GPATH TARGET_ARCH TARGET_MACH LDLIBS LOADLIBES RM OUTPUT_OPTION DESTDIR JDK_*",
+    "PKG_CONFIG* CONFIG_SITE CARGO CARGO_* RUSTC* RUSTFLAGS RUSTUP_*",
+    "GOROOT GOPATH GOPROXY GOTOOLCHAIN GOENV CGO_* MAVEN_* GRADLE_* ANT_* SBT_OPTS",
+    # tools whose settings can name a program
+    "KUBECONFIG DOCKER_* AWS_CONFIG_FILE ANSIBLE_* TF_CLI_* RSYNC_RSH RSYNC_CONNECT_PROG CURL_HOME",
+    "*WGETRC NETRC PSQLRC VIMINIT EXINIT SYSTEMD_* SUDO_* CATALINA_* ZIPOPT UNZIP MANOPT TAPE",
     # plug-ins of libraries
     "GIT_* SSH_* GTK_* GDK_* GIO_* GST_* QT_* LIBGL_* KRB5* SASL_PATH OPENSSL_*",
     # proxies, trusted certificates, and the addresses that receive secrets
@@ -64,7 +76,7 @@ def why_no_path(name: str) -> str:
 
 
 def require_variables(names: Collection[str], allowed: Sequence[str]) -> None:
-    """Check that all names may be variables. Patterns in `allowed` replace the built-in list."""
+    """Check that all names may be variables. With patterns in `allowed`, each must match one."""
     patterns = " ".join(_UNSAFE_VARIABLES).split()
     unsafe = re.compile("|".join(map(translate, patterns)), re.IGNORECASE)
     for name in names:
@@ -75,8 +87,9 @@ def require_variables(names: Collection[str], allowed: Sequence[str]) -> None:
             )
         if allowed and not any(fnmatchcase(name, pattern) for pattern in allowed):
             raise StateRefused(f"the variable {name} matches no --allow")
-        if not allowed and unsafe.match(name):
+        if unsafe.match(name) and name not in allowed:
             raise StateRefused(
                 f"the variable {name} could make the program run or trust foreign code. Delete "
-                "the key, or name all variables with --allow"
+                "the key. If you trust its writers, name all variables with --allow, and this one "
+                f"without a pattern: --allow {name}"
             )

@@ -22,7 +22,10 @@ def test_unsafe_path_refuses_the_state(name: str) -> None:
 
 @pytest.mark.parametrize(
     "name",
-    ["LD_PRELOAD", "PATH", "BASH_ENV", "NODE_OPTIONS", "https_proxy", "A=B", "1A", "", "A\n"],
+    [
+        *("LD_PRELOAD", "PATH", "BASH_ENV", "NODE_OPTIONS", "MAKEFLAGS", "CC", "https_proxy"),
+        *("A=B", "1A", "", "A\n"),
+    ],
 )
 def test_unsafe_variable_refuses_the_state(name: str) -> None:
     safe = {"PORT", "NODE_ENV", "DATA_PATH", "LDAP_URL"}
@@ -31,7 +34,10 @@ def test_unsafe_variable_refuses_the_state(name: str) -> None:
         require_variables({*safe, name}, ())
 
 
-def test_allowed_patterns_replace_the_list() -> None:
+def test_only_its_exact_name_allows_an_unsafe_variable() -> None:
     require_variables({"PATH", "APP_PORT"}, ["PATH", "APP_*"])
     with pytest.raises(StateRefused, match="PORT matches no --allow"):
         require_variables({"PORT"}, ["APP_*"])
+    for pattern in ("NODE_*", "*", "NODE_OPTION?"):
+        with pytest.raises(StateRefused, match="without a pattern"):
+            require_variables({"NODE_OPTIONS"}, [pattern])
