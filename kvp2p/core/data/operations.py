@@ -452,6 +452,16 @@ def not_applied(code: str, reason: str) -> Outcome:
     return refused(code, f"{reason}; nothing was applied")
 
 
+def without_version(message: str) -> str:
+    """Return the message of a refusal, for a caller who may not read the key.
+
+    A version has the time of its write.
+    """
+    return re.sub(
+        r" has version [0-9a-f]*$", " exists; its version needs the right to read", message
+    )
+
+
 def title_changed(title: str) -> Outcome:
     """Return the refusal of a write whose title no longer names the namespace that it did."""
     return refused(

@@ -642,7 +642,8 @@ class _Judge:
         if not 0 <= age_ms < group.key_interval_ms:
             return None
         limit = f"the limit is one write in {group.key_interval_ms} ms"
-        return not_applied("too_many_writes", f"the key was written {age_ms} ms ago; {limit}")
+        # The text has no age, because the caller may lack the right to read.
+        return not_applied("too_many_writes", f"the key was written too recently; {limit}")
 
     def _row_of(self, operation: RowOperation, version: Version, wall_ms: int) -> KeyedRow:
         namespace = SYSTEM_NAMESPACE

@@ -20,7 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.outbox_documents import OutboxPage, OutboxSummary, Queued, QueuedWrite
-from kvp2p.core.data.operations import Put
+from kvp2p.core.data.operations import Put, without_version
 from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.edges.outbox.store import FAILED, WAITING, find_entry, find_run, outbox_state
@@ -85,7 +85,7 @@ class OutboxRoutes:
                     break
                 size += entry.size + len(entry.message)
                 if state_of_entry(entry) in states and _may_see(token, entry):
-                    page.writes.append(describe_entry(write, entry))
+                    page.writes.append(_described(token, write, entry))
         return json_response(page)
 
     def _empty_page(self, txn: ReadTransaction) -> OutboxPage:
@@ -101,7 +101,7 @@ class OutboxRoutes:
             write = _write_in_path(request, txn)
             run = find_run(txn, write)
             if run is None:
-                return json_response(describe_entry(write, _entry(txn, token, write)))
+                return json_response(_described(token, write, _entry(txn, token, write)))
             if txn.epoch.has_dropped(run.version):
                 raise RequestError(
                     "version_lost",
@@ -169,14 +169,23 @@ def _write_in_path(request: Request, txn: ReadTransaction) -> WriteId:
     return WriteId(bytes.fromhex(text))
 
 
+def _allows(token: Token, permission: Permission, entry: OutboxEntry) -> bool:
+    keys = [operation.key for operation in entry.operations]
+    return bool(keys) and token.allows(
+        permission, entry.operations[0].namespace, entry.account, keys
+    )
+
+
 def _may_see(token: Token, entry: OutboxEntry) -> bool:
     if entry.token_id == token.token_id or not entry.operations:
         return True
-    keys = [operation.key for operation in entry.operations]
-    return all(
-        token.allows(permission, entry.operations[0].namespace, entry.account, keys)
-        for permission in (Permission.READ, Permission.WRITE)
-    )
+    return _allows(token, Permission.READ, entry) and _allows(token, Permission.WRITE, entry)
+
+
+def _described(token: Token, write: WriteId, entry: OutboxEntry) -> QueuedWrite:
+    if not _allows(token, Permission.READ, entry):
+        entry = structs.replace(entry, message=without_version(entry.message))
+    return describe_entry(write, entry)
 
 
 def _entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:

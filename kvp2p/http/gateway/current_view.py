@@ -16,15 +16,16 @@ from time import monotonic
 
 from msgspec import structs
 
+from kvp2p.core.data.operations import Ending, Outcome, without_version
 from kvp2p.core.data.system_rows import ALL_KEYS, Permission, Token
-from kvp2p.core.errors import StoreError
+from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.core.state.apply import current_ms_of
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
-from kvp2p.runtime.tokens.token_check import TokenChecker, require_keys
+from kvp2p.runtime.tokens.token_check import KEYS_LATER, TokenChecker, require_keys
 from kvp2p.store.reads.replica import Replica, View
 
 # Reading a member of an enum takes 0.1 µs, so frequent requests use these names.
@@ -83,6 +84,20 @@ class CurrentView:
         return self.token_checker.authorize(
             self.view or self.open(), authorization, segment, permission, keys
         )
+
+    def disclosed(self, authorization: bytes | None, segment: bytes, outcome: Outcome) -> Outcome:
+        """Return what a writer may learn of an outcome. Only a reader gets a key's old version."""
+        if outcome.ending is Ending.ACKED or outcome.version is None:
+            return outcome
+        was_open = self.view is not None
+        try:
+            self.authorize(authorization, segment, READ, KEYS_LATER)
+        except (RequestError, StoreError):
+            return structs.replace(outcome, message=without_version(outcome.message), version=None)
+        finally:
+            if not was_open:
+                self.close()
+        return outcome
 
     def require_keys(self, authorization: bytes | None, keys: Iterable[bytes]) -> None:
         """Raise RequestError unless the token of a request may use these keys or prefixes."""

@@ -80,7 +80,7 @@ class Submitter:
             ):
                 tokens = self.admit(exchange)
                 title = _title_of(exchange)
-                self.batch.puts.add(operation, partial(_end, exchange), tokens, title)
+                self.batch.puts.add(operation, partial(self._end, exchange), tokens, title)
             else:
                 self._submit(exchange, (operation,))
 
@@ -131,7 +131,7 @@ class Submitter:
         tokens = self.admit(exchange)
         # A Put in the callback would keep its value in memory until the write has ended [I9].
         created = operations[0] if isinstance(operations[0], CreateNamespace) else None
-        end = partial(_end, exchange, operation=created)
+        end = partial(self._end, exchange, operation=created)
         self.batch.puts.submit()
         named = (named_by(operations[0], _title_of(exchange)), *operations[1:])
         self.node.submit_nowait(
@@ -146,7 +146,7 @@ class Submitter:
         if exchange.response is not None or not isinstance(upload, Upload) or upload.is_submitted:
             return
         if upload.failure is not None:
-            _end(exchange, upload.failure)
+            self._end(exchange, upload.failure)
         elif exchange.error is not None:
             exchange.end(error_response_for(exchange, exchange.error))
         elif upload.is_ready:
@@ -160,7 +160,18 @@ class Submitter:
             else:
                 assert isinstance(put, Put), "only values are uploaded"
                 self.batch.puts.submit()
-                upload.submit(put, partial(_end, exchange), exchange.fields.acknowledge(), tokens)
+                upload.submit(
+                    put, partial(self._end, exchange), exchange.fields.acknowledge(), tokens
+                )
+
+    def _end(
+        self, exchange: Exchange, outcome: Outcome, operation: Operation | None = None
+    ) -> None:
+        if outcome.ending is Ending.ACKED:
+            exchange.version = outcome.version
+        else:
+            outcome = self.batch.view.disclosed(exchange.authorization, exchange.namespace, outcome)
+        exchange.end(outcome_response_for(exchange, outcome, operation))
 
     def admit(self, exchange: Exchange) -> Tokens:
         """Return a write's token in the form in which the leader checks it again.
@@ -191,9 +202,3 @@ def _checked_again(
     if operation.namespace != namespace:
         raise failure_of(title_changed(title))
     return named_by(operation, title)
-
-
-def _end(exchange: Exchange, outcome: Outcome, operation: Operation | None = None) -> None:
-    if outcome.ending is Ending.ACKED:
-        exchange.version = outcome.version
-    exchange.end(outcome_response_for(exchange, outcome, operation))

@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.operations import Condition, Operation, Put
+from kvp2p.core.data.operations import Condition, Operation, Put, without_version
 from kvp2p.core.data.row import row_version
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import (
@@ -70,6 +70,14 @@ def test_failed_condition_names_its_key_and_nothing_is_stored() -> None:
     assert (outcome.code, outcome.version) == ("precondition_failed", taken)
     assert "the key 'taken' has version" in outcome.message
     assert all_rows(log.store) == before
+
+
+def test_version_can_be_removed_from_the_message_of_a_failed_condition() -> None:
+    log = Log()
+    taken = log.put(b"taken")
+    (outcome,) = log.group((Put(SPACE, b"taken", b"", condition=Condition.ABSENT),))
+    assert taken.hex() in outcome.message
+    assert taken.hex() not in without_version(outcome.message)
 
 
 @pytest.mark.parametrize(

@@ -199,6 +199,31 @@ def test_token_sees_only_its_own_writes_and_those_that_it_may_read(shop: Queuing
 
 
 @pytest.mark.long
+def test_refusal_names_a_version_only_to_a_token_that_may_read(shop: QueuingShop) -> None:
+    member = shop.cluster.member
+    version = member.ask("PUT", "/v1/menu/taken", b"1").document["version"]
+    operations = json.dumps([{"op": "put", "key": "taken", "value": "", "if_exists": False}])
+    absent = {"If-None-Match": "*"}
+    for rights in (["write"], ["read", "write"]):
+        caller = shop.with_token(*rights)
+        told = [caller.settled(caller.queue("PUT", "/v1/menu/taken", b"", **absent))["message"]]
+        told.append(caller.till.ask("GET", "/outbox?state=rejected").body.decode())
+        for node in (Served(member.directory, caller.till.token), caller.till):
+            for method, path, body in (
+                ("PUT", "/taken", b""),
+                ("PUT", "/taken", bytes(2 * ATOMIC_BYTES_MAX)),
+                ("POST", "", operations.encode()),
+                ("POST", "?batch", operations.encode()),
+            ):
+                answer = node.ask(
+                    method, f"/v1/menu{path}", body, **(absent if path[:1] == "/" else {})
+                )
+                assert b"precondition_failed" in answer.body, answer
+                told.append(repr(answer))
+        assert [version in text for text in told] == ["read" in rights] * len(told), told
+
+
+@pytest.mark.long
 def test_revoked_token_loses_no_write_and_the_audit_log_has_it_as_a_claim(
     shop: QueuingShop,
 ) -> None:
@@ -313,7 +338,7 @@ def test_encryption_covers_earlier_and_later_queued_writes(
     assert earlier in file.read_bytes()
     command = "encrypt", "--dir", str(till.directory), "--master-key", f"file:{key}"
     done = till.command(*command)
-    assert (done.returncode, "Restart the node" in done.stderr) == (0, True), done.stderr
+    assert (done.returncode, "Restart the node" in done.stderr) == (9, True), done.stderr
     address = shop.queue("PUT", "/v1/sales/later", later)
     assert later not in file.read_bytes()
     till.stop()  # its memory has the earlier value, and LMDB may write that to the file

@@ -261,7 +261,11 @@ class _OpenBatch:
         self._send()
 
     def _fail(self, part: _Part, outcome: Outcome) -> None:
-        self._results.update(dict.fromkeys([index for index, _ in part], failure_of(outcome)))
+        exchange = self._exchange
+        error = failure_of(
+            self._view.disclosed(exchange.authorization, exchange.namespace, outcome)
+        )
+        self._results.update(dict.fromkeys([index for index, _ in part], error))
 
     def _end(self, response: bytes) -> None:
         self._open_bytes.release(self.holder, self._size)

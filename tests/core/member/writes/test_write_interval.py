@@ -37,7 +37,7 @@ def test_second_write_to_a_key_within_the_interval_is_refused() -> None:
         Ending.REFUSED,
         "too_many_writes",
     )
-    assert "999 ms ago" in a.replies[request].message
+    assert "999" not in a.replies[request].message, "a write-only token must not learn the time"
     assert code(a, Delete(SPACE, b"k")) == "too_many_writes"
     assert code(a, structs.replace(K, key=b"l"), K) == "too_many_writes"
     assert value_at(a.store, b"l", SPACE) is None, "a write applies all of its operations or none"
