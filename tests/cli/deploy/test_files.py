@@ -42,3 +42,11 @@ def test_commands_in_the_unit_the_image_and_the_alerts_exist() -> None:
     assert len(advised) > 10
     for words in [shlex.split(started)[1:], json.loads(default), *map(str.split, advised)]:
         parse(words)  # raises an error for wrong arguments
+
+
+def test_unit_for_sync_has_a_valid_command_and_the_sandbox_of_a_node() -> None:
+    node, sync = ((FOLDER / f"{name}.service").read_text() for name in ("kvp2p", "kvp2p-sync"))
+    (started,) = re.findall("ExecStart=(.+)", sync.replace("\\\n", "").partition("[Service]")[2])
+    parse(shlex.split(started)[1:])
+    assert "\nUser=kvp2p-sync\n" in sync
+    assert sync.endswith(node[node.index("ProtectSystem=") :])
