@@ -245,7 +245,7 @@ def test_members_are_listed_and_removed(kvp2p: Run, node: Node) -> None:
     result = kvp2p("member", "remove", "n2")
     assert (result.status, "use --yes" in result.err) == (2, True)
     assert node.writes() == []
-    assert kvp2p("member", "remove", "n2", "--yes").err == "Removed n2.\n"
+    assert kvp2p("member", "remove", "n2", "--yes").err.startswith("Removed n2.\n")
     assert node.writes() == [("DELETE", f"/admin/v1/members/{'2' * 32}")]
 
 
@@ -257,4 +257,6 @@ def test_member_that_reports_a_journal_is_removed_only_with_drop_journal(
     monkeypatch.setattr("kvp2p.cli.commands.cluster.ask_members", lambda _: [report])
     assert "use --drop-journal" in kvp2p("member", "remove", "n2", "--yes").err
     assert node.writes() == []
-    assert kvp2p("member", "remove", "n2", "--yes", "--drop-journal").err == "Removed n2.\n"
+    removed = kvp2p("member", "remove", "n2", "--yes", "--drop-journal").err
+    assert removed.startswith("Removed n2.\n")
+    assert "`kvp2p access`" in removed

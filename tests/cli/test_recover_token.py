@@ -18,6 +18,7 @@ from kvp2p.runtime.ipc.messages import Hello, encode_local
 from tests.runtime.audit.logs import lines_of
 from tests.shared_cluster import SharedCluster
 from tests.system.disks.nodes import Nodes, request, running_nodes
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
@@ -120,3 +121,22 @@ def test_command_explains_why_it_cannot_use_a_node(
     assert stopped.returncode == 3
     assert "does not run" in stopped.stderr
     assert "kvp2p serve --dir" in stopped.stderr
+
+
+def test_lost_token_and_lost_majority_are_recovered_as_the_guide_says(short_tmp_path: Path) -> None:
+    with running_nodes(short_tmp_path, 3) as nodes:
+        assert nodes.put("price", b"1.09").status == 200
+        wait_until(lambda: nodes.get("price", 2).body == b"1.09")
+        for lost in (1, 3):
+            nodes.stop(lost)
+        survivor, backup = nodes.directory / "n2", short_tmp_path / "n2.backup"
+        assert recover(survivor).returncode != 0
+        nodes.stop(2)
+        subprocess.run([*PROGRAM, "backup", survivor, backup], check=True)
+        survivor.rename(short_tmp_path / "n2.old")
+        subprocess.run([*PROGRAM, "restore", backup, survivor, "--lead-alone"], check=True)
+        nodes.restart(2)
+        done = recover(survivor)
+        assert done.returncode == 0, done.stderr
+        assert request("PUT", f"{nodes.urls[1]}/v1/new", done.stdout.strip()).status == 201
+        assert nodes.get("price", 2).body == b"1.09"

@@ -46,6 +46,9 @@ from kvp2p.client.status.wording import counted, listed
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
 
 LEAVING_SECONDS_MAX: Final = 5.0
+_CHECK_ACCESS: Final = (
+    "After a theft, also run `kvp2p access`: tokens and machines that a thief has added stay valid."
+)
 WIDE_COLUMNS: Final = 120  # a terminal of this width also shows the column DATA
 _EXIT_CODES: Final = {
     State.WELL: 0,
@@ -173,6 +176,9 @@ def remove_member(
 
     Move the leadership first if the member is the leader: kvp2p leader move.
 
+    Tokens and machines that a thief of the member has added stay valid. Look for them with
+    kvp2p access.
+
     Example:
       kvp2p member remove n3
     """
@@ -198,6 +204,7 @@ def remove_member(
             break  # the removal is stored, and completes when a majority is connected
         time.sleep(0.1)
     report(session, {"removed": chosen.node_id}, f"Removed {chosen.name}.")
+    say(_CHECK_ACCESS)
 
 
 def _require_empty_journal(session: Session, member: ListedMember) -> None:
@@ -414,7 +421,8 @@ def rotate_authority(
     A node that uses an added name works only for clients with the new certificate. Add all
     names at once: a member or client that misses over eight rotations is cut off.
 
-    All join tokens and URL tokens end. Edges get a new signing key by themselves.
+    All join tokens and URL tokens end. Edges get a new signing key by themselves. Tokens,
+    members and edges keep their access: kvp2p access
 
     Example:
       kvp2p cluster rotate-ca
@@ -431,6 +439,7 @@ def rotate_authority(
     if add_name:
         say("Clients with the old one reject each node that uses an added name.")
     say("Earlier join tokens no longer work. Create new ones if machines still have to join.")
+    say(_CHECK_ACCESS)
     if away:
         say(
             f"Still members, but without an answer: {listed(away)}. They get the new authority "

@@ -422,8 +422,9 @@ def _send(directory: Path, token_hash: bytes, *, is_undone: bool = False) -> Non
         raise unknown(f"{outcome.message}. Run the command again")
     if outcome.ending is Ending.REFUSED:
         advice = (
-            "Run this command on the machine of the leader, with the data directory of its node."
-            if outcome.code == "not_leader"
+            "Run this command on the machine of the leader, with the data directory of its node. "
+            'If a majority of the voters is lost for good, follow the guide "Something is lost".'
+            if outcome.code in ("not_leader", "no_leader")
             else None
         )
         raise Failure(REFUSED, outcome.code, outcome.message, advice)
