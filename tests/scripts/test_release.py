@@ -3,6 +3,8 @@
 The site and the installations take minutes. They are tried when a release is made.
 """
 
+import json
+import re
 import shutil
 import subprocess
 import tarfile
@@ -18,6 +20,7 @@ from scripts.programs.release.building import (
     Build,
     build_npm_package,
     build_python_packages,
+    build_sbom,
     build_twice,
 )
 from scripts.programs.release.versions import agreed_version, npm_version, require_own_version
@@ -25,6 +28,7 @@ from scripts.programs.release.versions import agreed_version, npm_version, requi
 WITH_VERSION = ("kvp2p/client/js/package.json", "kvp2p/cli/deploy/kubernetes.yaml", "CHANGELOG.md")
 FILES = (
     *WITH_VERSION,
+    "requirements.txt",
     *("kvp2p/__init__.py", "kvp2p/version.py", "pyproject.toml", "README.md", "LICENSE"),
     *("kvp2p/client/js/kvp2p.js", "kvp2p/client/js/kvp2p.d.ts"),
 )
@@ -88,3 +92,15 @@ def test_packages_have_the_same_bytes_and_only_what_is_committed(
     with tarfile.open(build.output / f"kvp2p-{npm_version(__version__)}.tgz") as package:
         files = {name.removeprefix("package/") for name in package.getnames()}
     assert files == {"LICENSE", "kvp2p.d.ts", "kvp2p.js", "package.json"}
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_sbom_names_the_release_and_each_pinned_library(tree: Path, tmp_path: Path) -> None:
+    build = build_twice("HEAD", tmp_path, [build_sbom], tree)
+    sbom = json.loads((build.output / f"kvp2p-{__version__}.cdx.json").read_text())
+    product = sbom["metadata"]["component"]
+    assert (sbom["bomFormat"], product["version"]) == ("CycloneDX", __version__)
+    pins = re.findall(r"(?m)^([\w.-]+)\S*==(\S+)", (build.output / "requirements.txt").read_text())
+    assert "trio" in dict(pins)
+    assert {(part["name"], part["version"]) for part in sbom["components"]} == set(pins)

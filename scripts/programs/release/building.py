@@ -2,7 +2,7 @@
 
 Keeps true: the bytes depend only on the commit and on the tools. They do not depend on the working
 tree, the directory, the time, the time zone, the umask or the order of Python's sets. flit and the
-generator of the site are pinned. npm, and the zlib of Python, are those of the machine.
+generators of the site and the SBOM are pinned. npm, and the zlib of Python, are the machine's.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from scripts.programs import ROOT
 from scripts.programs.cluster.state_file import CannotError
 from scripts.programs.release.programs import run
 from scripts.programs.release.versions import agreed_version
-from scripts.programs.third_party.installing import CLIENTS
+from scripts.programs.third_party.installing import CLIENTS, CYCLONEDX, installed
 
 CHECKSUMS_FILE: Final = "SHA256SUMS"
 # Two builds differ in these: the umask, the time zone, and the seed of Python's hashes.
@@ -53,6 +53,20 @@ def build_python_packages(build: Build) -> None:
     build.run("tar", "-xf", build.output / f"{name}.tar.gz", cwd=build.tree.parent)
     build.run(
         sys.executable, "-P", "-c", flit % "wheel", build.output, cwd=build.tree.parent / name
+    )
+
+
+def build_sbom(build: Build) -> None:
+    """Add the pinned libraries, as requirements and as a software bill of materials (CycloneDX)."""
+    shutil.copyfile(build.tree / "requirements.txt", build.output / "requirements.txt")
+    # The generator reads only a version that is written in this file.
+    project = build.tree.parent / "pyproject.toml"
+    text = (build.tree / "pyproject.toml").read_text()
+    project.write_text(text.replace('dynamic = ["version"]', f'version = "{build.version}"'))
+    build.run(
+        *(installed(CYCLONEDX) / "bin/python", "-m", "cyclonedx_py", "requirements"),
+        *("requirements.txt", "--pyproject", project, "--output-reproducible"),
+        *("--output-file", build.output / f"kvp2p-{build.version}.cdx.json"),
     )
 
 
@@ -88,7 +102,7 @@ def build_site(build: Build) -> None:
 
 
 Builder = Callable[[Build], None]
-BUILDERS: Final = (build_python_packages, build_npm_package, build_site)
+BUILDERS: Final = (build_python_packages, build_sbom, build_npm_package, build_site)
 
 
 def build_twice(
