@@ -84,6 +84,17 @@ def test_setting_that_has_changed_since_the_last_start_does_not_count(run: Run) 
     assert not Path("ran").exists()
 
 
+def test_own_node_may_link_its_store_but_not_change_that_link_afterwards(run: Run) -> None:
+    link = Path("own/store")
+    link.rename("disk")
+    link.symlink_to("../disk")
+    own_directory.mark_as_own(Path("own"))  # as each start does
+    assert run("backup", "own", "own.backup").status == 0
+    link.unlink()
+    link.symlink_to(shutil.copytree("disk", Path("other").absolute()))
+    assert "own/store is a symbolic link" in run("backup", "own", "other.backup").err
+
+
 def test_directory_is_foreign_after_a_boot(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("boot").write_text("another boot")
     monkeypatch.setattr(own_directory, "_BOOT_ID", Path("boot"))

@@ -1,5 +1,6 @@
 """A rollout is killed before each of its writes, and another process takes over."""
 
+import hashlib
 import itertools
 import json
 import signal
@@ -123,6 +124,16 @@ def test_undo_finds_a_stage_although_the_first_record_is_deleted(fleet: Fleet) -
     fleet.kv.delete(canary, ".kvp2p/rollout")
     printed = fleet.run("rollout", "--undo", "--stage", canary, status=9)
     assert f"--undo --stage {production}" in printed
+
+
+def test_invalid_plan_of_the_last_stage_does_not_keep_the_first_from_its_undo(fleet: Fleet) -> None:
+    canary, production, _ = killed_in_second_stage(fleet)
+    digest = hashlib.sha256(b"[").hexdigest()
+    fleet.kv.put(production, f".kvp2p/saved/{digest}", b"[")
+    forge(fleet, production, plan=digest)
+    printed = fleet.run("rollout", "--undo", "--stage", canary, status=9)
+    assert f"the saved plan of {production} is invalid" in printed
+    assert fleet.kv.get(canary, "a") == b"good"
 
 
 def test_writer_of_another_namespace_cannot_prevent_an_undo(fleet: Fleet) -> None:

@@ -191,6 +191,16 @@ def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> 
         assert get(edge, "menu/picture") == (value, "MISS")
         wait_until(lambda: get(edge, "menu/picture") == (value, "HIT"))
         assert stolen(edge) == [None]
+
+        # New keys reach the running edge, and a program that has opened its store before.
+        (old_file,) = (edge.directory / "cache").iterdir()
+        with Replica(edge.directory) as replica:
+            assert replica.get("menu", "picture") == value
+            assert edge.command(*encrypt).returncode == 0
+            wait_until(lambda: not old_file.exists())
+            assert replica.get("menu", "picture") == value
+        wait_until(lambda: get(edge, "menu/picture") == (value, "HIT"))
+        assert stolen(edge) == [None]
         edge.stop()
         with Replica(edge.directory) as replica:
             assert replica.get("menu", "picture") == value
