@@ -1,17 +1,17 @@
-"""Tells a node of this machine from a foreign data directory, such as the disk of a returned till.
+"""Distinguishes a node of this machine from a foreign data directory, such as a returned till's.
 
 Decides: whether a command follows the setting `master_key` and the symbolic links of a directory
 that it only examines.
 Keeps true
-* For a foreign directory, a command runs no program, and follows no link and no path of a key.
+* For a foreign directory, a command ignores the setting `master_key`, and refuses links.
 * The content of a disk alone cannot make a directory count as this machine's own.
 In and out: `init`, `restore`, `encrypt` and `serve` call `mark_as_own`. `backup`, `scrub`,
 `compact` and `outbox export` work within `examining`.
 
 A directory is *own* if its owner runs a node in it, or if it has a valid mark. The mark has two
 lines: an HMAC of the targets of the links, and one of the setting. Their key is the kernel's random
-boot id, so a mark ends with the next boot. The owner of the files would prove nothing: on a mounted
-disk, its author has chosen the owner.
+boot id, so a mark ends with the next boot. The owner of the files would prove nothing: an attacker
+who prepares a disk can choose any owner.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MARK_FILE: Final = "own"
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _LOCK_FILE: Final = "lock"
 _STORE: Final = "store"
-# An own directory may keep these on another disk. The order is that from the outside to the inside.
+# An own directory may keep these on another disk. A folder is listed before its files.
 _MOVABLE: Final = ("kvp2p.toml", _STORE, f"{_STORE}/{DATA_FILE}")
 _WRITTEN: Final = (f"{_STORE}/{READERS_FILE}", f"{_STORE}/{DAMAGE_FILE}")  # even by a reader
 _MARK_BYTES_MAX: Final = 256
@@ -53,7 +53,7 @@ def mark_as_own(directory: Path) -> None:
 
 @contextmanager
 def examining(directory: Path, master_key: str | None = None) -> Iterator[None]:
-    """Within the block, a foreign directory cannot name its master key.
+    """Within the block, ignore the setting `master_key` of a foreign directory.
 
     `master_key` is the caller's own value for that setting. Raises MasterKeyError if there is no
     such key, and StoreAccessError for a link or a special file that a command must not open.

@@ -1,6 +1,6 @@
 """Finds and claims the stages of an unfinished rollout, for `--continue` and `--undo`.
 
-Each writer of a stage can forge its record. So no record is believed about another stage.
+Each writer of a stage can forge its record. So a record decides only about its own stage.
 Keeps true:
 * A stage's own record decides whether it belongs to the rollout, and what happens to it.
 * If the records of two stages disagree, no stage changes.
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 class UndoScope(NamedTuple):
     """The `stages` that an undo must change, in their order.
 
-    `unreachable` are the ids of stages that are deleted or hidden.
+    `unreachable` are the ids of stages that are deleted, or in which the token has no right.
     """
 
     record: StageRecord
@@ -72,7 +72,7 @@ def find_hidden_stage(
 ) -> Failure | None:
     """Return a failure if another namespace has the record of a rollout with these stages.
 
-    Call this only after an undo. The writer of any namespace could otherwise prevent or delay it.
+    Call this last. The writer of any namespace could otherwise prevent or delay an undo.
     """
     ids = {stage.id for stage in stages}
     for namespace in client.namespaces(linearizable=True):
