@@ -166,10 +166,22 @@ def exiting_on_signals() -> Iterator[None]:
         for signal_number in ENDING_SIGNALS
         if signal.getsignal(signal_number) is signal.SIG_DFL
     ]
+    status = 0
+
+    def end(number: int, _frame: object) -> None:
+        nonlocal status
+        status = 128 + number
+        try:  # trio must cancel its tasks first; an exception from here would abandon them
+            sys.modules["trio"].lowlevel.current_trio_token().run_sync_soon(sys.exit)
+        except (KeyError, AttributeError, RuntimeError):  # trio does not run
+            sys.exit(status)
+
     for signal_number in deadly:
-        signal.signal(signal_number, lambda number, _: sys.exit(128 + number))
+        signal.signal(signal_number, end)
     try:
         yield
     finally:
         for signal_number in deadly:
             signal.signal(signal_number, signal.SIG_DFL)
+        if status:
+            sys.exit(status)  # in place of the error of trio

@@ -91,9 +91,10 @@ class JoinRefusal(ArrayStruct, frozen=True, tag=9, forbid_unknown_fields=False):
 
 
 class JoinLater(ArrayStruct, frozen=True, tag=11, forbid_unknown_fields=False):
-    """The member cannot admit the machine now."""
+    """The member cannot admit the machine now. Releases before 0.3.0 omit `is_token_unused`."""
 
     reason: _Reason
+    is_token_unused: bool = False  # by this request; False if its write may be stored
 
 
 JoinMessage = (

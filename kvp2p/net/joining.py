@@ -15,8 +15,8 @@ Decides: the text of a join token, and the order of these messages (`join_messag
 Keeps true:
 * No attacker on the network can pose as the cluster. The new machine sends the secret only after it
   has checked the fingerprint in the token.
-* An edge repeats its request while the member is busy or the answer is lost. That uses its token
-  only once: see `server/node/admissions.py`.
+* A new machine tries again until its `JoinWait` ends. An edge also repeats a request that may have
+  used the token, and a member does not: see `server/node/admissions.py`.
 * The member answers nothing else to a machine without a certificate.
 In and out: a token and a public key in; a `Welcome` or a ConfigError out.
 """
@@ -31,6 +31,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
@@ -79,12 +80,13 @@ _LATER_FORMAT: Final = re.compile(rf"\b{_SECRET_MARK}(\d{{1,3}})\.", re.ASCII)
 _EDGE_MARK: Final = "edge"
 # The member answers when the leader has confirmed the write, or after its deadline of 5 s.
 JOIN_SECONDS: Final = 15.0
-EDGE_JOIN_SECONDS: Final = 120.0  # for all attempts of an edge, while hundreds join at once; guess
-_UNANSWERED_SECONDS: Final = 30.0  # it gives up earlier if no attempt reaches a member; guess
+WAIT_SECONDS: Final = 30  # for a member that is still starting; guess
+_BUSY_SECONDS: Final = 120  # for an edge, while hundreds join at once; guess
 _PAUSE_SECONDS_MAX: Final = 2.0  # between attempts; guess
 _ONLY_JOIN: Final = "a machine without a certificate can only join"
 _CLOSING_SECONDS: Final = 1.0  # how long a member waits for the end of the connection; guess
 _T = TypeVar("_T")
+_Ask = Callable[[Transport], Awaitable[_T]]
 
 
 class JoinToken(NamedTuple):
@@ -117,12 +119,25 @@ class JoinedEdge(NamedTuple):
     replaced_outbox: OutboxReport = OutboxReport()
 
 
-class _UnreachableError(LinkClosed):
-    """Nothing listens at the address, or there is no way to it."""
+@dataclass(slots=True)
+class JoinWait:
+    """How long one join tries. No attempt begins after `timeout_s`, so 0 tries once.
+
+    None means WAIT_SECONDS, and more for an edge whose cluster is busy. `report` gets a line when a
+    wait begins. The join sets `may_be_admitted`, which stays valid after an interruption.
+    """
+
+    timeout_s: float | None = None
+    report: Callable[[str], None] = lambda _line: None
+    may_be_admitted: bool = False
 
 
 class _LaterError(LinkClosed):
     """The member cannot admit a machine now."""
+
+
+class _UnusedError(_LaterError):
+    """The same, and this request has certainly not used the token."""
 
 
 def fingerprint_of(certificate: str) -> bytes:
@@ -156,65 +171,86 @@ def parse_join_token(given: str) -> JoinToken:
     return JoinToken(address, fingerprint, secret, is_for_edges)
 
 
-def join_cluster(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
+def join_cluster(token: JoinToken, node: NodeId, public_key: bytes, wait: JoinWait) -> Welcome:
     """Join the cluster of a token. Raises ConfigError if that is not possible."""
-    return trio.run(_join, token, node, public_key)
+    return trio.run(_join, token, node, public_key, wait)
 
 
-def join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> JoinedEdge:
+def join_as_edge(
+    token: JoinToken, edge: EdgeRequest, via: str | None, wait: JoinWait
+) -> JoinedEdge:
     """Join as an edge, directly or through the tunnel of the edge at `via` (HOST:PORT).
 
     Raises ConfigError if that is not possible.
     """
-    return trio.run(_join_as_edge, token, edge, via)
+    return trio.run(_join_as_edge, token, edge, via, wait)
 
 
-async def _join(token: JoinToken, node: NodeId, public_key: bytes) -> Welcome:
-    asked = trio.Event()
-    try:
-        return await _attempt(token, None, asked, partial(_ask_as_member, token, node, public_key))
-    except (LinkClosed, RemoteProtocolError) as error:
-        advice = "if the token was used already, create a new one"
-        raise _failure(token.address, error, asked, advice) from error
+async def _join(
+    token: JoinToken, node: NodeId, public_key: bytes, wait: JoinWait | None = None
+) -> Welcome:
+    ask = partial(_ask_as_member, token, node, public_key)
+    return await _retry(token, None, wait or JoinWait(), ask, is_edge=False)
 
 
-async def _join_as_edge(token: JoinToken, edge: EdgeRequest, via: str | None = None) -> JoinedEdge:
-    asked = trio.Event()
-    began = trio.current_time()
-    seconds = 0.0  # a wrong address fails at once
-    while True:
-        try:
-            return await _attempt(token, via, asked, partial(_ask_as_edge, token, edge))
-        except (LinkClosed, RemoteProtocolError) as error:
-            if isinstance(error, _LaterError):
-                seconds = EDGE_JOIN_SECONDS
-            elif not isinstance(error, _UnreachableError | RemoteProtocolError):
-                seconds = max(seconds, _UNANSWERED_SECONDS)
-            if trio.current_time() >= began + seconds:
-                advice = "if the name is then taken, add --replace"
-                raise _failure(via or token.address, error, asked, advice) from error
-        await trio.sleep(random.uniform(0, _PAUSE_SECONDS_MAX))
+async def _join_as_edge(
+    token: JoinToken, edge: EdgeRequest, via: str | None = None, wait: JoinWait | None = None
+) -> JoinedEdge:
+    ask = partial(_ask_as_edge, token, edge)
+    return await _retry(token, via, wait or JoinWait(), ask, is_edge=True)
 
 
-def _failure(address: str, error: Exception, asked: trio.Event, advice: str) -> ConfigError:
-    """Return the error of a join without a result. `advice` is for a request that was sent."""
-    problem = f"cannot join through {address}: {error}"
-    if asked.is_set():
-        return JoinIncomplete(f"{problem}. Try again; {advice}")
-    return JoinRefused(f"{problem}. The token was not used. Check the address, then try again")
-
-
-async def _attempt(
-    token: JoinToken, via: str | None, asked: trio.Event, ask: Callable[[Transport], Awaitable[_T]]
+async def _retry(
+    token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[_T], *, is_edge: bool
 ) -> _T:
+    """Repeat `_attempt` while that is safe and `wait` allows it. Raises ConfigError."""
+    began, reported = trio.current_time(), None
+    seconds = WAIT_SECONDS if wait.timeout_s is None else wait.timeout_s
+    while True:
+        was_unknown = wait.may_be_admitted
+        try:
+            return await _attempt(token, via, wait, ask)
+        except (LinkClosed, RemoteProtocolError) as error:
+            if isinstance(error, _UnusedError):
+                wait.may_be_admitted = was_unknown
+            if isinstance(error, _LaterError) and is_edge and wait.timeout_s is None:
+                seconds = _BUSY_SECONDS
+            problem = f"cannot join through {via or token.address}: {error}"
+            waited = trio.current_time() - began
+            may_repeat = isinstance(error, LinkClosed) and (is_edge or not wait.may_be_admitted)
+            if waited >= seconds or not may_repeat:
+                problem += f". Waited {waited:.0f} s"
+                if wait.may_be_admitted:
+                    raise JoinIncomplete(f"{problem}. {next_step(is_edge=is_edge)}") from error
+                advice = "Check the address and that the member runs, then try again"
+                raise JoinRefused(f"{problem}. The token was not used. {advice}") from error
+        if reported != seconds:
+            reported = seconds
+            wait.report(f"{problem}. Waiting up to {seconds:.0f} s.")
+        await trio.sleep(min(random.uniform(0, _PAUSE_SECONDS_MAX), seconds - waited))
+
+
+def next_step(*, is_edge: bool) -> str:
+    """Return what to do after a join with an unknown outcome."""
+    if is_edge:
+        return "Try again; if the name is then taken, add --replace"
+    return "Try again; if the token was used already, create a new one"
+
+
+async def _attempt(token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[_T]) -> _T:
     """Connect, and converse. Raises LinkClosed, RemoteProtocolError or ConfigError."""
+
+    async def ask_with_new_limit(transport: Transport) -> _T:
+        limit.relative_deadline = JOIN_SECONDS  # a starting member may have used most of it
+        return await ask(transport)
+
     result: _T | Exception = LinkClosed(f"no answer within {JOIN_SECONDS:.0f} s")
-    with trio.move_on_after(JOIN_SECONDS):
+    with trio.move_on_after(JOIN_SECONDS) as limit:
         async with trio.open_nursery() as nursery:
             try:
                 transport = await _connect(nursery, token, via)
                 try:
-                    result = await _converse(transport, token, asked, ask)
+                    result = await _converse(transport, token, wait, ask_with_new_limit)
                 finally:
                     await transport.close()
             except (LinkClosed, RemoteProtocolError, ConfigError) as error:
@@ -234,20 +270,13 @@ async def _connect(nursery: trio.Nursery, token: JoinToken, via: str | None = No
         )
     except RelayBusy as error:
         raise _LaterError(str(error)) from error
-    except LinkClosed as error:
-        raise _UnreachableError(str(error)) from error
     return await upgrade_client(nursery, await secure_outgoing(plain, joining_context()), address)
 
 
-async def _converse(
-    transport: Transport,
-    token: JoinToken,
-    asked: trio.Event,
-    ask: Callable[[Transport], Awaitable[_T]],
-) -> _T:
-    """Check the other end. Then set `asked`, and let `ask` send the request with the secret."""
+async def _converse(transport: Transport, token: JoinToken, wait: JoinWait, ask: _Ask[_T]) -> _T:
+    """Check the other end. Then let `ask` send the request with the secret."""
     await _check_authority(transport, token)
-    asked.set()
+    wait.may_be_admitted = True
     return await ask(transport)
 
 
@@ -314,7 +343,7 @@ def _answer(data: bytes, expected: type[_T]) -> _T:
         if expected is AuthorityAnswer:  # a relay could have sent it
             raise JoinRefused(f"the other end has not proved who it is, and says {printable!r}")
         if isinstance(answer, JoinLater):
-            raise _LaterError(printable)
+            raise (_UnusedError if answer.is_token_unused else _LaterError)(printable)
         raise JoinRefused(f"the cluster refuses: {printable}")
     if not isinstance(answer, expected):
         raise RemoteProtocolError("the answer has an unknown form; use the same release of kvp2p")
@@ -345,8 +374,11 @@ async def serve_joining(
         try:
             welcome = await admit(remote)
         except RequestError as error:
-            kind = JoinLater if error.code == "unavailable" else JoinRefusal
-            await _send(transport, kind(error.message[:REASON_CHARS_MAX]))
+            reason = error.message[:REASON_CHARS_MAX]
+            if error.code in {"unavailable", "outcome_unknown"}:
+                await _send(transport, JoinLater(reason, error.code == "unavailable"))
+            else:
+                await _send(transport, JoinRefusal(reason))
         else:
             await _send(transport, welcome)
         with suppress(LinkClosed), trio.move_on_after(_CLOSING_SECONDS):

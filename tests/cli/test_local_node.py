@@ -1,5 +1,6 @@
 """`kvp2p init`, `serve` and `config`: what they create, print and refuse."""
 
+import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -8,10 +9,12 @@ from unittest.mock import patch
 
 import pytest
 
+from kvp2p.cli.commands import local_node
 from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.errors import JoinIncomplete, StoreFull
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId
 from kvp2p.net.joining import JoinedEdge, JoinToken
+from kvp2p.runtime import own_address
 from kvp2p.server.offline import data_directory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
@@ -86,9 +89,9 @@ def test_join_that_cannot_reach_the_cluster_exits_with_3(
     kvp2p: Run, tmp_path: Path, is_for_edges: bool, arguments: list[str], port: int
 ) -> None:
     token = JoinToken("127.0.0.1:1", bytes(32), bytes(32), is_for_edges).text
-    result = kvp2p("init", "--dir", str(tmp_path / "n2"), "--join", token, *arguments)
-    assert result.status == 3
-    assert f"127.0.0.1:{port}: connection refused. The token was not used" in result.err
+    result = kvp2p("init", "-d", str(tmp_path / "n2"), "--join", token, "--timeout=0", *arguments)
+    assert (result.status, "Waiting" in result.err) == (3, False)
+    assert re.search(f":{port}: connection refused. Waited .* The token was not used", result.err)
     assert not (tmp_path / "n2").exists()
 
 
@@ -103,12 +106,17 @@ def test_join_without_an_answer_exits_with_4(kvp2p: Run, tmp_path: Path) -> None
 @pytest.mark.parametrize(
     "interrupt", [KeyboardInterrupt(), BaseExceptionGroup("of trio", [KeyboardInterrupt()])]
 )
-def test_interrupted_join_exits_with_4(
-    kvp2p: Run, tmp_path: Path, interrupt: BaseException
+@pytest.mark.parametrize(("is_sent", "status"), [(True, 4), (False, 130)])
+def test_interrupted_join_has_an_unknown_outcome_only_after_its_request(
+    kvp2p: Run, tmp_path: Path, interrupt: BaseException, is_sent: bool, status: int
 ) -> None:
-    with patch.object(data_directory, "join_as_edge", side_effect=interrupt):
+    def join(*arguments: Any) -> None:
+        arguments[-1].may_be_admitted = is_sent
+        raise interrupt
+
+    with patch.object(data_directory, "join_as_edge", join):
         result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
-    assert (result.status, "add --replace" in result.err) == (4, True)
+    assert (result.status, "add --replace" in result.err) == (status, is_sent)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -117,7 +125,7 @@ def test_sigterm_during_a_join_leaves_no_directory(kvp2p: Run, tmp_path: Path) -
         assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
         signal.raise_signal(signal.SIGTERM)
 
-    with patch.object(data_directory, "join_as_edge", terminate):
+    with patch.object(local_node, "say", terminate):  # when the wait begins
         result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
     assert (result.status, list(tmp_path.iterdir())) == (128 + signal.SIGTERM, [])
 
@@ -144,6 +152,18 @@ def test_admitted_edge_keeps_its_directory_if_the_result_cannot_be_printed(
         result = kvp2p("init", "--dir", str(tmp_path / "till"), "--join", EDGE_TOKEN)
     assert (result.status, result.err) == (5, f"{DONE}{FULL}\n")
     assert (tmp_path / "till" / "kvp2p.toml").exists()
+
+
+def test_node_finds_its_address_after_the_join(kvp2p: Run, tmp_path: Path) -> None:
+    """Before it, the name of a starting member may not resolve."""
+    with (
+        patch.object(data_directory, "join_as_edge", return_value=JOINED_EDGE) as join,
+        patch.object(own_address, "_address_towards", lambda _: f"10.0.0.{join.call_count}"),
+    ):
+        assert kvp2p("init", "--dir", str(tmp_path), "--join", EDGE_TOKEN).status == 0
+    with LmdbStore.open(tmp_path / "store") as store, store.read() as txn:
+        assert txn.credentials is not None
+        assert "10.0.0.1" in txn.credentials.names
 
 
 def test_address_is_refused_as_a_join_token(kvp2p: Run, tmp_path: Path) -> None:

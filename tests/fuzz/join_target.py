@@ -46,6 +46,7 @@ from kvp2p.net.join_messages import (
 )
 from kvp2p.net.joining import (
     JoinToken,
+    JoinWait,
     _ask_as_edge,
     _ask_as_member,
     _converse,
@@ -222,13 +223,13 @@ async def _ask(messages: Sequence[bytes]) -> None:
 
 async def _join_through(transport: ScriptedTransport, *, is_edge: bool) -> None:
     token = JoinToken("127.0.0.1:1", fingerprint_of(_own().authority), _SECRET)
-    link, asked = cast("Transport", transport), trio.Event()
+    link, wait = cast("Transport", transport), JoinWait()
     with suppress(ConfigError, LinkClosed, RemoteProtocolError):
         if is_edge:
-            await _converse(link, token, asked, partial(_ask_as_edge, token, _EDGE))
+            await _converse(link, token, wait, partial(_ask_as_edge, token, _EDGE))
         else:
-            await _converse(link, token, asked, partial(_ask_as_member, token, _NODE, b"key"))
-    assert asked.is_set() == any(_SECRET in message for message in transport.sent)
+            await _converse(link, token, wait, partial(_ask_as_member, token, _NODE, b"key"))
+    assert wait.may_be_admitted == any(_SECRET in message for message in transport.sent)
 
 
 def _with_lengths(side: int, *messages: bytes) -> bytes:

@@ -5,9 +5,11 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from kvp2p.core.data.admission import Authority
 from kvp2p.core.data.edges import Address, Enrolment, Succession
@@ -27,6 +29,7 @@ from kvp2p.net.join_messages import (
 )
 from kvp2p.net.joining import (
     JoinToken,
+    JoinWait,
     _answer,
     _connect,
     _join,
@@ -60,7 +63,7 @@ class Security:
         self.cluster_version = CLUSTER_VERSIONS.newest
         self.admitted: dict[NodeId, bytes] = {}
         self.edges: list[EdgeRequest] = []
-        self.failures: list[Exception] = []  # of the next requests of edges
+        self.failures: list[Exception] = []  # of the next requests
         self.asked = 0
         self.takes_seconds = 0.0
         self.refusal = "the join token was used already"
@@ -76,6 +79,8 @@ class Security:
     async def admit(self, secret: bytes, node: NodeId, public_key: bytes, remote: str) -> Welcome:
         await trio.sleep(self.takes_seconds)
         self.asked += 1
+        if self.failures:
+            raise self.failures.pop(0)
         if secret != SECRET or self.admitted:
             raise RequestError("bad_request", self.refusal)
         self.admitted[node] = public_key
@@ -109,6 +114,11 @@ async def member(
         nursery.cancel_scope.cancel()
 
 
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joining, "_PAUSE_SECONDS_MAX", 0.01)
+
+
 async def test_new_node_learns_what_it_needs_and_a_token_works_once() -> None:
     security = Security()
     async with member(security) as token:
@@ -118,10 +128,7 @@ async def test_new_node_learns_what_it_needs_and_a_token_works_once() -> None:
             await _join(token, node_id("c"), b"key of c")
 
 
-async def test_edge_asks_again_while_the_member_is_busy_or_the_answer_is_lost(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(joining, "_PAUSE_SECONDS_MAX", 0.01)
+async def test_edge_asks_again_while_the_member_is_busy_or_the_answer_is_lost() -> None:
     security = Security()
     security.failures = [LinkClosed("lost"), RequestError("unavailable", "busy")]
     async with member(security) as token:
@@ -132,15 +139,31 @@ async def test_edge_asks_again_while_the_member_is_busy_or_the_answer_is_lost(
             await _join_as_edge(token, EDGE)
 
 
-async def test_join_whose_answer_is_lost_has_an_unknown_outcome(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(joining, "_UNANSWERED_SECONDS", 0)
+@pytest.mark.parametrize("failure", [LinkClosed("lost"), RequestError("outcome_unknown", "late")])
+async def test_member_does_not_repeat_a_request_with_an_unknown_outcome(failure: Exception) -> None:
     security = Security()
-    security.failures = [LinkClosed("lost")]
+    security.failures = [failure] * 2
     async with member(security) as token:
+        with pytest.raises(JoinIncomplete, match="used already, create a new one"):
+            await _join(token, node_id("b"), b"key")
         with pytest.raises(JoinIncomplete, match="then taken, add --replace"):
-            await _join_as_edge(token, EDGE)
+            await _join_as_edge(token, EDGE, None, JoinWait(0))
+
+
+async def test_new_member_waits_for_a_member_that_is_still_starting() -> None:
+    security, lines = Security(), list[str]()
+    security.failures = [RequestError("unavailable", "no leader")]
+    failures = [LinkClosed("unknown host"), LinkClosed("reset")]
+
+    async def connect(nursery: trio.Nursery, token: JoinToken, _via: None) -> object:
+        if failures:
+            raise failures.pop(0)
+        return await _connect(nursery, token)
+
+    async with member(security) as token:
+        with patch.object(joining, "_connect", connect):
+            assert await _join(token, node_id("b"), b"key", JoinWait(None, lines.append)) == WELCOME
+    assert lines == [f"cannot join through {token.address}: unknown host. Waiting up to 30 s."]
 
 
 async def test_edge_joins_through_a_relay_when_it_cannot_reach_the_address_of_its_token() -> None:
@@ -156,7 +179,7 @@ async def test_edge_joins_through_a_relay_when_it_cannot_reach_the_address_of_it
         via = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         unreachable = token._replace(address="127.0.0.1:1")
         with pytest.raises(ConfigError, match="connection refused"):
-            await _join_as_edge(unreachable, EDGE)
+            await _join_as_edge(unreachable, EDGE, None, JoinWait(0))
         assert (await _join_as_edge(unreachable, EDGE, via)).enrolment == ENROLMENT
         # A relay can lead to another cluster, but that gets no secret.
         with pytest.raises(JoinRefused, match="Nothing was sent"):
@@ -233,13 +256,14 @@ async def test_edge_of_a_much_later_release_learns_both_protocols() -> None:
     assert security.asked == 0
 
 
-async def test_address_without_a_cluster_is_reported() -> None:
-    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    port = listeners[0].socket.getsockname()[1]
-    await listeners[0].aclose()
-    token = JoinToken(f"127.0.0.1:{port}", bytes(32), SECRET)
-    with pytest.raises(JoinRefused, match=f"join through 127.0.0.1:{port}: connection refused"):
-        await _join(token, node_id("b"), b"key")
+def test_join_without_an_answer_ends_after_its_wait_and_has_not_used_the_token() -> None:
+    async def hang(*_: object) -> None:
+        await trio.sleep_forever()
+
+    token, clock = JoinToken("n1:1", bytes(32), SECRET), MockClock(autojump_threshold=0)
+    error = r"n1:1: no answer .* Waited 30 s\. The token was not used"
+    with patch.object(joining, "_connect", hang), pytest.raises(JoinRefused, match=error):
+        trio.run(_join, token, node_id("b"), b"key", clock=clock)
 
 
 def test_token_survives_as_text() -> None:

@@ -13,7 +13,6 @@ import shlex
 import shutil
 import socket
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -112,6 +111,16 @@ def init(
             help="For an edge that reaches no member: the mesh port of an edge that does.",
         ),
     ] = None,
+    timeout: Annotated[
+        int | None,
+        Option(
+            metavar="SECONDS",
+            help="With --join: how long to wait for a member that is still starting. 0 tries once. "
+            "[default: 30; for an edge of a busy cluster: 120]",
+            min=0,
+            max=86_400,
+        ),
+    ] = None,
     cached_namespace: Annotated[
         list[str] | None,
         Option(
@@ -134,10 +143,10 @@ def init(
 ) -> None:
     """Create the data directory of a node.
 
-    Without --join, the node is the first one of a new cluster. With --join, the cluster must run.
-    Then the node listens at the address from which it reaches the cluster, unless you set --host.
-    It finds this address at each start, and follows when it changes. The join token decides whether
-    the node is a member or an edge, and the site of an edge.
+    Without --join, the node is the first one of a new cluster. With --join, the command waits up to
+    30 s for the member in the token. The node listens at the address from which it reaches the
+    cluster, unless you set --host. It finds this address at each start, and follows when it
+    changes. The join token decides whether the node is a member or an edge, and an edge's site.
 
     The name of an edge must be unique in its cluster. With --replace, the edge that has the name
     is removed in the same write, and gets no further data. If it has reported queued writes, the
@@ -148,7 +157,7 @@ def init(
       kvp2p init --dir ./n2 --join TOKEN
       kvp2p init --dir ./till-1 --join TOKEN --replace
     """
-    from kvp2p.net.joining import parse_join_token
+    from kvp2p.net.joining import JoinWait, next_step, parse_join_token
     from kvp2p.runtime.config import CONFIG_FILE, load_config
     from kvp2p.runtime.own_address import with_address
     from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
@@ -170,15 +179,25 @@ def init(
     if not is_edge and (replace or via is not None or cached_namespace):
         flags = "--cached-namespace needs" if cached_namespace else "--replace and --via need"
         usage(f"{flags} a token from `kvp2p join-token create --site SITE`")
-    with exiting_on_signals():
-        if join is None:
-            created = create_cluster(directory, name, settings)
-        elif is_edge:
-            with _unknown_if_interrupted("if the name is then taken, add --replace"):
-                created = create_edge(directory, name, join, settings, replaces=replace, via=via)
-        else:
-            with _unknown_if_interrupted("if the token was used already, create a new one"):
-                created = create_member(directory, name, join, settings)
+    wait = JoinWait(timeout, say)
+    try:
+        with exiting_on_signals():
+            if join is None:
+                created = create_cluster(directory, name, settings)
+            elif is_edge:
+                created = create_edge(
+                    directory, name, join, settings, replaces=replace, via=via, wait=wait
+                )
+            else:
+                created = create_member(directory, name, join, settings, wait=wait)
+    except (KeyboardInterrupt, BaseExceptionGroup) as error:  # trio may raise it in a group
+        if isinstance(error, BaseExceptionGroup) and not error.subgroup(KeyboardInterrupt):
+            raise
+        if not wait.may_be_admitted:
+            raise KeyboardInterrupt from None
+        message = "interrupted; the cluster may have admitted this machine"
+        advice = f"{next_step(is_edge=is_edge)}."
+        raise Failure(UNKNOWN, "outcome_unknown", message, advice) from None
     left = created.replaced_outbox
     if left and (left.waiting or left.failed):
         say(outbox_warning(f"the old {name}", OutboxSummary(**structs.asdict(left))))
@@ -213,18 +232,6 @@ def init(
     if created.missing_names:
         say(f"{advice_on_missing(created.missing_names)}.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
-
-
-@contextlib.contextmanager
-def _unknown_if_interrupted(advice: str) -> Iterator[None]:
-    """Turn Ctrl-C during a join into a failure with an unknown outcome."""
-    try:
-        yield
-        return
-    except* KeyboardInterrupt:  # trio raises it in a group
-        pass
-    message = "interrupted; the cluster may have admitted this machine"
-    raise Failure(UNKNOWN, "outcome_unknown", message, f"Try again; {advice}.")
 
 
 def serve(

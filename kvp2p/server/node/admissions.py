@@ -211,7 +211,8 @@ class Admissions:
         self._warnings.warn("join_refused", outcome.code, node=subject, remote=remote)
         if outcome.code in _FINAL_CODES:
             raise RequestError(outcome.code, outcome.message)
-        raise RequestError("unavailable", outcome.message)
+        is_unknown = outcome.ending is Ending.UNKNOWN  # then a member must not ask again
+        raise RequestError("outcome_unknown" if is_unknown else "unavailable", outcome.message)
 
     async def _use_token(
         self,

@@ -24,7 +24,7 @@ import shutil
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -48,7 +48,7 @@ from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.store_port import Identity
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.join_messages import Welcome
-from kvp2p.net.joining import JoinToken, join_as_edge, join_cluster, parse_join_token
+from kvp2p.net.joining import JoinToken, JoinWait, join_as_edge, join_cluster, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.members.handshake import KEY_BYTES
 from kvp2p.net.tls.authority import (
@@ -135,7 +135,7 @@ def create_cluster(
     """
     cluster = ClusterId(secrets.token_bytes(ID_BYTES))
     key = secrets.token_bytes(KEY_BYTES)
-    config, _ = checked_settings(directory.absolute(), name, settings or {})
+    config = with_address(checked_settings(directory.absolute(), name, settings or {})[0])
     names = (*more_names, *(own for own in config.names if not is_covered(own, more_names)))
     authority = encode_authority(create_authority(cluster, key, time.time(), names=names))
     known = Welcome(cluster, AccountId(secrets.token_bytes(ID_BYTES)), key, authority)
@@ -147,17 +147,19 @@ def create_member(
     name: str,
     join_token: str,
     settings: Mapping[str, object] | None = None,
+    *,
+    wait: JoinWait | None = None,
 ) -> Created:
     """Create a new member of a cluster, with the text of a join token.
 
-    The cluster must run. By default, the node listens at the address from which it reaches the
-    cluster. Raises ConfigError like `create_cluster`, and if the cluster does not admit the node.
+    By default, the node listens at the address from which it reaches the cluster. Raises
+    ConfigError like `create_cluster`, and if the cluster does not admit the node within `wait`.
     That error is JoinIncomplete if the cluster may have admitted it.
     """
     token = parse_join_token(join_token)
     given = {key: value for key, value in (settings or {}).items() if value is not None}
     defaults = {"host": AUTO, "join": [f"wss://{token.address}"]}
-    return _create(directory, name, {**defaults, **given}, token)
+    return _create(directory, name, {**defaults, **given}, token, wait)
 
 
 def create_edge(
@@ -168,6 +170,7 @@ def create_edge(
     *,
     replaces: bool = False,
     via: str | None = None,
+    wait: JoinWait | None = None,
 ) -> Created:
     """Create an edge, as `create_member` does for a member. `NewEdge` has the options."""
     token = parse_join_token(join_token)
@@ -178,7 +181,7 @@ def create_edge(
         raise ConfigError(message) from error
     given = {key: value for key, value in (settings or {}).items() if value is not None}
     defaults = {"host": AUTO, "join": [url], "gateways": 1}
-    return _create(directory, name, {**defaults, **given}, NewEdge(token, replaces, via))
+    return _create(directory, name, {**defaults, **given}, NewEdge(token, replaces, via), wait)
 
 
 def make_token() -> str:
@@ -197,11 +200,13 @@ def _require_name(name: str) -> None:
         )
 
 
-def _join_as_edge(name: str, edge: NewEdge) -> tuple[Welcome, Enrolment, OutboxReport]:
+def _join_as_edge(
+    name: str, edge: NewEdge, wait: JoinWait
+) -> tuple[Welcome, Enrolment, OutboxReport]:
     """Join, and return the edge's own key in place of the cluster's key and authority."""
     key = secrets.token_bytes(KEY_BYTES)
     request = EdgeRequest(name, PrivateKey(key).public_key, edge.replaces)
-    cluster, account, enrolment, outbox = join_as_edge(edge.token, request, edge.via)
+    cluster, account, enrolment, outbox = join_as_edge(edge.token, request, edge.via, wait)
     relays = () if edge.via is None else (f"wss://{edge.via}",)
     own = Enrolment(enrolment.key, enrolment.members, relays, unknown=enrolment.unknown)
     return Welcome(cluster, account, key, b""), own, outbox
@@ -219,7 +224,7 @@ def checked_settings(
     document: dict[str, object] = {}
     for key, value in given.items():
         put_setting(document, key, value, f"node {name}")
-    return with_address(build_config(directory, document, f"node {name}")), given
+    return build_config(directory, document, f"node {name}"), given
 
 
 def _create(
@@ -227,8 +232,9 @@ def _create(
     name: str,
     settings: Mapping[str, object],
     cluster: NewCluster | JoinToken | NewEdge,
+    wait: JoinWait | None = None,
 ) -> Created:
-    directory = directory.absolute()
+    directory, wait = directory.absolute(), wait or JoinWait()
     config, given = checked_settings(directory, name, settings)
     node = NodeId(secrets.token_bytes(ID_BYTES))
     private_key = create_private_key()
@@ -239,11 +245,13 @@ def _create(
             master = None if config.master_key is None else read_master_key(config.master_key, new)
             # Join after all checks, because that uses the token.
             if isinstance(cluster, NewEdge):
-                joined, enrolment, replaced_outbox = _join_as_edge(name, cluster)
+                joined, enrolment, replaced_outbox = _join_as_edge(name, cluster, wait)
             elif isinstance(cluster, JoinToken):
-                joined = join_cluster(cluster, node, public_key_of(private_key))
+                joined = join_cluster(cluster, node, public_key_of(private_key), wait)
             else:
                 joined = cluster.joined
+            # Not earlier: "auto" needs the member's host name, which may not have resolved then.
+            config = with_address(replace(config, directory=new))
             credentials, trusted = _issue(
                 joined, node, private_key, config.names, is_edge=enrolment is not None
             )

@@ -44,6 +44,7 @@ from kvp2p.core.state.store_port import Identity
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
 from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
 from kvp2p.runtime.objects.object_store import sealed_archive_key
+from kvp2p.runtime.own_address import with_address
 from kvp2p.server.offline import data_directory
 from kvp2p.server.offline.restored_cluster import found_restored_cluster
 from kvp2p.store.encryption.master_key import MasterKey, read_master_key
@@ -111,6 +112,7 @@ def restore_archive(
     directory = directory.absolute()
     config, given = data_directory.checked_settings(directory, name, settings)
     data_directory.require_unused(directory)
+    config = with_address(config)
     master = None if config.master_key is None else read_master_key(config.master_key, directory)
     place = directory.with_name(f".{directory.name}.restoring")
     with _unfinished(place, at_ms, master) as workplace:

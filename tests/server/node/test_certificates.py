@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -260,3 +261,13 @@ async def test_join_token_with_a_critical_field_admits_nobody(first: Created) ->
         certificates._admissions._submit = read_index
         with pytest.raises(RequestError, match=r"the join token .*'only_from'.*upgrade"):
             await certificates.admit(bytes(32), OTHER, OTHER_KEY, "10.0.0.1:5")
+
+
+async def test_join_whose_write_may_be_stored_is_not_called_unavailable(first: Created) -> None:
+    """A new member repeats its request after `unavailable`."""
+    with opened(first) as certificates:
+        for ending, code in ((Ending.REFUSED, "unavailable"), (Ending.UNKNOWN, "outcome_unknown")):
+            certificates._admissions._submit = AsyncMock(return_value=Outcome(ending, "no_leader"))
+            with pytest.raises(RequestError) as caught:
+                await certificates.admit(bytes(32), OTHER, OTHER_KEY, "10.0.0.1:5")
+            assert caught.value.code == code
