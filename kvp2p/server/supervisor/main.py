@@ -26,6 +26,7 @@ from kvp2p.runtime.config import (
     API_SOCKET_FILE,
     AUTO,
     BUCKET_SOCKET_FILE,
+    CONFIG_FILE,
     LOCK_FILE,
     PIDS_FILE,
     STORE_DIRECTORY,
@@ -57,7 +58,7 @@ CHILD_MODULES = {
 
 
 def serve(config: NodeConfig) -> int:
-    """Run a node in the foreground. Return 0 after a drain, 3 if a child ended with EXIT_FATAL.
+    """Run a node in the foreground. Return 0 after a drain, 3 if it cannot run any longer.
 
     Before it starts anything, it may raise StoreLocked (another node uses the directory),
     StoreError (the directory is not writable), ConfigError (a port is in use), StoreFormatError (no
@@ -117,7 +118,8 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
         else:
             specs = child_specs(config, stack, follows_address=follows_address)
         running_release.pin()  # after the imports of an edge, whose sources it need not keep
-        supervisor = Supervisor(specs, Path(PIDS_FILE))
+        # These paths are relative, so they stay valid if the directory is renamed.
+        supervisor = Supervisor(specs, Path(PIDS_FILE), (CONFIG_FILE, STORE_DIRECTORY))
         status = supervisor.run()
     return None if supervisor.must_start_again else status
 

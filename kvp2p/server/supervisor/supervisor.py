@@ -9,6 +9,7 @@ Keeps true:
   this status for *refused*.
 * The node also ends in this way when a child fails STARTS_MAX times before the node was ever ready.
   Failures of the disk do not count. A fork that fails is a failure of the child.
+* It also ends in this way when its directory is deleted.
 * Draining first ends the other children, so that no new requests reach the node
   process. Then it ends the node process. Children that still run after STOP_SECONDS are killed.
 * A second SIGTERM kills all children immediately. Exception: within 0.5 s of the first one it is
@@ -66,6 +67,7 @@ STARTS_MAX = 5  # guess; the delays between them add up to 1.5 s
 SECOND_SIGNAL_SECONDS = 0.5
 # How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
 REAP_SECONDS = 2.0
+CHECK_SECONDS = 1.0  # between two checks whether the directory was deleted; guess
 EXIT_REFUSED = 3
 # A restart cannot solve these errors, so they lead to EXIT_FATAL.
 FATAL = (ConfigError, StoreFormatError, StoreBeyondRepair, MasterKeyError)
@@ -87,13 +89,17 @@ class Supervisor:
     """Runs child processes until a signal stops the node, or a child ends with EXIT_FATAL.
 
     `run` may be called once. When a child ends with EXIT_MOVED, it ends the others too. Then
-    `must_start_again` is True, unless a signal has asked the node to stop meanwhile.
+    `must_start_again` is True, unless a signal has asked the node to stop meanwhile. When all
+    `own_files` are missing, the directory counts as deleted.
     """
 
-    def __init__(self, specs: Sequence[ChildSpec], pids_file: Path) -> None:
+    def __init__(
+        self, specs: Sequence[ChildSpec], pids_file: Path, own_files: Sequence[str] = ()
+    ) -> None:
         self.must_start_again = False
         self._children = [_Child(spec) for spec in specs]
         self._pids_file = pids_file
+        self._own_files = own_files
         self._log = log_output.get_logger("kvp2p.supervisor")
         self._parent_reader, self._parent_writer = os.pipe()
         self._wake_reader, self._wake_writer = os.pipe()
@@ -127,6 +133,7 @@ class Supervisor:
                 self._advance_drain()
                 if not self._is_over():  # after a failed fork, there may be no child to wait for
                     self._wait()
+                self._stop_if_deleted()
                 self._reap()
         finally:
             self._signal(self._children, signal.SIGKILL)
@@ -207,12 +214,8 @@ class Supervisor:
                 self._stop_at + STOP_SECONDS + REAP_SECONDS,
             ]
         now = time.monotonic()
-        timeout_ms = min(
-            (max(0, at - now) for at in wake_at if self._stop_at is None or at > now), default=None
-        )
-        for descriptor, _ in self._poll.poll(
-            None if timeout_ms is None else timeout_ms * 1_000 + 1
-        ):
+        waits = [max(0, at - now) for at in wake_at if self._stop_at is None or at > now]
+        for descriptor, _ in self._poll.poll(min([CHECK_SECONDS, *waits]) * 1_000 + 1):
             if descriptor == self._wake_reader:
                 self._read_signals()
             elif descriptor in self._unneeded:
@@ -319,6 +322,16 @@ class Supervisor:
 
     # --- ending
 
+    def _stop_if_deleted(self) -> None:
+        if self._stop_at is None and self._own_files and all(map(_is_missing, self._own_files)):
+            self._log.error(
+                "directory_deleted",
+                check=f"{' and '.join(self._own_files)} are gone, so this node ends; "
+                "create a new one with `kvp2p init`, or restore a backup",
+            )
+            self._exit_status = EXIT_REFUSED
+            self._begin_stop(time.monotonic())
+
     def _advance_drain(self) -> None:
         if self._stop_at is None or self._is_killed:
             return
@@ -365,6 +378,15 @@ class Supervisor:
         except OSError as error:
             # The file is for information only. A full disk must not end a node that serves reads.
             self._log.warning("pids_not_written", reason=str(error))
+
+
+def _is_missing(path: str) -> bool:
+    """Return whether a file is certainly missing. The error of a failing disk does not count."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
 
 
 def _failed_starts_advice() -> str:

@@ -1,20 +1,25 @@
 """How `serve` starts and stops, and which directories it refuses before it starts a process."""
 
+import errno
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from kvp2p.server.offline.data_directory import create_cluster
+from kvp2p.server.offline import data_directory
+from kvp2p.server.offline.data_directory import create_cluster, create_edge
 from kvp2p.server.supervisor.startup_checks import lock_directory
-from kvp2p.server.supervisor.supervisor import STARTS_MAX
+from kvp2p.server.supervisor.supervisor import STARTS_MAX, _is_missing
 from kvp2p.store.file_locks import lock_data_file, try_lock_out_others
 from scripts.programs.cluster.ports import choose_ports
-from tests.waiting import wait_until
+from tests.cli.test_local_node import EDGE_TOKEN, JOINED_EDGE
+from tests.waiting import WAIT_S, wait_until
 
 
 def serve(directory: Path) -> tuple[int, str]:
@@ -136,3 +141,29 @@ def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_pa
         finally:
             node.terminate()
     assert node.returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_edge", [False, True])
+def test_node_whose_directory_is_deleted_ends(short_tmp_path: Path, is_edge: bool) -> None:
+    directory, log = short_tmp_path / "d", short_tmp_path / "log"
+    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+    if is_edge:
+        with patch.object(data_directory, "join_as_edge", return_value=JOINED_EDGE):
+            create_edge(directory, "till", EDGE_TOKEN, ports)
+    else:
+        create_cluster(directory, "n1", ports)
+    command = [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)]
+    with log.open("w") as output, subprocess.Popen(command, stderr=output) as node:
+        try:
+            wait_until(lambda: "all_children_ready" in log.read_text())
+            shutil.rmtree(directory, ignore_errors=True)  # the node may add a file meanwhile
+            assert node.wait(WAIT_S) == 3
+        finally:
+            node.kill()
+    assert log.read_text().count("directory_deleted") == 1
+
+
+def test_file_on_a_failing_disk_is_not_missing() -> None:
+    with patch.object(os, "lstat", side_effect=OSError(errno.EIO, "the disk has failed")):
+        assert not _is_missing("store")
