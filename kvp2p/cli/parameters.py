@@ -45,7 +45,6 @@ class Option:
         min: int | None = None,  # noqa: A002
         max: int | None = None,  # noqa: A002
         envvar: str | None = None,
-        hidden: bool = False,
     ) -> None:
         self.names = names
         self.help = help
@@ -53,7 +52,6 @@ class Option:
         self.parser = parser
         self.bounds = min, max
         self.envvar = envvar
-        self.hidden = hidden
 
 
 class DescribedArgument(click.Argument):
@@ -101,7 +99,6 @@ def _parameter_of(parameter: inspect.Parameter) -> click.Parameter:
         envvar=mark.envvar,
         show_envvar=True,
         show_default=kind is not bool and settings.get("default") not in (None, ""),
-        hidden=mark.hidden,
         **settings,
     )
 

@@ -64,6 +64,7 @@ AUTO: Final = "auto"  # a value of `host`; `own_address.py` finds the address
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 PLAIN_HTTP: Final = ("loopback", "always", "never")
 LOG_FORMATS: Final = ("console", "json")
+NOT_SETTINGS: Final = ("directory", "clock_offset_ms")  # fields that kvp2p.toml cannot set
 _PORTS: Final = ("data_port", "mesh_port")
 GATEWAYS_MAX: Final = 64  # a guess: one gateway for each core of a large machine
 MAP_BYTES_MIN: Final = 2 * STORE_RESERVE_BYTES  # only deletes may use the reserve
@@ -197,9 +198,7 @@ def parse_namespace_port(text: str) -> NamespacePort:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """All settings of a node. `directory` is not a setting: it is the absolute path of the data
-    directory.
-    """
+    """All settings of a node, and NOT_SETTINGS. `directory` is the absolute data directory."""
 
     directory: Path
     #: The address at which the node listens. "auto" is the one from which this machine reaches
@@ -231,8 +230,8 @@ class NodeConfig:
     master_key: str | None = None
     #: `/readyz` fails while the node lags by more. Without it, a ready node stays ready.
     ready_lag_ms_max: int | None = None
-    #: For tests: shifts the wall clock of the node process. With any number, even 0, tests can
-    #: change the shift while the node runs.
+    # Only `python -m kvp2p.server.supervisor --clock-offset-ms` sets this, to shift the wall clock
+    # of the node process. With any number, even 0, tests can change the shift while the node runs.
     clock_offset_ms: int | None = None
     store: StoreSettings = field(default_factory=StoreSettings)
     mesh: MeshSettings = field(default_factory=MeshSettings)
@@ -376,13 +375,17 @@ def load_config(path: Path, overrides: Mapping[str, object] | None = None) -> No
         raise ConfigError(f"{path} cannot be read: {error}") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path} is not valid TOML: {error}. Texts need quotes") from error
-    given = {name: value for name, value in (overrides or {}).items() if value is not None}
+    given: dict[str, Any] = {
+        name: value for name, value in (overrides or {}).items() if value is not None
+    }
+    offset_ms = given.pop("clock_offset_ms", None)
     for name, value in given.items():
         put_setting(document, name, value, str(path))
     source = str(path)
     if given:
         source += " with " + ", ".join(f"--{name.replace('_', '-')}" for name in given)
-    return build_config(path.parent, document, source)
+    config = build_config(path.parent, document, source)
+    return dataclasses.replace(config, clock_offset_ms=offset_ms)
 
 
 def put_setting(document: dict[str, Any], name: str, value: object, source: str) -> None:
@@ -405,7 +408,7 @@ def build_config(directory: Path, settings: Mapping[str, Any], source: str) -> N
             for name, layer in _SECTIONS.items()
             if name in values
         }
-        top = _checked(NodeConfig, values, "", hidden={"directory", *_SECTIONS})
+        top = _checked(NodeConfig, values, "", hidden={*NOT_SETTINGS, *_SECTIONS})
         return NodeConfig(directory=directory, **top, **sections)
     except ConfigError as error:
         raise ConfigError(f"{source}: {error}") from error
@@ -414,7 +417,7 @@ def build_config(directory: Path, settings: Mapping[str, Any], source: str) -> N
 def dump(config: NodeConfig) -> str:
     """Return the effective configuration as TOML. `load_config` reads it back unchanged."""
     lines = [f"# Effective configuration of {config.directory}"]
-    lines += _dump_fields(config, hidden={"directory", *_SECTIONS})
+    lines += _dump_fields(config, hidden={*NOT_SETTINGS, *_SECTIONS})
     for name in _SECTIONS:
         lines += ["", f"[{name}]", *_dump_fields(getattr(config, name), hidden=set())]
     return "\n".join(lines) + "\n"

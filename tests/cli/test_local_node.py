@@ -215,16 +215,10 @@ def test_init_stores_the_ports_that_a_container_maps(kvp2p: Run, tmp_path: Path)
     assert kvp2p("config", "--dir", directory, "--json").document.items() >= ports.items()
 
 
-def test_clock_offset_option_is_hidden_but_checked(kvp2p: Run, tmp_path: Path) -> None:
-    assert b"clock" not in kvp2p("serve", "--help").out
-    directory = str(tmp_path / "n1")
-    kvp2p("init", "--dir", directory, "--name", "n1")
-    result = kvp2p("serve", "--dir", directory, "--clock-offset-ms", "-99999999999")
-    assert result.status == 2
-    assert (
-        "with --clock-offset-ms: clock_offset_ms must be from -31622400000 to 31622400000"
-        in result.err
-    )
+def test_serve_and_config_offer_no_clock_offset(kvp2p: Run, tmp_path: Path) -> None:
+    kvp2p("init", "--dir", str(tmp_path), "--name", "n1")
+    assert b"clock_offset" not in kvp2p("config", "--dir", str(tmp_path)).out
+    assert "No such option" in kvp2p("serve", "--dir", str(tmp_path), "--clock-offset-ms=0").err
 
 
 def test_serve_and_config_of_a_missing_directory_recommend_init(kvp2p: Run, tmp_path: Path) -> None:

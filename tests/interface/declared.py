@@ -18,14 +18,13 @@ from kvp2p.http.api.metrics import METRIC_HELP
 from kvp2p.http.api.openapi.document import openapi_json
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime.audit import audit_log
-from kvp2p.runtime.config import NodeConfig
+from kvp2p.runtime.config import NOT_SETTINGS, NodeConfig
 from scripts.programs import ROOT
 from tests.cli.command_tree import all_commands
 from tests.documents.tables.metrics_table import alert_rules
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import Schema, SchemaReader
 
-_NOT_SETTINGS: Final = ("directory", "clock_offset_ms")  # the second one is for tests
 _NO_LIMIT: Final = 1 << 64
 # The errors that the commands and the clients make themselves.
 _OWN_CODE: Final = r'(?:Failure\(\s*[\w.]+,|(?:refused|Unavailable|Failed|KvError)\()\s*"([a-z_]+)"'
@@ -45,7 +44,7 @@ def commands() -> Facts:
         for number, argument in enumerate(arguments, 1):
             facts.add(subject, f"argument {number}", **_properties_of(argument))
         for option in command.params:
-            if isinstance(option, click.Option) and not option.hidden:
+            if isinstance(option, click.Option):
                 for name in (*option.opts, *option.secondary_opts):
                     facts.add(subject, name, **_properties_of(option))
     for name in _found_in(r'"(KVP2P_[A-Z_]+)"', "cli/**/*.py", "client/**/*.py"):
@@ -131,7 +130,7 @@ def settings() -> Facts:
     for prefix, section in sections.items():
         for each in dataclasses.fields(section):
             default = getattr(section, each.name)
-            if each.name not in _NOT_SETTINGS and not dataclasses.is_dataclass(default):
+            if each.name not in NOT_SETTINGS and not dataclasses.is_dataclass(default):
                 kinds = str(each.type).split(" | ")
                 limits = _limits_of(section, each.name, is_number="int" in kinds)
                 facts.add(prefix + each.name, accepts=kinds, default=json.dumps(default), **limits)

@@ -124,13 +124,6 @@ def test_directory_is_the_folder_of_the_file(
         ),
         ("ready_lag_ms_max = 0", ": ready_lag_ms_max must be from 1 to 3600000, not 0"),
         (
-            f"clock_offset_ms = -{CLOCK_OFFSET_MS_MAX + 1}",
-            (
-                f": clock_offset_ms must be from -{CLOCK_OFFSET_MS_MAX} to {CLOCK_OFFSET_MS_MAX}, "
-                f"not -{CLOCK_OFFSET_MS_MAX + 1}"
-            ),
-        ),
-        (
             "[store]\nmap_bytes = 4096",
             f": [store] map_bytes must be from {1 << 26} to {1 << 46}, not 4096",
         ),
@@ -180,6 +173,13 @@ def test_invalid_or_missing_toml_file_is_rejected(tmp_path: Path) -> None:
         load_config(tmp_path / "nowhere" / "kvp2p.toml")
 
 
+def test_clock_offset_is_a_checked_flag_but_no_setting(tmp_path: Path) -> None:
+    assert "unknown setting 'clock_offset_ms'" in refusal(tmp_path, "clock_offset_ms = 0")
+    assert load_config(write(tmp_path, ""), {"clock_offset_ms": 0}).clock_offset_ms == 0
+    with pytest.raises(ConfigError, match="clock_offset_ms must be from"):
+        load_config(write(tmp_path, ""), {"clock_offset_ms": CLOCK_OFFSET_MS_MAX + 1})
+
+
 def test_printed_configuration_reads_back_to_the_same(tmp_path: Path) -> None:
     config = NodeConfig(
         directory=tmp_path,
@@ -188,7 +188,6 @@ def test_printed_configuration_reads_back_to_the_same(tmp_path: Path) -> None:
         join=("ws://a:1", "ws://[::1]:2"),
         bind_namespaces=('1=ä"\\\x7f😀',),
         ready_lag_ms_max=5,
-        clock_offset_ms=-5,
         store=StoreSettings(map_bytes=1 << 30),
         http=HttpSettings(idle_timeout_ms=1_500),
     )

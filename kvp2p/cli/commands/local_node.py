@@ -64,10 +64,6 @@ BindNamespace = Annotated[
 ]
 LogLevel = Annotated[str | None, Option(help="debug, info, warning or error. [default: info]")]
 LogFormat = Annotated[str | None, Option(help="console or json. [default: console]")]
-# --help does not show this option, because only tests need a wrong clock.
-ClockOffset = Annotated[
-    int | None, Option(hidden=True, help="For tests: shift the clock of the node process.")
-]
 MasterKey = Annotated[
     str | None,
     Option(
@@ -246,7 +242,6 @@ def serve(
     bind_namespace: BindNamespace = None,
     log_level: LogLevel = None,
     log_format: LogFormat = None,
-    clock_offset_ms: ClockOffset = None,
 ) -> None:
     """Run a node in the foreground until SIGTERM or Ctrl-C. Options override kvp2p.toml.
 
@@ -271,7 +266,6 @@ def serve(
         "bind_namespaces": bind_namespace and list(map(_absolute, bind_namespace)),
         "log_level": log_level,
         "log_format": log_format,
-        "clock_offset_ms": clock_offset_ms,
     }
     config = load_config(directory / CONFIG_FILE, overrides)
     if is_edge(config, peeks=True):

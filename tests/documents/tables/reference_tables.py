@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvp2p.http.error_statuses import ERROR_STATUSES
-from kvp2p.runtime.config import NodeConfig
+from kvp2p.runtime.config import NOT_SETTINGS, NodeConfig
 from tests.documents.document_tables import put_between, table_head, table_row
 
 # The first word of this table that is a word of a setting's name gives its unit.
@@ -38,7 +38,7 @@ def _settings(section: object) -> Iterator[str]:
     yield from table_head("setting", "default", "unit", "meaning")
     for name in (field.name for field in dataclasses.fields(section)):
         default = getattr(section, name)
-        if name == "directory" or dataclasses.is_dataclass(default):
+        if name in NOT_SETTINGS or dataclasses.is_dataclass(default):
             continue
         if not meanings.get(name):
             raise ValueError(f"the setting {name} needs a comment that begins with #:")

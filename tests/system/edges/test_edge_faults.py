@@ -8,7 +8,9 @@ import secrets
 import ssl
 import urllib.request
 from collections.abc import Iterator
+from functools import partialmethod
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -53,7 +55,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         encrypt_node(edge.directory)  # the running edge had the value in its memory
         assert b"must not show" not in (edge.directory / "store" / "data.mdb").read_bytes()
 
-        edge.start(clock_offset_ms=20 * DAY_MS, by_command=True)
+        edge.start(by_command=True)
         edge.wait_until_ready()
         assert edge.ask("GET", "/v1/menu/tea").body == b"a value that the disk must not show"
         assert edge.ask("GET", "/readyz?for=writes").status == 503
@@ -61,6 +63,9 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         assert (pids["api"], pids["publisher"]) == (None, None), "no request has needed them"
         running = (pids["supervisor"], pids["node"], *pids["gateways"])
         assert sum(map(proportional_anonymous_mb, running)) <= 70
+        edge.stop()
+        edge.start(clock_offset_ms=20 * DAY_MS)
+        edge.wait_until_ready()
         assert 20 * DAY_MS <= edge.status()["lag_ms"] < 20 * DAY_MS + 600_000
         wait_until(lambda: lag_header(edge) >= 20 * 86_400)
         assert lag_header(edge, "/console/") >= 20 * 86_400, "also from the api process"
@@ -103,7 +108,8 @@ def test_till_that_was_off_catches_up_after_its_shop_has_restarted_offline(tmp_p
 def test_edge_whose_clock_is_a_year_off_goes_by_the_clock_of_the_cluster(
     cluster: EdgeCluster, days: int
 ) -> None:
-    edge = cluster.add_edge(f"till{days}", {"clock_offset_ms": days * DAY_MS}, is_writable=True)
+    with patch.object(Served, "start", partialmethod(Served.start, days * DAY_MS)):
+        edge = cluster.add_edge(f"till{days}", is_writable=True)
     assert edge.ask("GET", "/v1/menu/early").status == 200, "it has not expired"
     assert edge.ask("PUT", "/v1/menu/clock", b"x", KV_Expires_In="60").status == 200
     assert edge.ask("GET", "/v1/menu/clock").status == 200
