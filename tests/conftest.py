@@ -2,7 +2,7 @@
 
 An `async def test_...` needs no mark: it runs in `trio.run` with a deadline of 60 s.
 `@pytest.mark.deadline_s(120)` sets another deadline. Fixtures: `short_tmp_path`, `disk_shim`.
-A test gets ports from `choose_ports` (scripts/programs/cluster/ports.py).
+A test gets ports from `choose_ports` (kvp2p/testing/ports.py).
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ STALL_FREE = (
     "tests/scripts/test_outcome_client.py",
     "tests/scripts/test_pipelining.py",
     "tests/http/gateway/",
-    "tests/system/cluster/test_fault_proxy.py",
+    "tests/testing/test_fault_proxy.py",
 )
 ABOUT_STALLS = "tests/http/gateway/test_pauses.py"
 RANDOM = "tests/core/member/garbage_collection/test_purge_model.py"

@@ -47,7 +47,7 @@ class OwnSessions:
     """A plugin that lets each test process lead its own session.
 
     Linux may share the processor equally between sessions ("autogroup" in sched(7)), and each node
-    of `scripts/cluster` has one. In one shared session, all test processes and their children would
+    of a local cluster has one. In one shared session, all test processes and their children would
     together get as much time as one such node.
 
     Of the signals for the whole run, only Ctrl-C is passed on. If another one ends the run, execnet

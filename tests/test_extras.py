@@ -57,7 +57,7 @@ def test_documents_name_exactly_the_commands_that_need_the_server() -> None:
     page = (ROOT / "kvp2p/docs/guides/use/installation.md").read_text()
     sentence = page.partition("These commands need `server`:")[2].partition(", and `export`")[0]
     assert set(re.findall("`(.+?)`", sentence)) == {
-        " ".join(words)
+        "local" if words[0] == "local" else " ".join(words)
         for words, command in all_commands()
         if isinstance(command, _Command) and command._listed.needs_server
     }

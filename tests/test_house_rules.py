@@ -27,7 +27,7 @@ WATCHDOG_SECONDS = PYTEST_OPTIONS["ini_options"]["faulthandler_timeout"]
 LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
 # A package of kvp2p imports only those before it.
-PACKAGES = ("core", "store", "net", "client", "runtime", "http", "server", "cli")
+PACKAGES = ("core", "store", "net", "client", "runtime", "http", "server", "testing", "cli")
 TOP_MODULES = ("__init__.py", "__main__.py", "extras.py", "replica.py", "version.py")
 _OTHER_MACHINES = ("core.edges", "core.archive", "core.bucket")
 # Inside a package: the folders that a folder must not import.

@@ -1,5 +1,6 @@
 """A wheel with and without its extras, in new environments outside the clone."""
 
+import os
 import re
 import shutil
 import sys
@@ -9,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
-from scripts.programs.cluster.ports import choose_ports
-from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
+from kvp2p.testing.ports import choose_ports
+from tests.documents.test_documents import DOCS, ROOT, code_blocks, run_shell, shell_environment
 from tests.system.cluster.rig import running_cluster
 from tests.test_house_rules import project_files
 
@@ -114,9 +115,8 @@ def pip_install(arguments: str, folder: Path) -> None:
 
 def install_pinned(requirement: str, folder: Path, options: str = "") -> None:
     """Install what the wheel requires, not all of requirements.txt, but in its versions."""
-    pins = re.findall(
-        r"^([\w-]+)(?:\[\w+\])?(==\S+)", (ROOT / "requirements.txt").read_text(), re.MULTILINE
-    )
+    pinned = "".join((ROOT / f"requirements{kind}.txt").read_text() for kind in ("", "-dev"))
+    pins = re.findall(r"^([\w-]+)(?:\[\w+\])?(==\S+)", pinned, re.MULTILINE)
     (folder / "pins.txt").write_text("\n".join(map("".join, pins)))
     pip_install(f"{options} --constraint pins.txt '{requirement}'", folder)
 
@@ -134,13 +134,38 @@ def test_wheel_has_all_files_of_the_package_and_no_others(wheel: Path) -> None:
     assert {str(path_of(name).relative_to(ROOT)) for name in FILES} <= names
 
 
+@pytest.fixture(scope="module")
+def server_path(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Return a PATH with the extra `server`, and with pytest."""
+    folder = tmp_path_factory.mktemp("server")
+    install_pinned(f"{wheel}[server]", folder, "--no-compile pytest pytest-xdist")
+    return path_in(folder)
+
+
 @pytest.mark.long
-def test_installed_wheel_runs_a_node_without_the_clone(wheel: Path, tmp_path: Path) -> None:
-    install_pinned(f"{wheel}[server]", tmp_path, "--no-compile")
+def test_examples_of_the_testing_guide_pass_outside_the_clone(
+    server_path: str, tmp_path: Path
+) -> None:
+    text = (DOCS / "guides/use/testing.md").read_text()
+    till, *tests, program = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    (script,) = re.findall(r"```js\n(.*?)```", text, re.DOTALL)
+    files = {"till.py": till, "program.py": program, "shop.test.mjs": script}
+    files |= {f"test_{number}.py": test for number, test in enumerate(tests)}
+    for name, content in files.items():
+        (tmp_path / name).write_text(content)
+    commands = "pytest -q -n 2 --strict-markers; python program.py"
+    if node := shutil.which("node") or (os.environ.get("CI") == "true" and "node"):
+        commands += f"; {node} --test >&2"
+    printed = run_shell(commands, tmp_path, {"PATH": server_path}, SECONDS_MAX)
+    assert re.search(r"\n3 passed in .*\n\[\]\n$", printed), printed
+
+
+@pytest.mark.long
+def test_installed_wheel_runs_a_node_without_the_clone(server_path: str, tmp_path: Path) -> None:
     (tmp_path / "import_all.py").write_text(IMPORT_ALL)
     ports = map(str, choose_ports(2))
     environment = {
-        "PATH": path_in(tmp_path),
+        "PATH": server_path,
         **dict(zip(("DATA_PORT", "MESH_PORT"), ports, strict=True)),
     }
     printed = run_shell(USE, tmp_path, environment, SECONDS_MAX).splitlines()
@@ -170,12 +195,8 @@ def test_base_and_replica_work_beside_old_packages(wheel: Path, tmp_path: Path) 
     # Without an index, pip fails if kvp2p would replace one of the application's packages.
     pip_install(f"--no-compile --no-index {wheel}", tmp_path)
     with running_cluster(1) as cluster:
-        [node] = cluster.state.nodes
-        environment = {
-            "PATH": path_in(tmp_path),
-            "KVP2P_URL": node.data_url,
-            "KVP2P_TOKEN": cluster.state.admin_token,
-        }
+        [node] = cluster.members
+        environment = {"PATH": path_in(tmp_path), **node.environment}
 
         def printed_by(commands: str) -> str:
             return run_shell(commands, tmp_path, environment, SECONDS_MAX)

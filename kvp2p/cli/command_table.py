@@ -34,6 +34,19 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
     "config": ListedCommand("local_node.config", only_reads=True, needs_server=True),
     "deploy": ListedCommand("local_node.deploy", only_reads=True),
     "dev": ListedCommand("dev.dev"),
+    "local": ListedGroup(
+        "Run a cluster with faults on this machine, to try kvp2p or to test a program.",
+        {
+            name.replace("_", "-"): ListedCommand(
+                f"local_cluster.{name}", only_reads=name == "status", needs_server=True
+            )
+            for name in (
+                *("start", "status", "stop", "add_member", "add_edge", "wait_until_current"),
+                *("restart", "kill", "pause", "partition", "delay", "throttle", "shift_clock"),
+                *("fill_disk", "heal"),
+            )
+        },
+    ),
     "backup": ListedCommand("backups.backup", needs_server=True),
     "restore": ListedCommand("backups.restore", needs_server=True),
     "scrub": ListedCommand("backups.scrub", only_reads=True, needs_server=True),

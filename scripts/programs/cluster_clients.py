@@ -9,21 +9,22 @@ from dataclasses import replace
 import trio
 
 from kvp2p.client import Namespace
-from scripts.programs.cluster.state_file import CannotError, Node, State
+from scripts.programs.cluster.node import Node
+from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
 
 KNOWN_SECONDS_MAX = 30.0
 
 
 async def open_clients(
-    stack: AsyncExitStack, state: State, nodes: Iterable[Node], config: ClientConfig
+    stack: AsyncExitStack, nodes: Iterable[Node], config: ClientConfig
 ) -> dict[str, OutcomeClient]:
     """Open a client for each node, and return the clients by node name. They are closed together
     with `stack`.
     """
     return {
         node.name: await stack.enter_async_context(
-            open_client(node.data_url, state.admin_token, config=config_for(node, config))
+            open_client(node.url, node.token, config=config_for(node, config))
         )
         for node in nodes
     }

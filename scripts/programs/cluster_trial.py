@@ -19,8 +19,9 @@ from typing import Any
 
 import trio
 
-from scripts.programs.cluster.signals import stop_cluster
-from scripts.programs.cluster.state_file import STATE_FILE, CannotError
+from kvp2p.testing.state_file import STATE_FILE, changing
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.failures import CannotError
 
 VIOLATIONS_SHOWN = 10
 
@@ -80,6 +81,9 @@ def run_trial(
         else Path(tempfile.mkdtemp(prefix=f"kvp2p-{name}-"))
     )
     directory = parent / "cluster"
+    if (directory / STATE_FILE).exists():
+        print(f"{name}: {parent} already has a cluster; name a new directory", file=sys.stderr)
+        return 1
     document: dict[str, Any] | None = None
     try:
         parent.mkdir(parents=True, exist_ok=True)
@@ -94,8 +98,11 @@ def run_trial(
             raise
         print(f"{name}: {first_error(failed)}", file=sys.stderr)
     finally:
-        if (directory / STATE_FILE).exists() and not arguments.keep:
-            stop_cluster(directory)
+        if not arguments.keep:
+            Cluster(directory=directory).stop()
+        elif (directory / STATE_FILE).exists():
+            with changing(directory) as state:
+                state.owner = None  # or else the nodes would end with this program
         is_good = document is not None and not document["violations"]
         if is_good and not arguments.keep and not arguments.dir:
             shutil.rmtree(parent)

@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
+
+from scripts.programs.cluster.node import Node
 
 
 @contextmanager
 def running_kvp2p(
-    variables: Mapping[str, str], *arguments: object, output: int = subprocess.DEVNULL
+    node: Node, *arguments: object, output: int = subprocess.DEVNULL
 ) -> Iterator[subprocess.Popen[str]]:
-    """Run a command until the block ends. Its stdout and stderr both go to `output`."""
+    """Run a command against a node until the block ends. stdout and stderr go to `output`."""
     with subprocess.Popen(
         [sys.executable, "-m", "kvp2p", *map(str, arguments)],
-        env={**os.environ, **variables},
+        env={**os.environ, **node.environment},
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT,

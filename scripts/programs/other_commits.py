@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 
 RELEASES_FILE: Final = ROOT / "scripts" / "releases.txt"
 COMMITS: Final = ROOT / ".clients" / "commits"

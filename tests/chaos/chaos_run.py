@@ -6,7 +6,6 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,8 @@ import trio
 
 from kvp2p.client import RequestFailed
 from scripts.programs.cluster.archive import start_archive
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.seaweedfs import SeaweedFs, seaweedfs
-from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.other_commits import checkout_of
 from scripts.programs.progress import Progress, elapsed, progress
@@ -48,11 +47,12 @@ from tests.chaos.final_state import compare_edges, wait_for_final_state
 from tests.chaos.health_monitor import HealthMonitor
 from tests.chaos.journal import Journal, journal_at
 from tests.chaos.presets import Preset
-from tests.chaos.target_cluster import NAMESPACE, TargetCluster, in_thread
+from tests.chaos.target_cluster import NAMESPACE, PATTERNS, SITE, TargetCluster
 from tests.chaos.upgrade import Upgrade
 from tests.simulator.checkers import check
 from tests.simulator.history import Expected
 from tests.simulator.verdicts import Verdict
+from tests.system.cluster.rig import in_thread
 
 SESSIONS = 10
 CONTENDING_SESSIONS = 3  # of them
@@ -76,14 +76,19 @@ async def run(
     """Run a preset on a new cluster in `directory`, and return the figures.
 
     The history is written to history.jsonl beside the directory. With `requires_effects`, an idle
-    kind of fault fails the run.
+    kind of fault fails the run. The caller stops the cluster.
     """
     impossible = find_impossible_faults()
     kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
     strikes_min = STRIKES_MIN if requires_effects and preset.minutes >= LONG_MINUTES else 1
     with seaweedfs() if kinds.keys() & STORE_KINDS else nullcontext() as store:
-        possible = replace(preset, kinds=kinds)
-        figures = await _run(possible, seed, directory, store, strikes_min)
+        old = await in_thread(checkout_of, preset.upgrade_from) if preset.upgrade_from else None
+        settings = _settings_of(preset, directory)
+        cluster = Cluster(
+            preset.nodes, has_faults=True, settings=settings, directory=directory, checkout=old
+        )
+        await in_thread(cluster.start)
+        figures = await _run(replace(preset, kinds=kinds), seed, cluster, store, strikes_min)
     if requires_effects:
         figures["violations"] += find_useless_faults([figures])
     return {**figures, "obstacles": impossible}
@@ -91,6 +96,7 @@ async def run(
 
 def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
     settings: dict[str, object] = {
+        "gateways": 2,
         "replication.purge_after_ms": preset.purge_after_ms,
         "replication.purge_interval_ms": preset.purge_after_ms // 5,
     }
@@ -105,25 +111,13 @@ def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
 
 
 async def _run(
-    preset: Preset, seed: int, directory: Path, store: SeaweedFs | None, strikes_min: int
+    preset: Preset, seed: int, cluster: Cluster, store: SeaweedFs | None, strikes_min: int
 ) -> dict[str, Any]:
-    kinds = preset.kinds
-    settings = _settings_of(preset, directory)
-    old = str(await in_thread(checkout_of, preset.upgrade_from)) if preset.upgrade_from else None
-    start = partial(
-        start_cluster,
-        directory,
-        preset.nodes,
-        gateways=2,
-        has_faults=True,
-        settings=settings,
-        checkout=old,
-    )
-    state = await trio.to_thread.run_sync(start)
+    kinds, old = preset.kinds, cluster.control.checkout
     if preset.has_archive:
-        await trio.to_thread.run_sync(start_archive, directory, bucket_of(directory).as_uri())
+        await in_thread(start_archive, cluster, bucket_of(cluster).as_uri())
     seconds = 60 * preset.minutes
-    path = directory.parent / "history.jsonl"
+    path = cluster.directory.parent / "history.jsonl"
     with (
         journal_at(path, are_clocks_right=kinds.keys().isdisjoint(CLOCK_KINDS)) as journal,
         progress("chaos") as shown,
@@ -132,23 +126,25 @@ async def _run(
         # A steady load has no watchers, because they would lower the rate that it measures.
         changes_min = 0 if preset.writes_per_s else CHANGES_MIN
         journal.add(Expected(tuple(kinds), round(acked_per_s * seconds), changes_min))
-        target = TargetCluster(directory, journal, store)
+        target = TargetCluster(cluster, journal, store)
         figures: dict[str, Any] = {"seed": seed}
         async with AsyncExitStack() as stack:
             config = LOAD_CLIENT if preset.writes_per_s else CLIENT
-            clients = await open_clients(stack, state, state.nodes, config)
+            clients = await open_clients(stack, cluster.members, config)
             namespace = await create_namespace(NAMESPACE, list(clients.values()))
-            await target.add_edges(preset.edges, old)
+            for _ in range(preset.edges):
+                edge = await in_thread(cluster.add_edge, write=PATTERNS, site=SITE)
+                target.edges += (edge.name,)
+            cluster.control.checkout = None  # a node that joins again keeps its own release
             objects = await BucketClients.start(target, stack, seed) if preset.has_bucket else None
             target.objects = objects
             tills = QueuingClients(target, seed)
 
             async def make_session(number: int, names: Sequence[str]) -> Session:
-                nodes = [target.node(name) for name in names]
-                own = await open_clients(stack, state, nodes, config)
+                own = await open_clients(stack, map(cluster.node, names), config)
                 randomness = random.Random(f"{seed}/session/{number}")
                 if 0 < number <= CONTENDING_SESSIONS:
-                    return ContendingSession(number, namespace, own, journal, randomness, state)
+                    return ContendingSession(number, namespace, own, journal, randomness, cluster)
                 return Session(number, namespace, own, journal, randomness)
 
             probes = Probes(
@@ -206,7 +202,7 @@ async def _run(
                     for number in range(WATCHERS)
                 ]
                 await _run_sessions(target, make_session, probes, watchers, inject, finish)
-            await read_everything(journal, state, clients, namespace)
+            await read_everything(journal, cluster, clients, namespace)
         if preset.has_archive:
             shown.begin(lambda: "losing all machines, and restoring the cluster")
             await lose_all_machines(target)

@@ -18,18 +18,17 @@ import trio
 from kvp2p.core.ids import Version, version_epoch
 from kvp2p.core.member.large_values.staging import LOST_UPLOAD_MS
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.node_socket import read_leader_clock_ms
-from scripts.programs.cluster.node_status import are_equal
-from scripts.programs.cluster.partition import heal
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.cluster.cluster import are_equal
+from scripts.programs.failures import CannotError
 from tests.chaos.clients.client_sessions import Probes
 from tests.chaos.journal import issued_positions
-from tests.chaos.target_cluster import NAMESPACE, POLL_SECONDS, TargetCluster, in_thread
+from tests.chaos.target_cluster import NAMESPACE, POLL_SECONDS, TargetCluster
 from tests.simulator.checkers.violations import SYSTEM
 from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Measured, StoreState
 from tests.simulator.observers.store_inspection import state_of
 from tests.simulator.verdicts import Verdict
+from tests.system.cluster.rig import in_thread
 
 WAIT_SECONDS_MAX = 60.0  # for each step
 ANSWER_MS_MAX = 5_000  # from the stamp of a write to its answer
@@ -46,7 +45,7 @@ async def wait_for_final_state(
 
     Also wait until the nodes have removed all tombstones, and released all staged chunks.
     """
-    await in_thread(heal, target.directory)
+    await in_thread(target.cluster.mend_links)
     began = trio.current_time()
     journal = target.journal
     with trio.move_on_after(WAIT_SECONDS_MAX) as scope:
@@ -91,7 +90,7 @@ async def wait_for_final_state(
 async def compare_edges(target: TargetCluster) -> None:
     """Check that each edge becomes ready, with the rows of its namespace and no others."""
     journal = target.journal
-    with Replica(target.node(target.names[0]).directory) as replica:
+    with Replica(target.cluster.node(target.names[0]).directory) as replica:
         namespace = replica.resolve(NAMESPACE).hex()
     for name in target.edges:
         edge = member = None
@@ -152,7 +151,7 @@ async def _wait_for_released_chunks(target: TargetCluster) -> None:
 
 def has_staged_chunks(target: TargetCluster, name: str) -> bool:
     """Return whether the store of a node keeps a chunk for an upload or a write."""
-    with Replica(target.node(name).directory) as replica, replica.store.read() as txn:
+    with Replica(target.cluster.node(name).directory) as replica, replica.store.read() as txn:
         return next(txn.staged(), None) is not None
 
 
@@ -191,8 +190,8 @@ def _read_store(target: TargetCluster, name: str, at_ns: int) -> StoreState:
 
     Stores are read one after the other, but their clocks must be compared at one moment.
     """
-    node = target.node(name)
+    node = target.cluster.node(name)
     with Replica(node.directory) as replica, replica.store.read() as txn:
         # The clock of an edge is not compared. An old edge may not understand the request.
-        state = state_of(txn, name, 0 if node.is_edge else read_leader_clock_ms(node, at_ns))
+        state = state_of(txn, name, 0 if node.is_edge else node.leader_clock_ms(at_ns))
     return replace(state, is_purged=True)

@@ -22,14 +22,14 @@ import trio
 from kvp2p.client.admin_documents import MemberReport
 from kvp2p.client.status.members import Answer
 from kvp2p.client.steps import Response
-from scripts.programs.cluster.archive import call_kvp2p
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.node import Node
 from tests.chaos.clients.client_sessions import Probes
 from tests.chaos.clients.contending_sessions import ask_api
 from tests.chaos.clients.steady_load import SETTLE_SECONDS
-from tests.chaos.target_cluster import Outage, TargetCluster, in_thread
+from tests.chaos.target_cluster import Outage, TargetCluster
 from tests.simulator.history import NOTICE_MS_MAX, Ended, Health
 from tests.simulator.observers.monitor import status_shown
+from tests.system.cluster.rig import in_thread
 
 _LOOK_SECONDS: Final = 0.7  # between two looks, and for each answer. Guess
 _STATUS_SECONDS: Final = 3.0  # between two commands. Each starts a Python
@@ -116,28 +116,27 @@ class HealthMonitor:
                         nursery.start_soon(self._probes.write_once, name)
 
     async def _ask_members(self) -> None:
-        state = read_state(self._target.directory)
         statuses = {}
 
-        async def ask(name: str) -> None:
+        async def ask(member: Node) -> None:
             with trio.move_on_after(_LOOK_SECONDS):
-                answer = await ask_api(state, name, b"GET", "/admin/v1/status")
+                answer = await ask_api(member, b"GET", "/admin/v1/status")
                 if isinstance(answer, Response) and answer.status == 200:
-                    statuses[name] = json.loads(answer.body)
+                    statuses[member.name] = json.loads(answer.body)
 
         async with trio.open_nursery() as nursery:
-            for node in state.nodes:
-                nursery.start_soon(ask, node.name)
+            for member in self._target.cluster.members:
+                nursery.start_soon(ask, member)
         earlier, self._statuses = self._statuses.values(), statuses
         self._committed = max([self._committed, *(status["position"] for status in earlier)])
 
     def _record_health(self) -> None:
         target = self._target
         since = trio.current_time() - SETTLE_SECONDS
-        nodes = read_state(target.directory).nodes
+        nodes = target.cluster.state.nodes.values()  # one look, because a fault may remove a node
         health = health_of(
             target.journal.now_ns(),
-            is_running={node.name: node.is_alive() and not node.is_stopped() for node in nodes},
+            is_running={node.name: node.can_answer() for node in nodes if not node.is_edge},
             outages=[outage for outage in target.outages if outage.ended_at > since],
             statuses=self._statuses,
             committed=self._committed,
@@ -148,7 +147,7 @@ class HealthMonitor:
         journal = self._target.journal
         while not ended.is_set():
             began_ns = journal.now_ns()
-            done = await in_thread(call_kvp2p, self._target.directory, "status")
+            done = await in_thread(self._target.cluster.command, "status", "--json")
             if members := json.loads(done.stdout or "{}").get("members"):
                 self._record_health()  # a node may have returned since the last look
                 shown = status_shown(journal.now_ns(), list(map(report_of, members)))

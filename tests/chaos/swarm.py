@@ -16,12 +16,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from scripts.programs.cluster.signals import stop_cluster
+from scripts.programs.cluster.cluster import Cluster
 from tests.chaos.chaos_report import find_useless_faults
 from tests.chaos.chaos_run import run
 from tests.chaos.presets import FEATURE_OF, Preset
-from tests.chaos.target_cluster import in_thread
 from tests.simulator.pairs import describe_pairs
+from tests.system.cluster.rig import in_thread
 
 ROUND_MINUTES: Final = 2.5  # guess: most kinds strike three times, and values expire
 _SUBSETS_SHARE: Final = 0.75  # of the time, at most
@@ -45,7 +45,7 @@ async def run_rounds(preset: Preset, seed: int, directory: Path) -> dict[str, An
     documents: list[dict[str, Any]] = []
     for round_seed, drawn in enumerate(draw_rounds(preset, seed), start=seed):
         if documents:
-            await in_thread(stop_cluster, directory)
+            await in_thread(Cluster(directory=directory).stop)
             await in_thread(shutil.rmtree, directory)
         document = await run(drawn, round_seed, directory, requires_effects=False)
         options = (

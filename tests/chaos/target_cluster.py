@@ -1,4 +1,4 @@
-"""The cluster under test: starts its nodes, and tells faults and checks what state they are in.
+"""The cluster under test, with what its faults and checks share: locks, outages and the journal.
 
 Keeps true: the processes of a node have at most one fault at a time. There is also never more than
 one `cut`, `cut_site`, `stall`, `slow`, liar and new member at a time. So the repair of one fault
@@ -10,25 +10,24 @@ meanwhile.
 from __future__ import annotations
 
 import math
-import signal
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 
-from scripts.programs.cluster.node_status import ask_status, find_leader, read_pids
+from kvp2p.testing.node_requests import find_leader
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster.seaweedfs import SeaweedFs
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import add_edges, launch, wait_until_ready
-from scripts.programs.cluster.state_file import CannotError, Node, read_state
+from scripts.programs.failures import CannotError
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.journal import Journal
 from tests.simulator.history import Measured
+from tests.system.cluster.rig import in_thread
 
 NAMESPACE = "chaos"  # of the sessions
 OBJECTS = "objects"  # the namespace whose values are in the bucket
@@ -44,12 +43,20 @@ SPAWN_SECONDS = 30.0  # a supervisor waits for 5 s at most before it starts a pr
 # The name of a `Measured` record for a leader that is about to be lost. The value is its term.
 LEADER_LOST = "term of a lost leader"
 
-Result = TypeVar("Result")
+Setting = TypeVar("Setting")
 
 
-async def in_thread(work: Callable[..., Result], *arguments: Any) -> Result:
-    """Run a blocking function in a thread."""
-    return await trio.to_thread.run_sync(work, *arguments)
+@asynccontextmanager
+async def changed(
+    change: Callable[[Setting], object], *, to: Setting, back: Setting
+) -> AsyncIterator[None]:
+    """Make a fault during the block. Repair it also after a cancellation, or if making it fails."""
+    try:
+        await in_thread(change, to)
+        yield
+    finally:
+        with trio.CancelScope(shield=True):
+            await in_thread(change, back)
 
 
 class Effect(NamedTuple):
@@ -82,16 +89,16 @@ class BucketValues(Protocol):
 
 
 class TargetCluster:
-    """A cluster made with `start --faults`. `names` are its first members, and `edges` its honest
+    """A cluster with `has_faults`. `names` are its first members, and `edges` its honest
     edges. Faults may add other nodes for a while.
     """
 
-    def __init__(self, directory: Path, journal: Journal, store: SeaweedFs | None = None) -> None:
-        self.directory = directory
+    def __init__(self, cluster: Cluster, journal: Journal, store: SeaweedFs | None = None) -> None:
+        self.cluster = cluster
         self.store = store
         self.objects: BucketValues | None = None  # in a run with a bucket
         self.journal = journal
-        self.names = tuple(node.name for node in read_state(directory).nodes)
+        self.names = tuple(node.name for node in cluster.members)
         self.edges: tuple[str, ...] = ()
         self.clock_ahead_ms = 0  # the clock of a leader was ahead by at most this
         self.outages: list[Outage] = []
@@ -99,39 +106,22 @@ class TargetCluster:
         # takes several in this order: nodes, "join", "disk", "far_clock".
         self.locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
-    async def add_edges(self, count: int, checkout: str | None = None) -> None:
-        """Start a site of writable edges."""
-        add = partial(
-            add_edges,
-            self.directory,
-            count,
-            PATTERNS,
-            site=SITE,
-            is_writable=True,
-            checkout=checkout,
-        )
-        self.edges = tuple(edge.name for edge in await in_thread(add))
-
-    def node(self, name: str) -> Node:
-        """Return a node of the state file."""
-        return read_state(self.directory).node(name)
-
     async def start(self, name: str, killed_again_ms: int = 0) -> None:
         """Start a stopped node, and wait until it is ready.
 
         With `killed_again_ms` above 0, kill the node that long after its start, and start it once
         more.
         """
+        node = self.cluster.node(name)
         if killed_again_ms > 0:
-            started = await in_thread(launch, self.directory, name)
+            await in_thread(node.launch)
             await trio.sleep(killed_again_ms / 1_000)
-            await in_thread(signal_node, started.node, signal.SIGKILL)
-        started = await in_thread(launch, self.directory, name)
-        await in_thread(wait_until_ready, [started.node], {name: started}, READY_SECONDS)
+            await in_thread(self.cluster.kill, node)
+        await in_thread(node.start, READY_SECONDS)
 
     async def status(self, name: str) -> dict[str, Any]:
         """Return the status document of a node, or an empty one if the node does not answer."""
-        return await in_thread(ask_status, read_state(self.directory), self.node(name)) or {}
+        return await in_thread(self.cluster.node(name).quick_status)
 
     async def leader(self) -> tuple[str, dict[str, Any]]:
         """Wait until one of `names` leads. Return its name and its status document.
@@ -141,9 +131,9 @@ class TargetCluster:
         """
         with trio.move_on_after(READY_SECONDS):
             while True:
-                found = await in_thread(find_leader, read_state(self.directory))
-                if found is not None and found[0].name in self.names:
-                    return found[0].name, found[1]
+                found = await in_thread(find_leader, self.cluster.state)
+                if found is not None and found[0] in self.names:
+                    return found
                 await trio.sleep(POLL_SECONDS)
         raise CannotError(f"no node leads after {READY_SECONDS:.0f} s")
 
@@ -194,11 +184,6 @@ class TargetCluster:
             return True
         return False
 
-    def pids(self, name: str, role: str) -> list[int]:
-        """Return the process ids of a role (node, api, gateways) at a node."""
-        found = (read_pids(self.node(name)) or {}).get(role)
-        return [pid for pid in (found if isinstance(found, list) else [found]) if pid is not None]
-
 
 class LinkWatch:
     """Finds out whether one of the `watchers` loses its link to `peer`.
@@ -207,11 +192,11 @@ class LinkWatch:
     """
 
     def __init__(self, target: TargetCluster, peer: str, watchers: Sequence[str]) -> None:
-        self._mark = f"node_id={_node_id(target, peer)}"
+        self._mark = f"node_id={_node_id(target.cluster.node(peer))}"
         # A node whose disk is being replaced has no log for a moment.
         self._logs = {
             node.log: node.log.stat().st_size
-            for node in map(target.node, watchers)
+            for node in map(target.cluster.node, watchers)
             if node.log.exists()
         }
 
@@ -232,12 +217,11 @@ class LinkWatch:
             return []
 
 
-def _node_id(target: TargetCluster, name: str) -> str:
+def _node_id(node: Node) -> str:
     """Return the present id of a node. A node gets a new one when its disk is lost."""
     deadline = time.monotonic() + SPAWN_SECONDS
     while time.monotonic() < deadline:
-        status = ask_status(read_state(target.directory), target.node(name))
-        if status is not None:
+        if status := node.quick_status():
             return str(status["node_id"])
         time.sleep(POLL_SECONDS)
-    raise CannotError(f"{name} does not report its node id")
+    raise CannotError(f"{node.name} does not report its node id")

@@ -18,10 +18,10 @@ from __future__ import annotations
 import hashlib
 import random
 import re
-import signal
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -35,14 +35,12 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.reads.replica import Replica
+from kvp2p.testing.node_requests import ANSWER_SECONDS
 from kvp2p.version import CLUSTER_VERSIONS
-from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.cluster.own_code import perform
-from scripts.programs.cluster.partition import change_links
-from scripts.programs.cluster.signals import signal_node, stop_node
-from scripts.programs.cluster.start_nodes import launch, set_checkout
-from scripts.programs.cluster.state_file import CannotError, Node, read_state
 from scripts.programs.cluster_trial import first_error
+from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Refused
 from tests.chaos.clients.client_sessions import LASTING, PAUSE_SECONDS_MAX
 from tests.chaos.clients.patient_client import PatientClient
@@ -55,15 +53,11 @@ from tests.chaos.clients.queuing_clients import (
 )
 from tests.chaos.faults.fault_plan import LEADER, Strike
 from tests.chaos.faults.lost_machines import rehearse_restore
+from tests.chaos.faults.network_faults import between
 from tests.chaos.faults.store_commands import backup
-from tests.chaos.target_cluster import (
-    NAMESPACE,
-    POLL_SECONDS,
-    READY_SECONDS,
-    TargetCluster,
-    in_thread,
-)
+from tests.chaos.target_cluster import NAMESPACE, POLL_SECONDS, READY_SECONDS, TargetCluster
 from tests.simulator.history import Measured
+from tests.system.cluster.rig import in_thread
 
 UPGRADE: Final = "upgrade: "  # the names of `Measured` records begin with this
 _FINALIZE: Final = "/admin/v1/cluster/finalize"
@@ -78,9 +72,10 @@ Step = Callable[[], Awaitable[None]]
 class Upgrade:
     """The upgrade of a cluster whose nodes all run the checkout `old`."""
 
-    def __init__(self, target: TargetCluster, tills: QueuingClients, old: str, seed: int) -> None:
+    def __init__(self, target: TargetCluster, tills: QueuingClients, old: Path, seed: int) -> None:
         self._tills = tills
         self._target = target
+        self._cluster = target.cluster
         self._old = old
         self._random = random.Random(f"{seed}/upgrade")
         self._counts: Counter[str] = Counter()
@@ -89,8 +84,10 @@ class Upgrade:
     async def prepare(self, *, has_archive: bool) -> None:
         """Do the steps before the first fault, while all nodes are old. Raises CannotError."""
         target = self._target
-        node = target.node(target.names[0])
-        self._old_version = await in_thread(perform, node, "newest_cluster_version")
+        node = self._cluster.node(target.names[0])
+        self._old_version = await in_thread(
+            perform, self._old, node.directory, "newest_cluster_version"
+        )
         self._counts["from cluster version"] = self._old_version
         if not self._adds_outbox:
             await self._tills.permit(target.edges)
@@ -121,7 +118,7 @@ class Upgrade:
         async with trio.open_nursery() as nursery:
             for steps in (self._steps_of_members(), self._steps_of_edges()):
                 nursery.start_soon(_spread, steps, _FINALIZE_AT_SHARE * seconds)
-        new_edges = [name for name in target.edges if target.node(name).checkout is None]
+        new_edges = [name for name in target.edges if self._cluster.node(name).checkout is None]
         if self._adds_outbox:
             await self._queue_too_early(new_edges)
         await self._finalize()
@@ -148,15 +145,14 @@ class Upgrade:
     async def _keep_reading(self, names: Sequence[str]) -> None:
         """Read until cancelled. Each read tries these nodes in a new order, and each only once."""
         target = self._target
-        state = read_state(target.directory)
-        urls = deque(state.node(name).data_url for name in names)
+        urls = deque(self._cluster.node(name).url for name in names)
         self._counts["failed reads"] = 0
         while True:
             urls.rotate()
             began = trio.current_time()
             self._counts["reads with several addresses"] += 1
             try:
-                async with AsyncClient(list(urls), state.admin_token, retry_s=0) as client:
+                async with AsyncClient(list(urls), self._cluster.token, retry_s=0) as client:
                     await client.get(NAMESPACE, LASTING[0])
             except RequestFailed as error:
                 self._counts["failed reads"] += 1
@@ -181,10 +177,10 @@ class Upgrade:
 
     async def _upgrade_the_rest(self) -> None:
         for name in self._target.names:
-            if self._target.node(name).checkout is not None:
+            if self._cluster.node(name).checkout is not None:
                 await self._switch_member(name, None)
 
-    async def _switch_member(self, name: str, checkout: str | None) -> None:
+    async def _switch_member(self, name: str, checkout: Path | None) -> None:
         target = self._target
         name = (await target.leader())[0] if name == LEADER else name
         async with target.locks[name], target.outage(_strike(name)):
@@ -193,12 +189,12 @@ class Upgrade:
 
     async def _stop(self, name: str) -> None:
         """Stop a node as an operator does, or kill it."""
-        stop = self._random.choice((stop_node, partial(signal_node, number=signal.SIGKILL)))
-        await in_thread(stop, self._target.node(name))
+        node = self._cluster.node(name)
+        await in_thread(self._random.choice((node.stop, partial(self._cluster.kill, node))))
 
-    async def _start(self, name: str, checkout: str | None) -> None:
+    async def _start(self, name: str, checkout: Path | None) -> None:
         target = self._target
-        await in_thread(set_checkout, target.directory, name, checkout)
+        set_checkout(self._cluster.node(name).directory, checkout)
         await target.start(name, self._random.randint(*_KILLED_AGAIN_MS))
         kind = "edges" if name in target.edges else "members"
         self._counts[f"{'upgrades' if checkout is None else 'roll-backs'} of {kind}"] += 1
@@ -215,7 +211,7 @@ class Upgrade:
         return [*steps, partial(self._switch_edge, second, self._old, [old, *others][-1])]
 
     async def _switch_edge(
-        self, name: str, checkout: str | None, behind: str, *, sells: bool = False
+        self, name: str, checkout: Path | None, behind: str, *, sells: bool = False
     ) -> None:
         """Cut an edge off, and start it with another release. Then mend only its link to `behind`,
         until it has caught up from there. With `sells`, it must queue a sale before that.
@@ -242,13 +238,13 @@ class Upgrade:
             finally:
                 with trio.CancelScope(shield=True):
                     await self._cut(name, peers, is_cut=False)
-        ages = ["new" if target.node(edge).checkout is None else "old" for edge in (name, behind)]
+        ages = [
+            "new" if self._cluster.node(edge).checkout is None else "old" for edge in (name, behind)
+        ]
         self._counts["{} edge behind {} edge".format(*ages)] += 1
 
     async def _cut(self, name: str, peers: Sequence[str], *, is_cut: bool) -> None:
-        pairs = [pair for peer in peers for pair in ((name, peer), (peer, name))]
-        change = partial(change_links, self._target.directory, pairs, {"cut": is_cut}, reset=False)
-        await in_thread(change)
+        await in_thread(self._cluster.change_links, between([name], peers), cut=is_cut)
 
     async def _answers(self, name: str) -> bool:
         return bool(await self._target.status(name))
@@ -328,19 +324,16 @@ class Upgrade:
 
     async def _shows(self, name: str, path: str) -> bool:
         """Return whether a node has the namespace of the sales, or a path in it."""
-        state = read_state(self._target.directory)
-        node, token = state.node(name), state.admin_token
-        answer = await in_thread(http_request, node, f"/v1/{SALES}{path}", token)
-        return answer is not None and answer[0] == 200
+        status, _ = await _ask(self._cluster.node(name), "GET", f"/v1/{SALES}{path}")
+        return status == 200
 
     # --- finalize
 
     async def _ask_to_finalize(self) -> tuple[int, bytes]:
-        """Send the request to an upgraded member. The status is 0 without an answer."""
-        state = read_state(self._target.directory)
-        node = self._random.choice([node for node in state.nodes if node.checkout is None])
-        answer = await in_thread(http_request, node, _FINALIZE, state.admin_token, "POST", b"{}")
-        return answer or (0, b"no answer")
+        """Send the request to an upgraded member."""
+        members = map(self._cluster.node, self._target.names)
+        node = self._random.choice([member for member in members if member.checkout is None])
+        return await _ask(node, "POST", _FINALIZE, b"{}")
 
     async def _finalize_too_early(self) -> None:
         if self._raises_version:
@@ -362,22 +355,22 @@ class Upgrade:
         self._counts["finalized at cluster version"] = CLUSTER_VERSIONS.newest
 
     async def _wait_for_version(self, name: str) -> None:
-        has_version = partial(in_thread, _has_newest_version, self._target.node(name))
+        has_version = partial(in_thread, _has_newest_version, self._cluster.node(name))
         await self._wait_until(f"{name} does not get the new cluster version", has_version)
 
     async def _check_that_old_member_refuses(self, name: str) -> None:
-        target = self._target
+        target, node = self._target, self._cluster.node(name)
         async with target.locks[name], target.outage(_strike(name)):
             await self._wait_for_version(name)  # its disk may have been replaced since
             await self._stop(name)
-            before = await in_thread(_hash_of_data, target.node(name))
-            await in_thread(set_checkout, target.directory, name, self._old)
-            node, process, log_from = await in_thread(launch, target.directory, name)
-            has_ended = await target.until(lambda: process.poll() is not None, READY_SECONDS)
-            await in_thread(signal_node, node, signal.SIGKILL)
-            text = node.log.read_bytes()[log_from:].decode(errors="replace")
+            before = await in_thread(_hash_of_data, node)
+            set_checkout(node.directory, self._old)
+            await in_thread(node.launch)
+            has_ended = await target.until(lambda: not node.is_alive(), READY_SECONDS)
+            exit_status = await in_thread(node.stop)
+            text = node.log.read_bytes()[node.record.log_from :].decode(errors="replace")
             versions = f"(?=.*\\b{self._old_version}\\b).*version {CLUSTER_VERSIONS.newest}\\b"
-            if not has_ended or process.returncode == 0:
+            if not has_ended or exit_status == 0:
                 self._alarm(name, "the old release has started after `finalize`")
             elif not re.search(versions, text):
                 self._alarm(name, f"the old release does not name both versions: {text[-500:]}")
@@ -385,7 +378,7 @@ class Upgrade:
                 self._alarm(name, "the old release has changed the data before it refused to start")
             else:
                 self._counts["old member refused to start"] += 1
-            await in_thread(set_checkout, target.directory, name, None)
+            set_checkout(node.directory, None)
             await target.start(name)
 
 
@@ -395,6 +388,14 @@ async def _spread(steps: Sequence[Step], seconds: float) -> None:
     for number, step in enumerate(steps, start=1):
         await trio.sleep_until(began + seconds * number / (len(steps) + 1))
         await step()
+
+
+async def _ask(node: Node, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
+    """Return the status and the body of the answer. The status is 0 without an answer."""
+    try:
+        return await in_thread(node.ask, method, path, body, timeout_s=ANSWER_SECONDS)
+    except OSError:
+        return 0, b"no answer"
 
 
 def _strike(name: str) -> Strike:

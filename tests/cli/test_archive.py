@@ -23,16 +23,16 @@ from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal
 from kvp2p.server.offline import restore_archive as restore
-from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.server.offline.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store
 from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result
-from tests.node_logs import folder_for_nodes
-from tests.system.edges.rig import Served
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -44,7 +44,7 @@ Run = Callable[..., Result]
 class Archived(NamedTuple):
     """A node with an archive. At `before_ms`, `theme` was dark and `logo` was LARGE."""
 
-    node: Served
+    node: Node
     folder: Path
     before_ms: int
 
@@ -67,27 +67,21 @@ class Archived(NamedTuple):
 
 @pytest.fixture(scope="module")
 def archived() -> Iterator[Archived]:
-    with folder_for_nodes() as folder:
-        ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-        created = create_cluster(folder / "n1", "n1", {**ports, "gateways": 1})
-        node = Served(created.directory, created.admin_token)
-        node.start()
-        try:
-            made = Archived(node, Path(folder), 0)
-            with node.client() as client:
-                client.create_namespace("settings")
-                client.put("settings", "logo", LARGE)
-                client.put("settings", "theme", b"dark")
-                assert node.pids()["archiver"] is None, "it runs only with an archive"
-                started = node.command("archive", "start", made.url, *made.key)
-                assert "Created the key" in started.stderr
-                before_ms = made.status()["latest_ms"]
-                client.put("settings", "theme", b"light")
-                client.delete("settings", "logo")
-            wait_until(lambda: not made.status()["age_ms"])
-            yield made._replace(before_ms=before_ms)
-        finally:
-            node.stop()
+    with running_cluster(1) as cluster:
+        node = cluster.node("n1")
+        made = Archived(node, cluster.directory, 0)
+        with node.client() as client:
+            client.create_namespace("settings")
+            client.put("settings", "logo", LARGE)
+            client.put("settings", "theme", b"dark")
+            assert node.pids()["archiver"] is None, "it runs only with an archive"
+            started = node.command("archive", "start", made.url, *made.key)
+            assert "Created the key" in started.stderr
+            before_ms = made.status()["latest_ms"]
+            client.put("settings", "theme", b"light")
+            client.delete("settings", "logo")
+        wait_until(lambda: not made.status()["age_ms"])
+        yield made._replace(before_ms=before_ms)
 
 
 @pytest.fixture
@@ -122,7 +116,9 @@ def test_key_is_private_and_in_no_log_or_status(archived: Archived) -> None:
     assert file.stat().st_mode & 0o777 == 0o600
     audit = (archived.node.directory / "audit.log").read_text()
     assert "archive.start" in audit
-    assert file.read_text().strip() not in audit + archived.node.log() + str(archived.status())
+    assert file.read_text().strip() not in audit + archived.node.log.read_text() + str(
+        archived.status()
+    )
 
 
 def test_restore_gives_the_last_state_or_that_of_a_time(
@@ -232,8 +228,8 @@ def test_restore_asks_which_of_two_epochs_is_meant(
 ) -> None:
     url, (data, mesh) = archived.copy(short_tmp_path), map(str, choose_ports(2))
     ports = ("--data-port", data, "--mesh-port", mesh)
-    kvp2p("restore", url, f"{short_tmp_path}/drill", *archived.key, *ports)
-    drill = Served(short_tmp_path / "drill", archived.node.token)
+    kvp2p("restore", url, f"{archived.folder}/drill", *archived.key, *ports)
+    drill = Cluster(directory=archived.folder).adopt("drill")
     drill.start()
     try:
         wait_until(lambda: not drill.status()["archive"]["age_ms"])
@@ -432,11 +428,8 @@ def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(
 def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
     archived: Archived, short_tmp_path: Path
 ) -> None:
-    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-    created = create_cluster(short_tmp_path / "n1", "n1", {**ports, "gateways": 1})
-    node, bucket = Served(created.directory, created.admin_token), short_tmp_path / "bucket"
-    node.start()
-    try:
+    with running_cluster(1) as cluster:
+        node, bucket = cluster.node("n1"), short_tmp_path / "bucket"
         refused = node.command("archive", "start", archived.url, *archived.key)
         assert "has the archive of another cluster" in refused.stderr
         assert "the cluster has no archive" in node.command("archive", "status").stderr
@@ -459,5 +452,3 @@ def test_archive_refuses_a_foreign_prefix_reports_a_lost_bucket_and_stops(
         other = ("--key", f"file:{short_tmp_path}/other.key")
         assert "Name the key" in node.command("archive", "start", bucket.as_uri(), *other).stderr
         assert not (short_tmp_path / "other.key").exists()
-    finally:
-        node.stop()

@@ -11,7 +11,6 @@ import tracemalloc
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from datetime import datetime
 from itertools import starmap
 from pathlib import Path
@@ -42,15 +41,14 @@ from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.server.bucket.scrub import BucketScrub, BucketSummary
-from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.checks.scrub import Finding
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result
-from tests.node_logs import folder_for_nodes
-from tests.system.edges.rig import Served
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -63,7 +61,7 @@ Run = Callable[..., Result]
 class Bucketed(NamedTuple):
     """A node whose namespace `assets` has `logo` (LARGE) and `icon` (MEDIUM) in the bucket."""
 
-    node: Served
+    node: Node
     folder: Path
 
     @property
@@ -82,25 +80,19 @@ class Bucketed(NamedTuple):
 
 @pytest.fixture(scope="module")
 def bucketed() -> Iterator[Bucketed]:
-    with folder_for_nodes() as folder:
-        ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-        created = create_cluster(folder / "n1", "n1", {**ports, "gateways": 1})
-        made = Bucketed(Served(created.directory, created.admin_token), folder)
-        made.node.start()
-        try:
-            with made.node.client() as client:
-                assets = client.create_namespace("assets").id
-                storage_path = f"/namespaces/{assets}/storage"
-                with pytest.raises(RequestFailed, match="the cluster has no bucket"):
-                    client.admin("PUT", storage_path, {"storage": "bucket"})
-                for url in (f"{made.url}-mistyped", made.url):  # an unused bucket may change
-                    client.admin("PUT", "/bucket", {"url": url})
+    with running_cluster(1) as cluster:
+        made = Bucketed(cluster.node("n1"), cluster.directory)
+        with made.node.client() as client:
+            assets = client.create_namespace("assets").id
+            storage_path = f"/namespaces/{assets}/storage"
+            with pytest.raises(RequestFailed, match="the cluster has no bucket"):
                 client.admin("PUT", storage_path, {"storage": "bucket"})
-                client.put("assets", "logo", LARGE)
-                client.put("assets", "icon", MEDIUM)
-            yield made
-        finally:
-            made.node.stop()
+            for url in (f"{made.url}-mistyped", made.url):  # an unused bucket may change
+                client.admin("PUT", "/bucket", {"url": url})
+            client.admin("PUT", storage_path, {"storage": "bucket"})
+            client.put("assets", "logo", LARGE)
+            client.put("assets", "icon", MEDIUM)
+        yield made
 
 
 @pytest.fixture
@@ -514,66 +506,60 @@ def test_memory_of_commands_does_not_grow_with_the_values(
     assert len({file.read_bytes() for file in tmp_path.glob("*.json")}) == 1
 
 
+@pytest.fixture
+def alone() -> Iterator[Cluster]:
+    with running_cluster(1) as cluster:
+        yield cluster
+
+
 @pytest.mark.exhaustive
 def test_copies_stay_readable_after_the_documented_procedures(
-    run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_command: Run, alone: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def run(command: str, stdin: bytes = b"") -> bytes:
         result = run_command(*command.split(), stdin=stdin)
         assert result.status == 0, result.err
         return result.out
 
-    monkeypatch.chdir(short_tmp_path)
-    old, new, archive = ((short_tmp_path / name).as_uri() for name in ("old", "new", "archive"))
-    data_port, mesh_port = choose_ports(2)
-    settings = {"data_port": data_port, "mesh_port": mesh_port, "gateways": 1}
-    token = create_cluster(short_tmp_path / "n1", "n1", settings).admin_token
-    monkeypatch.setenv("KVP2P_TOKEN", token)
-
-    @contextmanager
-    def serving(name: str) -> Iterator[Served]:
-        node = Served(short_tmp_path / name, token)
-        monkeypatch.setenv("KVP2P_URL", node.url)
-        node.start()
-        try:
-            yield node
-        finally:
-            node.stop()
-
-    with serving("n1") as node:
-        run(f"bucket set {old}")
-        run("namespace create assets --storage bucket")
-        run("put assets logo", LARGE)
-        run(f"archive start {archive} --key file:key")
-        run("backup n1 backup")
-        exported, at = run("export assets"), shown_time(node.status()["archive"]["latest_ms"])
-        shutil.copytree("old", "new")
-        run(f"bucket set {new}")
-        shutil.rmtree("old")
-        run("cluster rotate-ca")
-        run("namespace set-storage assets local")
-        run("namespace delete assets --forever --yes")
-        run("archive stop --yes")
+    monkeypatch.chdir(alone.directory)
+    old, new, archive = ((alone.directory / name).as_uri() for name in ("old", "new", "archive"))
+    node = alone.node("n1")
+    monkeypatch.setenv("KVP2P_URL", node.url)  # the restored nodes get the same ports
+    monkeypatch.setenv("KVP2P_TOKEN", node.token)
+    run(f"bucket set {old}")
+    run("namespace create assets --storage bucket")
+    run("put assets logo", LARGE)
+    run(f"archive start {archive} --key file:key")
+    run("backup n1 backup")
+    exported, at = run("export assets"), shown_time(node.status()["archive"]["latest_ms"])
+    shutil.copytree("old", "new")
+    run(f"bucket set {new}")
+    shutil.rmtree("old")
+    run("cluster rotate-ca")
+    run("namespace set-storage assets local")
+    run("namespace delete assets --forever --yes")
+    run("archive stop --yes")
+    assert node.stop() == 0
     run("encrypt --dir n1 --master-key file:key")
     state = f"{archive} --key file:key --at {at}"
     for source in ("--from-backup backup", f"--from-archive {state}"):
         assert "add --bucket NEW-URL" in run_command("export", "assets", *source.split()).err
         assert run(f"export assets {source} --bucket {new}") == exported
     run("restore backup n2 --lead-alone")
-    run(f"restore {state} n3 --no-archive --data-port {data_port} --mesh-port {mesh_port}")
-    for name in ("n2", "n3"):
-        with serving(name):
-            run(f"bucket set {new}")
-            assert run("export assets") == exported
+    ports = f"--data-port {node.data_port} --mesh-port {node.record.mesh_port}"
+    run(f"restore {state} n3 --no-archive {ports}")
+    for node in map(alone.adopt, ("n2", "n3")):
+        node.start()
+        run(f"bucket set {new}")
+        assert run("export assets") == exported
+        assert node.stop() == 0
 
 
 @pytest.mark.exhaustive
 def test_planted_export_that_knows_only_the_former_url_is_found(
-    run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    run_command: Run, alone: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = BucketObjects.__init__
     monkeypatch.setattr(BucketObjects, "__init__", lambda self, store, **_: create(self, store))
     with pytest.raises(AssertionError, match="add --bucket NEW-URL"):
-        test_copies_stay_readable_after_the_documented_procedures(
-            run_command, short_tmp_path, monkeypatch
-        )
+        test_copies_stay_readable_after_the_documented_procedures(run_command, alone, monkeypatch)

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.cli.conftest import NAMESPACE_ID
 
 Run = Callable[..., Any]

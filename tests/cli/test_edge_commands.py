@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from kvp2p import Client
 from kvp2p.core.data.edges import REWIND_KEY
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.messages import BEYOND_FORK
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
 from tests.cli.test_real_cluster import Cli
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long
@@ -39,7 +39,7 @@ def cli(cluster: Cluster, run_command: Callable[..., Any], monkeypatch: pytest.M
 @pytest.fixture(autouse=True)
 def no_sites(cluster: Cluster) -> None:
     """Remove the sites and the edges of earlier tests."""
-    with Client(cluster.node("n2").data_url, cluster.state.admin_token, retry_s=WAIT_S) as admin:
+    with cluster.client("n2", retry_s=WAIT_S) as admin:
         for edge in admin.edges().edges:
             admin.remove_edge(edge.name)
         for site in admin.sites():
@@ -49,7 +49,7 @@ def no_sites(cluster: Cluster) -> None:
 def add(cli: Cli, *edges: SampleEdge) -> None:
     """Admit edges, let them report, and wait until n2 shows the reports."""
     admit(cli.cluster.node("n1"), edges)
-    report(cli.cluster.state.nodes, edges)
+    report(cli.cluster.members, edges)
     wait_until(lambda: all(edge["release"] for edge in listed(cli, "--site", str(edges[0].site))))
 
 
@@ -58,7 +58,9 @@ def listed(cli: Cli, *options: str) -> Any:
 
 
 def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cli: Cli) -> None:
-    if cli.cluster.pids("n2")["publisher"] is not None:  # an edge of another test has started it
+    if (
+        cli.cluster.node("n2").pids()["publisher"] is not None
+    ):  # an edge of another test has started it
         cli.cluster.restart("n2")
     assert "has no edges" in cli("edge", "list").err
     add(
@@ -77,9 +79,9 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
     assert "No edge has the site 'paris'" in cli("edge", "list", "--site", "paris").err
     wait_until(lambda: cli("status").status == 0)
     assert "3 edges in 1 site: 1 current, 1 behind, 1 " in cli("status").err
-    assert cli.cluster.pids("n2")["publisher"] is None  # n2 answers without a publisher
+    assert cli.cluster.node("n2").pids()["publisher"] is None  # n2 answers without a publisher
     assert cli("status", "--json", node="n1").document["edges"]["unanswered"] == []
-    assert cli.cluster.metric("n1", "kvp2p_cluster_edge_lag_seconds") == 12
+    assert cli.cluster.node("n1").metric("kvp2p_cluster_edge_lag_seconds") == 12
 
 
 def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli: Cli) -> None:
@@ -129,7 +131,7 @@ def test_removal_and_replacement_warn_of_writes_that_another_member_knows_of(
 def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:
     original = SampleEdge("twin", "turin", "n1", "n1", age_ms=30_000)
     add(cli, original)
-    copy, nodes = original._replace(member="n2"), cli.cluster.state.nodes
+    copy, nodes = original._replace(member="n2"), cli.cluster.members
     report(nodes, [copy, copy._replace(age_ms=0)], instance=b"copy")
     report(nodes, [original._replace(age_ms=0)])
     wait_until(lambda: "Two processes report as the edge twin" in cli("status").err)
@@ -177,7 +179,7 @@ def test_edges_with_the_longest_texts_do_not_hide_the_others(cli: Cli) -> None:
 
 def test_member_whose_publisher_hangs_is_named(cli: Cli) -> None:
     add(cli, SampleEdge("hidden", "vienna", "n1", "n1"))
-    publisher = cli.cluster.pids("n1")["publisher"]
+    publisher = cli.cluster.node("n1").pids()["publisher"]
     os.kill(publisher, signal.SIGSTOP)
     try:
         wait_until(lambda: "The reports that reach n1 are missing." in cli("status").err)

@@ -18,7 +18,7 @@ import pytest
 from kvp2p.cli.standard_streams import Stderr
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.store.reads.replica import Replica
-from tests.system.cluster.rig import running_cluster
+from tests.system.cluster.rig import kvp2p_at, running_cluster
 
 pytestmark = pytest.mark.long
 
@@ -52,16 +52,26 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
     key.touch(mode=0o600)
     key.write_text(secrets.token_hex(32))
     entries.write_text(json.dumps(ENTRIES))
-    with running_cluster(nodes=1) as cluster:
+    with running_cluster(1) as cluster:
         node = cluster.directory / "n1"
-        created = json.loads(cluster.printed_by("namespace", "create", "settings", "--json"))
-        cluster.kvp2p("import", "settings", str(entries))
-        cluster.kvp2p("delete", "settings", "deleted")
-        exported = cluster.printed_by("export", "settings").encode()
+        created = json.loads(
+            kvp2p_at(cluster.node("n1"), "namespace", "create", "settings", "--json").stdout
+        )
+        kvp2p_at(cluster.node("n1"), "import", "settings", str(entries))
+        kvp2p_at(cluster.node("n1"), "delete", "settings", "deleted")
+        exported = kvp2p_at(cluster.node("n1"), "export", "settings").stdout.encode()
         make_backup(node, folder / "plain")
         # Run these as programs, because a process remembers the master keys that it has read.
-        cluster.kvp2p("encrypt", "--dir", str(node), "--master-key", f"file:{key}", status=9)
-        cluster.kvp2p("backup", str(node), str(folder / "encrypted"))
+        kvp2p_at(
+            cluster.node("n1"),
+            "encrypt",
+            "--dir",
+            str(node),
+            "--master-key",
+            f"file:{key}",
+            status=9,
+        )
+        kvp2p_at(cluster.node("n1"), "backup", str(node), str(folder / "encrypted"))
     moved = key.rename(folder / "moved.key")
     return Backups(str(folder / "plain"), str(folder / "encrypted"), moved, created["id"], exported)
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from scripts.programs.third_party.installing import STORES, installed
 from tests.cli.conftest import CLOCK
 

@@ -83,7 +83,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
         *(f"{group} list" for group in groups),
         *("watch", "history", "token url", "deploy", "access", "completion", "wait"),
         *("cluster ca", "archive status", "archive verify", "bucket status"),
-        *("outbox list", "outbox export"),
+        *("outbox list", "outbox export", "local status"),
     }
 
 

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from kvp2p.core.limits import ATOMIC_BYTES_MAX
+from scripts.programs.cluster.node import Node
 from tests.client.rig import CuttingProxy
-from tests.system.edges.rig import Served, edge_cluster, rejected_write
+from tests.system.disks.nodes import new_key
+from tests.system.edges.rig import edge_cluster, rejected_write
 from tests.system.edges.test_outbox import QueuingShop
 from tests.waiting import wait_until
 
@@ -19,18 +21,16 @@ RunLine = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueuingShop]:
-    folder = tmp_path_factory.mktemp("outbox")
-    (folder / "key").touch(0o600)
-    (folder / "key").write_text("ab" * 32)
-    with edge_cluster(folder) as cluster:
+def shop() -> Iterator[QueuingShop]:
+    with edge_cluster() as cluster:
+        key = new_key(cluster.directory / "key")
         cluster.admin.set_site("till", queue=["menu"])
-        yield QueuingShop(cluster, cluster.add_edge("till", {"master_key": f"file:{folder}/key"}))
+        yield QueuingShop(cluster, cluster.join_edge("till", {"master_key": f"file:{key}"}))
 
 
 @pytest.fixture
 def run(shop: QueuingShop, run_command: Callable[..., Any]) -> RunLine:
-    def run_line(line: str, node: Served = shop.till, status: int | None = 0) -> Any:
+    def run_line(line: str, node: Node = shop.till, status: int | None = 0) -> Any:
         done = run_command("--url", node.url, "--token", node.token, *shlex.split(line))
         assert status in (None, done.status), done.err
         return done
@@ -43,7 +43,7 @@ def test_offline_writes_are_listed_exported_and_applied_later(
 ) -> None:
     member, till = shop.cluster.member, shop.till
     assert "version" in run("put menu old 1 --queue --json", member).document
-    member.stop()
+    assert member.stop() == 0
     put = run("put menu sale 420 --queue --metadata 7 --if-absent").out.decode().strip()
     deletion = run("delete menu old --queue --json").document["id"]
     rows = [line.split("\t") for line in run("outbox list").out.decode().splitlines()[1:]]
@@ -59,7 +59,7 @@ def test_offline_writes_are_listed_exported_and_applied_later(
         {"op": "put", "key": "sale", "value": "420", "metadata": 7, "if_exists": False}
     ]
     assert run(f"outbox export --dir {till.directory}").out == exported
-    till.stop()
+    assert till.stop() == 0
     assert run(f"outbox export --dir {till.directory}").out == exported
     member.start()
     till.start()

@@ -18,9 +18,10 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.http.api.cloudflare_rest.tokens import ACCOUNT_RESOURCE, READ_GROUP
 from kvp2p.runtime.config import MAP_BYTES_MIN
 from kvp2p.server.offline.data_directory import create_member
+from scripts.programs.cluster.cluster import Cluster
 from tests.cli.test_real_cluster import Cli
 from tests.http.api.cloudflare_rest.test_tokens import USER_TOKENS, policy
-from tests.system.cluster.rig import Cluster, running_cluster, until_equal
+from tests.system.cluster.rig import let_lead, running_cluster, until_equal
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -28,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with running_cluster(nodes=2) as cluster:
+    with running_cluster(2) as cluster:
         yield cluster
 
 
@@ -44,7 +45,7 @@ def printed(result: Any) -> str:
 
 def client_of(cluster: Cluster, token: str) -> httpx.Client:
     headers = {"Authorization": f"Bearer {token}"}
-    url = cluster.state.nodes[-1].data_url
+    url = cluster.members[-1].url
     return httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=60)
 
 
@@ -100,7 +101,7 @@ def test_every_way_to_write_is_refused_at_the_quota(cluster: Cluster, cli: Cli) 
 
 @pytest.mark.long
 def test_invalid_quotas_are_rejected(cluster: Cluster, cli: Cli) -> None:
-    first = cluster.status_of("n2")["account_id"]
+    first = cluster.node("n2").status()["account_id"]
     for arguments, status, text in (
         (("nobody", "--keys", "1"), 1, "no account has the name or id 'nobody'"),
         ((first, "--keys", "1MB"), 2, "it must be a whole number"),
@@ -110,7 +111,7 @@ def test_invalid_quotas_are_rejected(cluster: Cluster, cli: Cli) -> None:
     ):
         result = cli("account", "quota", *arguments)
         assert (result.status, text in result.err) == (status, True), result.err
-    with client_of(cluster, cluster.state.admin_token) as admin:
+    with client_of(cluster, cluster.token) as admin:
         for fields in ({}, {"size": 1}, {"keys": True}):
             assert admin.put(f"/admin/v1/accounts/{first}/quota", json=fields).status_code == 400
         unknown = admin.put(f"/admin/v1/accounts/{'0' * 32}/quota", json={"keys": 1})
@@ -152,9 +153,9 @@ def test_join_token_has_no_more_than_its_parent(cluster: Cluster, cli: Cli, tmp_
     def join_token(**limits: Any) -> tuple[dict[str, Any], dict[str, Any]]:
         fields = {"name": "joiner", "permissions": ["admin"], **limits}
         with httpx.Client(
-            base_url=cluster.node("n2").data_url,
+            base_url=cluster.node("n2").url,
             transport=httpx.HTTPTransport(local_address="127.0.0.9"),
-            headers={"Authorization": f"Bearer {cluster.state.admin_token}"},
+            headers={"Authorization": f"Bearer {cluster.token}"},
             timeout=60,
         ) as client:
             parent = client.post("/admin/v1/tokens", json=fields).json()
@@ -192,12 +193,12 @@ def test_quota_is_the_same_after_a_restart_and_with_another_leader(
     cluster.restart("n2")
     statuses = trio.run(until_equal, cluster)
     assert statuses[0]["accounts"] == statuses[1]["accounts"]
-    cluster.let_lead("n2")
+    let_lead(cluster, "n2")
     assert "its quota is 1" in cli("put", "goods", "b", token=token, stdin=b"v").err
     printed(cli("namespace", "delete", "goods", "--yes", token=token))
     printed(cli("namespace", "create", "goods", token=token))
     printed(cli("put", "goods", "b", token=token, stdin=b"v"))
-    cluster.let_lead("n1")
+    let_lead(cluster, "n1")
 
 
 @pytest.mark.long
@@ -224,7 +225,7 @@ def test_admin_revokes_and_creates_tokens_when_an_account_has_filled_the_store(
         printed(cli("token", "revoke", greedy_id, "--with-children"))
         printed(cli("token", "create", "new", "-p", "admin"))
         printed(cli("account", "quota", "greedy", "--bytes", "1MB"))
-        for node in cluster.state.nodes:
+        for node in cluster.members:
             ask = partial(cli, "namespace", "list", token=token, node=node.name)
             wait_until(lambda: "revoked" in ask().err)  # noqa: B023  it is called at once
 

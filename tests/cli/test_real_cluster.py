@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.system.cluster.rig import Cluster, running_cluster
+from scripts.programs.cluster.cluster import Cluster
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with running_cluster(nodes=2) as cluster:
+    with running_cluster(2) as cluster:
         yield cluster
 
 
@@ -32,9 +33,8 @@ class Cli:
     def __call__(
         self, *arguments: str, node: str = "n2", token: str | None = None, stdin: bytes = b""
     ) -> Any:
-        state = self.cluster.state
-        self._monkeypatch.setenv("KVP2P_URL", state.node(node).data_url)
-        self._monkeypatch.setenv("KVP2P_TOKEN", token or state.admin_token)
+        self._monkeypatch.setenv("KVP2P_URL", self.cluster.node(node).url)
+        self._monkeypatch.setenv("KVP2P_TOKEN", token or self.cluster.token)
         return self._run_command(*arguments, stdin=stdin)
 
 
@@ -122,4 +122,4 @@ def test_without_the_leader_reads_work_and_writes_exit_with_3(cli: Cli) -> None:
     assert (shown.status, shown.out.count(b"no answer")) == (6, 1)
     cli.cluster.restart("n1")
     assert cli("get", "alone", "k", node="n1").out == b"v"
-    wait_until(lambda: cli.cluster.status_of("n2")["takes_writes"])  # other tests write there
+    wait_until(lambda: cli.cluster.node("n2").status()["takes_writes"])  # other tests write there

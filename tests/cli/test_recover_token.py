@@ -15,9 +15,11 @@ import pytest
 from kvp2p.cli.commands.tokens import _require_node
 from kvp2p.cli.failures import Failure
 from kvp2p.runtime.ipc.messages import Hello, encode_local
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from tests.runtime.audit.logs import lines_of
 from tests.shared_cluster import SharedCluster
-from tests.system.disks.nodes import Nodes, request, running_nodes
+from tests.system.disks.nodes import cluster_with_things, get, put
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -27,14 +29,14 @@ OTHER_USER = 65_534  # owns no files of this test
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[Nodes]]:
-    with closing(SharedCluster(lambda: running_nodes(tmp_path_factory.mktemp("r"), 2))) as shared:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[Cluster]]:
+    with closing(SharedCluster(lambda: cluster_with_things(2))) as shared:
         yield shared
 
 
 @pytest.fixture
-def nodes(shared: SharedCluster[Nodes]) -> Nodes:
-    return shared.get()
+def n1(shared: SharedCluster[Cluster]) -> Node:
+    return shared.get().node("n1")
 
 
 def recover(directory: Path, *options: str, to: str = "") -> "subprocess.CompletedProcess[str]":
@@ -69,42 +71,42 @@ def test_node_with_another_socket_version_is_named_before_any_request(short_tmp_
             _require_node(short_tmp_path)
 
 
-def test_recovered_token_administers_the_cluster(nodes: Nodes) -> None:
-    log = nodes.directory / "n1" / "audit.log"
+def test_recovered_token_administers_the_cluster(n1: Node) -> None:
+    log = n1.directory / "audit.log"
     earlier = len(lines_of(log))
-    done = recover(nodes.directory / "n1")
+    done = recover(n1.directory)
     assert done.returncode == 0, done.stderr
     text = done.stdout.rstrip("\n")
     assert text not in done.stderr
-    assert request("PUT", f"{nodes.urls[0]}/v1/recovered", text).status == 201
-    as_json = json.loads(recover(nodes.directory / "n1", "--json").stdout)
-    assert request("GET", f"{nodes.urls[0]}/v1", as_json["token"]).status == 200
+    assert n1.with_token(text).ask("PUT", "/v1/recovered").status == 201
+    as_json = json.loads(recover(n1.directory, "--json").stdout)
+    assert n1.with_token(as_json["token"]).ask("GET", "/v1").status == 200
     recovered = [line for line in lines_of(log)[earlier:] if line["operation"] == "token.recover"]
     assert [line["outcome"] for line in recovered] == ["done", "done"]
     assert recovered[1]["subject"] == as_json["id"]
     assert text not in log.read_text()
 
 
-def test_other_node_names_the_leader(nodes: Nodes) -> None:
-    done = recover(nodes.directory / "n2")
+def test_other_node_names_the_leader(shared: SharedCluster[Cluster]) -> None:
+    done = recover(shared.get().node("n2").directory)
     assert (done.returncode, done.stdout) == (3, "")
     assert "n2 does not lead; n1 does" in done.stderr
 
 
-def test_token_that_cannot_be_printed_is_revoked(nodes: Nodes) -> None:
-    done = recover(nodes.directory / "n1", to="/dev/full")
+def test_token_that_cannot_be_printed_is_revoked(n1: Node) -> None:
+    done = recover(n1.directory, to="/dev/full")
     assert done.returncode == 3, done.stderr
-    lines = lines_of(nodes.directory / "n1" / "audit.log")
+    lines = lines_of(n1.directory / "audit.log")
     assert [line["operation"] for line in lines[-2:]] == ["token.recover", "token.revoke"]
     assert lines[-2]["subject"] == lines[-1]["subject"]
 
 
 def test_command_explains_why_it_cannot_use_a_node(
-    shared: SharedCluster[Nodes], tmp_path: Path
+    shared: SharedCluster[Cluster], tmp_path: Path
 ) -> None:
-    nodes = shared.use_up()
+    n2 = shared.use_up().node("n2")
     assert "is not the data directory of a node" in recover(tmp_path).stderr
-    directory = nodes.directory / "n2"
+    directory = n2.directory
     mode = directory.stat().st_mode
     user = os.geteuid()
     directory.chmod(0)
@@ -116,7 +118,7 @@ def test_command_explains_why_it_cannot_use_a_node(
     finally:
         os.seteuid(user)
         directory.chmod(mode)
-    nodes.stop(2)
+    n2.stop()
     stopped = recover(directory)
     assert stopped.returncode == 3
     assert "does not run" in stopped.stderr
@@ -124,19 +126,20 @@ def test_command_explains_why_it_cannot_use_a_node(
 
 
 def test_lost_token_and_lost_majority_are_recovered_as_the_guide_says(short_tmp_path: Path) -> None:
-    with running_nodes(short_tmp_path, 3) as nodes:
-        assert nodes.put("price", b"1.09").status == 200
-        wait_until(lambda: nodes.get("price", 2).body == b"1.09")
-        for lost in (1, 3):
-            nodes.stop(lost)
-        survivor, backup = nodes.directory / "n2", short_tmp_path / "n2.backup"
+    with cluster_with_things(3) as cluster:
+        n1, n2, n3 = cluster.members
+        assert put(n1, "price", b"1.09").status == 200
+        wait_until(lambda: get(n2, "price").body == b"1.09")
+        for lost in (n1, n3):
+            lost.stop()
+        survivor, backup = n2.directory, short_tmp_path / "n2.backup"
         assert recover(survivor).returncode != 0
-        nodes.stop(2)
+        n2.stop()
         subprocess.run([*PROGRAM, "backup", survivor, backup], check=True)
         survivor.rename(short_tmp_path / "n2.old")
         subprocess.run([*PROGRAM, "restore", backup, survivor, "--lead-alone"], check=True)
-        nodes.restart(2)
+        n2.start()
         done = recover(survivor)
         assert done.returncode == 0, done.stderr
-        assert request("PUT", f"{nodes.urls[1]}/v1/new", done.stdout.strip()).status == 201
-        assert nodes.get("price", 2).body == b"1.09"
+        assert n2.with_token(done.stdout.strip()).ask("PUT", "/v1/new").status == 201
+        assert get(n2, "price").body == b"1.09"

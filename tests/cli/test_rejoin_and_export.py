@@ -12,9 +12,14 @@ import pytest
 import trio
 
 from kvp2p.core.limits import TTL_SECONDS_MIN
-from scripts.programs.cluster.node_status import http_request
 from tests.cli.test_real_cluster import Cli
-from tests.system.cluster.rig import running_cluster, until, until_equal
+from tests.system.cluster.rig import (
+    data_port_without_faults,
+    let_lead,
+    running_cluster,
+    until_equal,
+)
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
@@ -37,7 +42,7 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
 ) -> None:
     folder = tmp_path_factory.mktemp("lost")
     large = os.urandom(400_000) + bytes(1_000_000)  # some of its chunks are equal
-    with running_cluster(has_faults=True) as cluster:
+    with running_cluster(has_faults=True) as cluster, data_port_without_faults(cluster, "n1"):
         cli = Cli(cluster, run_command, monkeypatch)
 
         def run(node: str, line: str, stdin: bytes = b"") -> Any:
@@ -45,22 +50,21 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
             assert result.status == 0, result.err
             return result
 
-        trio.run(until, lambda: len(cluster.status_of("n3")["voters"]) == 3)
-        cluster.let_lead("n1")
+        wait_until(lambda: len(cluster.node("n3").status()["voters"]) == 3)
+        let_lead(cluster, "n1")
         run("n1", "namespace create things")
         for key in ("deleted", "expired", "expiring"):
             run("n1", f"put things {key} before")
         revoked = json.loads(run("n1", "token create revoked -p read --json").out)
         trio.run(until_equal, cluster)
 
-        cluster.partition("n1,n2", "n3")
-        trio.run(until, lambda: cluster.status_of("n3")["spare_voters"] < 0)
-        trio.run(until, lambda: not cluster.status_of("n3")["takes_writes"])
+        cluster.partition("n3")
+        wait_until(lambda: cluster.node("n3").status()["spare_voters"] < 0)
+        wait_until(lambda: not cluster.node("n3").status()["takes_writes"])
         # The command refuses, because it still reaches the leader. n3 itself does not.
         assert cli("leader", "force", "n3", "--yes", node="n3").status == 3
-        path = "/admin/v1/leader/force"
-        http_request(cluster.node("n3"), path, cluster.state.admin_token, "POST", b"")
-        trio.run(until, lambda: cluster.status_of("n3")["takes_writes"])
+        cluster.node("n3").ask("POST", "/admin/v1/leader/force", b"")
+        wait_until(lambda: cluster.node("n3").status()["takes_writes"])
         run("n3", "put things lost-later first")
         run("n1", "put things lost-later second")
         run("n1", "put things kept-later first")
@@ -74,17 +78,17 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
         many = [{"key": f"k{number}", "value": "v"} for number in range(KEYS)]
         run("n1", "import new -", json.dumps(many).encode())
         token = json.loads(run("n1", "token create intruder -p admin --json").out)["token"]
-        trio.run(
-            until, lambda: cluster.status_of("n2")["position"] == cluster.status_of("n1")["last"]
+        wait_until(
+            lambda: cluster.node("n2").status()["position"] == cluster.node("n1").status()["last"],
         )
 
-        cluster.heal()
-        trio.run(until, lambda: len(cluster.status_of("n3")["other_epochs"]) == 2)
+        cluster.mend_links()
+        wait_until(lambda: len(cluster.node("n3").status()["other_epochs"]) == 2)
         shown = cli("status")
         assert shown.status == 1
         assert "has n1 and n2; n1 leads." in shown.err
         assert "has n3; n3 leads." in shown.err
-        assert cluster.metric("n3", "kvp2p_node_other_epoch_peers") == 2
+        assert cluster.node("n3").metric("kvp2p_node_other_epoch_peers") == 2
 
         assert "Its journal has" in run("n3", "leader rejoin n2 --with n3 --yes").err
         early = run("n3", f"leader journal --export {tmp_path_factory.mktemp('early')}")
@@ -97,9 +101,9 @@ def test_writes_of_a_lost_epoch_are_imported_after_its_nodes_have_rejoined(
         assert "The journal of n1 has" in cli("status").err
         assert b"\tlarge\tput\t\n" in run("n3", "leader journal n1").out
 
-        trio.run(until, lambda: cli("status").status == 0)
+        wait_until(lambda: cli("status").status == 0)
         assert "the journal of n2 has" in cli("member", "remove", "n2", "--yes", node="n3").err
-        trio.run(until, lambda: time.time() > expired_at)
+        time.sleep(max(0, expired_at - time.time()))
         commands = run("n3", f"leader journal --export {folder}").out.decode().splitlines()
         assert "is not empty" in cli("leader", "journal", "--export", str(folder)).err
         conflicts, plain = sorted(folder.glob("things-*"))

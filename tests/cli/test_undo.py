@@ -21,8 +21,8 @@ from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.client import BatchIncomplete, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
-from tests.system.cluster.rig import Cluster, running_cluster
-from tests.system.disks.nodes import request
+from scripts.programs.cluster.cluster import Cluster
+from tests.system.cluster.rig import running_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -41,8 +41,8 @@ def cluster() -> Iterator[Cluster]:
 def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Client]:
     """A client. Commands use the same node, and leave their files in `tmp_path`."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setenv("KVP2P_URL", cluster.node("n1").data_url)
-    monkeypatch.setenv("KVP2P_TOKEN", cluster.state.admin_token)
+    monkeypatch.setenv("KVP2P_URL", cluster.node("n1").url)
+    monkeypatch.setenv("KVP2P_TOKEN", cluster.token)
     with Client() as client:
         yield client
 
@@ -470,16 +470,21 @@ def test_replacing_import_deletes_early_if_its_entries_need_the_room(
 
 @pytest.mark.parametrize("command", ["undo", "delete", "import"])
 def test_command_stays_with_its_namespace_when_the_title_moves(
-    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch, command: str
+    run_command: Run,
+    cluster: Cluster,
+    kv: Client,
+    space: str,
+    monkeypatch: pytest.MonkeyPatch,
+    command: str,
 ) -> None:
     before, first = kv.delete(space, "k"), kv.namespace_id(space)
     kv.put(space, "k", "first")
     account = kv.admin("GET", "/accounts")["accounts"][0]["id"]
 
     def move_title(*_: str) -> None:
-        url = f"{kv.url}/client/v4/accounts/{account}/storage/kv/namespaces/{first}"
+        path = f"/client/v4/accounts/{account}/storage/kv/namespaces/{first}"
         body = json.dumps({"title": f"former {space}"}).encode()
-        assert request("PUT", url, os.environ["KVP2P_TOKEN"], body).status == 200
+        assert cluster.node("n1").ask("PUT", path, body).status == 200
         kv.create_namespace(space)
         kv.put(space, "k", "second")
 

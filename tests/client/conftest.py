@@ -13,10 +13,11 @@ import pytest
 import trio
 
 from kvp2p import Client
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import has_node
 from tests.cli.conftest import run_command
 from tests.client.rig import KINDS, client_of_kind
-from tests.system.cluster.rig import Cluster, running_cluster, until_equal
+from tests.system.cluster.rig import running_cluster, until_equal
 
 __all__ = ["run_command"]
 
@@ -52,21 +53,21 @@ def deadline() -> Iterator[None]:
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[Cluster]:
     """Run three nodes whose links can be cut. n1 leads."""
-    with running_cluster(has_faults=True, settings=dict(SETTINGS)) as cluster:
+    with running_cluster(has_faults=True, settings=SETTINGS) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def urls(cluster: Cluster) -> list[str]:
     """Return the data ports of n1, n2 and n3."""
-    return [node.data_url for node in cluster.state.nodes]
+    return cluster.urls
 
 
 @pytest.fixture
 def admin(cluster: Cluster, urls: list[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     """Set the variables for n1 and the admin token, and return a client that uses them."""
     monkeypatch.setenv("KVP2P_URL", urls[0])
-    monkeypatch.setenv("KVP2P_TOKEN", cluster.state.admin_token)
+    monkeypatch.setenv("KVP2P_TOKEN", cluster.token)
     monkeypatch.delenv("KVP2P_CA_FILE", raising=False)
     with Client(retry_s=60) as client:
         yield client

@@ -30,9 +30,9 @@ from kvp2p.client import (
 )
 from kvp2p.client.calls import Calls
 from kvp2p.core.errors import ConfigError
+from scripts.programs.cluster.cluster import Cluster
 from tests.client.conftest import Connect
 from tests.client.rig import changes, until_ready
-from tests.system.cluster.rig import Cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -264,7 +264,7 @@ def test_https_needs_the_authority_of_the_cluster(
     connect: Connect, cluster: Cluster, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = cluster.node("n2")
-    url = node.data_url.replace("http:", "https:")
+    url = node.url.replace("http:", "https:")
     with pytest.raises(Unavailable, match="unknown authority") as raised:
         connect(url, retry_s=0).put(space, "k", "lost")
     assert raised.value.code == "not_sent"

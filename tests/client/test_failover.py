@@ -13,6 +13,7 @@ import trio
 
 from kvp2p import Client
 from kvp2p.client import KeyPut, OutcomeUnknown, Unavailable
+from scripts.programs.cluster.cluster import Cluster
 from tests.cli.conftest import Result
 from tests.client.conftest import Connect
 from tests.client.rig import (
@@ -25,7 +26,7 @@ from tests.client.rig import (
     json_lines,
     until_ready,
 )
-from tests.system.cluster.rig import Cluster, until_equal
+from tests.system.cluster.rig import let_lead, until_equal
 
 pytestmark = pytest.mark.slow
 
@@ -104,9 +105,8 @@ def test_read_after_failover_waits_for_the_own_write(
             stack.enter_context(client_of_kind(kind, [proxy.url, urls[2]], retry_s=0))
             for kind in KINDS
         ]
-        cluster.let_lead("n1")
-        cluster.partition("n1,n2", "n3")
-        try:
+        let_lead(cluster, "n1")
+        with cluster.partition("n3"):
             versions = [client.put(space, "k", "new") for client in clients]
             proxy.close()
             with Client(urls[2]) as stranger:
@@ -117,8 +117,6 @@ def test_read_after_failover_waits_for_the_own_write(
                 with pytest.raises(Unavailable) as raised:
                     client.get(space, "k")
                 assert raised.value.code == "not_caught_up"
-        finally:
-            cluster.heal()
         trio.run(until_equal, cluster)
         assert [client.get(space, "k") for client in clients] == [b"new"] * len(KINDS)
 
@@ -130,16 +128,13 @@ def test_node_that_is_cut_off_answers_no_linearizable_read(
     admin.put(space, "k", "old")
     trio.run(until_equal, cluster)
     get, keys = ("get", space, "k", "--url", urls[2]), ("list", space, "--url", urls[2])
-    cluster.let_lead("n1")
-    cluster.partition("n1,n2", "n3")
-    try:
+    let_lead(cluster, "n1")
+    with cluster.partition("n3"):
         admin.put(space, "k", "new")
         assert run_command(*get).out == b"old"
         for command in (get, keys):
             refused = run_command(*command, "--linearizable")
             assert (refused.out, "linearizable read" in refused.err) == (b"", True)
-    finally:
-        cluster.heal()
     with Client(urls[2], retry_s=60) as client:
         assert client.get(space, "k", linearizable=True) == b"new"
     assert run_command(*get, "--linearizable").out == b"new"
@@ -176,7 +171,7 @@ def test_group_that_is_cut_in_two_is_delivered_whole_and_once(
 def test_watches_miss_nothing_when_their_node_is_killed(
     cluster: Cluster, admin: Client, space: str, urls: list[str]
 ) -> None:
-    cluster.let_lead("n1")
+    let_lead(cluster, "n1")
     with ExitStack() as stack:
         watches = [
             stack.enter_context(client_of_kind(kind, [urls[2], urls[1]])).watch(space)
@@ -189,15 +184,12 @@ def test_watches_miss_nothing_when_their_node_is_killed(
         assert [until_ready(events) for events in watches] == [[]] * len(KINDS)
         writer = stack.enter_context(Client([urls[2], urls[0]], retry_s=60))
         written = [writer.put(space, f"k{number}", "") for number in range(5)]
-        cluster.kill("n3")
-        try:
+        with cluster.kill("n3"):
             written += [writer.put(space, f"k{number}", "") for number in range(5, 10)]
             for events in watches:
                 assert [change.version for change in changes(events, 10)] == written
             printed = islice((line for line in lines if line["event"] != "ready"), 10)
             assert [line["version"] for line in printed] == written
-        finally:
-            cluster.restart("n3")
 
 
 @pytest.mark.long
@@ -205,12 +197,11 @@ def test_watch_and_write_leave_a_node_that_is_cut_off(
     cluster: Cluster, admin: Client, space: str, urls: list[str], run_command: Callable[..., Result]
 ) -> None:
     breaks: list[Unavailable] = []
-    cluster.let_lead("n1")
+    let_lead(cluster, "n1")
     with Client([urls[2], urls[1]], retry_s=60) as client:
         events = client.watch(space, on_break=breaks.append)
         until_ready(events)
-        cluster.partition("n1,n2", "n3")
-        try:
+        with cluster.partition("n3"):
             version = admin.put(space, "k", "v")
             assert changes(events, 1)[0].version == version
             assert f"{urls[2]} lags by" in breaks[0].message
@@ -221,5 +212,3 @@ def test_watch_and_write_leave_a_node_that_is_cut_off(
                 assert other.admin("POST", "/accounts", {"name": "shop"})["name"] == "shop"
             created = run_command("account", "create", "two", "--url", f"{urls[2]},{urls[0]}")
             assert created.status == 0, created.err
-        finally:
-            cluster.heal()

@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
 from tests.client.later_node import later_node
 from tests.client.rig import NOWHERE, CuttingProxy, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
 from tests.documents.test_documents import ROOT, code_blocks
-from tests.system.cluster.rig import Cluster
+from tests.system.cluster.rig import let_lead
 
 HERE = Path(__file__).parent
 PACKAGE = ROOT / "kvp2p/client/js"
@@ -134,16 +135,13 @@ for await (const event of new Client({ url, token }).watch(space, { onBreak })) 
 def test_watch_outlives_its_url_token_and_its_node(
     cluster: Cluster, admin: Client, space: str, urls: list[str]
 ) -> None:
-    cluster.let_lead("n1")
+    let_lead(cluster, "n1")
     program = ("node", "--input-type=module", "-e", WATCHER, (PACKAGE / "kvp2p.js").as_uri())
     with json_lines(*program, space, urls[2], urls[1]) as lines:
         assert next(lines)["type"] == "ready"
         assert next(lines) == {"type": "break", "code": "unauthorized"}
         written = [admin.put(space, "before", "")]
-        cluster.kill("n3")
-        try:
+        with cluster.kill("n3"):
             written.append(admin.put(space, "after", ""))
             versions = (line["version"] for line in lines if line["type"] == "put")
             assert [next(versions), next(versions)] == written
-        finally:
-            cluster.restart("n3")

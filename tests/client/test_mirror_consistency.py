@@ -86,8 +86,8 @@ def test_readers_see_only_whole_writes_while_nodes_are_killed() -> None:
     with ExitStack() as stack:
         # Without a history, a watch that was away gets `skipped`.
         cluster = stack.enter_context(running_cluster(settings={"store.history_bytes_max": 0}))
-        urls, token = [node.data_url for node in cluster.state.nodes], cluster.state.admin_token
-        client = stack.enter_context(Client(urls, token, retry_s=60))
+        urls, token = cluster.urls, cluster.token
+        client = cluster.client(retry_s=60)
         client.create_namespace("space")
         trio.run(until_equal, cluster)
         # A watch that moves to n3 has lost its position, and gets `reset`.

@@ -16,44 +16,45 @@ from kvp2p.client import (
     Unavailable,
     WrittenVersion,
 )
+from scripts.programs.cluster.node import Node
 from scripts.programs.other_commits import checkout_of, has_history
 from tests.client.rig import NOWHERE, CuttingProxy
 from tests.client.test_examples import CLIENTS, printed_in_comments
 from tests.client.test_javascript import run
 from tests.documents.test_documents import code_blocks
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
+from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
 
 class TwoTills(NamedTuple):
-    member: Served
-    first: Served
-    second: Served
+    member: Node
+    first: Node
+    second: Node
 
     def client(self, *urls: str) -> Client:
         return Client(urls, self.first.token, retry_s=0)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("queue")) as cluster:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as cluster:
         cluster.admin.set_site("shop", queue=["menu"])
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def tills(cluster: EdgeCluster) -> TwoTills:
-    edges = (cluster.add_edge(name, site="shop") for name in ("first", "second"))
+    edges = (cluster.join_edge(name, site="shop") for name in ("first", "second"))
     return TwoTills(cluster.member, *edges)
 
 
 @pytest.fixture(scope="module")
-def older(cluster: EdgeCluster) -> Served:
+def older(cluster: EdgeCluster) -> Node:
     """An edge of 0.1.0. In a copy without the history, it runs the working tree."""
     checkout = checkout_of("0.1.0") if has_history() else None
-    return cluster.add_edge("edge-older", site="shop", checkout=checkout)
+    return cluster.join_edge("edge-older", site="shop", checkout=checkout)
 
 
 def queued_increment(kv: Client, key: str) -> Queued:
@@ -111,14 +112,14 @@ def test_write_is_found_at_the_edge_that_has_it(tills: TwoTills) -> None:
 
 
 @pytest.mark.exhaustive
-def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Served) -> None:
+def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Node) -> None:
     with older.client() as kv:
         kv.put("menu", "passed-on", "1")
     assert older.status()["patterns"] == ["menu"]
 
 
 @pytest.mark.exhaustive
-def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Served) -> None:
+def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Node) -> None:
     for urls in ((older.url, tills.first.url), (tills.first.url, older.url)):
         write_id = rejected_write(tills.first, "absent")
         with tills.client(*urls) as kv:
@@ -129,7 +130,7 @@ def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Served) ->
 
 
 @pytest.mark.exhaustive
-def test_javascript_follows_the_same_rules(tills: TwoTills, older: Served) -> None:
+def test_javascript_follows_the_same_rules(tills: TwoTills, older: Node) -> None:
     with (
         CuttingProxy(tills.first.url, b"HTTP/1.1") as loses,
         CuttingProxy(tills.first.url, b"key_not_found") as failing,

@@ -10,14 +10,14 @@ import pytest
 
 from kvp2p import Client, Replica
 from kvp2p.client import ConfigError, KeyDelete, KeyPut, RequestError
-from tests.system.cluster.rig import Cluster
+from scripts.programs.cluster.cluster import Cluster
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
 def directory(cluster: Cluster) -> Path:
-    return Path(cluster.state.nodes[0].directory)
+    return cluster.node("n1").directory
 
 
 @pytest.fixture

@@ -14,9 +14,10 @@ from kvp2p.client import RequestFailed
 from kvp2p.client.failover import Nodes
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.restore_backup import restore_backup
+from scripts.programs.cluster.node import Node
 from tests.client.rig import until_ready
 from tests.client.test_javascript import PACKAGE
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -35,7 +36,7 @@ process.exit();
 
 
 @contextmanager
-def javascript(node: Served) -> Iterator[Callable[[str], object]]:
+def javascript(node: Node) -> Iterator[Callable[[str], object]]:
     """Yield a function that evaluates an expression in a program with `kv` and `mirror`."""
     arguments = ((PACKAGE / "kvp2p.js").as_uri(), node.url, node.token)
     command = ("node", "--input-type=module", "-e", PROGRAM, *arguments)
@@ -50,15 +51,15 @@ def javascript(node: Served) -> Iterator[Callable[[str], object]]:
 
 
 def rename(cluster: EdgeCluster, namespace: str, title: str) -> None:
-    path = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{namespace}"
+    path = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{namespace}"
     assert cluster.member.ask("PUT", path, json.dumps({"title": title}).encode()).status == 200
 
 
-def test_mirrors_and_watches_at_an_edge_follow_a_swap(tmp_path: Path) -> None:
-    with edge_cluster(tmp_path) as cluster:
+def test_mirrors_and_watches_at_an_edge_follow_a_swap() -> None:
+    with edge_cluster() as cluster:
         cluster.admin.put("menu", "soup", "old")
         cluster.admin.put("secrets", "salad", "new")
-        edge = cluster.add_edge("till", is_writable=True)
+        edge = cluster.join_edge("till", is_writable=True)
         with (
             edge.client() as client,
             client.mirror("menu") as mirror,
@@ -84,7 +85,7 @@ def test_mirrors_and_watches_at_an_edge_follow_a_swap(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
     """The second restore drops a whole epoch, which the restored node has never heard of."""
-    with edge_cluster(tmp_path, {"http.min_version_wait_ms": 300}) as cluster:
+    with edge_cluster({"http.min_version_wait_ms": 300}) as cluster:
         member, client = cluster.member, cluster.admin
         client.put("menu", "soup", "good")
         make_backup(member.directory, tmp_path / "backup")
@@ -97,7 +98,7 @@ def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
                 js("kv.put('menu', 'soup', 'mistake')")
                 lost = client.put("menu", "soup", "mistake")
                 wait_until(lambda: mirrored() == (b"mistake", "mistake"))
-                member.stop()
+                assert member.stop() == 0
                 shutil.rmtree(member.directory)
                 restore_backup(tmp_path / "backup", member.directory, leads_alone=True)
                 member.start()

@@ -21,10 +21,11 @@ from kvp2p import Client
 from kvp2p.cli.commands import history
 from kvp2p.cli.commands.watch import _with_whole_states
 from kvp2p.client import Change, KeyDelete, KeyPut, RequestFailed
+from scripts.programs.cluster.cluster import Cluster
 from tests.cli.conftest import Result
 from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.client.rig import KVP2P, NOWHERE, CuttingProxy, changes, json_lines
-from tests.system.cluster.rig import Cluster, running_cluster, until_equal
+from tests.system.cluster.rig import running_cluster, until_equal
 
 pytestmark = pytest.mark.slow
 
@@ -214,16 +215,16 @@ def test_expired_value_reaches_watches_and_cannot_be_restored(
 ) -> None:
     # The shared cluster must keep its clock.
     follows_jumps: dict[str, object] = {"replication.leader_skew_ms_max": 3_600_000}
-    with running_cluster(nodes=1, has_faults=True, settings=follows_jumps) as alone:
-        monkeypatch.setenv("KVP2P_URL", alone.node("n1").data_url)
-        monkeypatch.setenv("KVP2P_TOKEN", alone.state.admin_token)
+    with running_cluster(1, has_faults=True, settings=follows_jumps) as alone:
+        monkeypatch.setenv("KVP2P_URL", alone.node("n1").url)
+        monkeypatch.setenv("KVP2P_TOKEN", alone.token)
         with Client(retry_s=60) as client:
             client.create_namespace("s")
             version = client.put("s", "k", "v", expires_in_s=600)
             events = client.watch("s", skip_existing=True)
             with json_lines(KVP2P, "watch", "s", "--skip-existing") as lines:
                 assert (next(events).event, next(lines)["event"]) == ("ready", "ready")
-                alone.shift_clock("n1", 700_000)
+                alone.control.set_clock_offset("n1", 700_000)
                 change, line = next(events), next(lines)
         assert (change.event, change.key, change.version) == ("expired", "k", version)
         assert (line["event"], line["key"], line["version"]) == ("expired", "k", version)

@@ -12,9 +12,10 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page
 
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, chromium
 from scripts.programs.screenshots.sample_data import Node
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
 
 _numbers = itertools.count()
 
@@ -35,8 +36,8 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture
 def node(cluster: Cluster) -> Iterator[Node]:
     """The node n1, with the admin token."""
-    first, token = cluster.node("n1"), cluster.state.admin_token
-    with closing(Node(first.data_url, token, first.ca_file)) as opened:
+    first, token = cluster.node("n1"), cluster.token
+    with closing(Node(first.url, token, first.ca_file)) as opened:
         yield opened
 
 

@@ -12,11 +12,12 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from kvp2p.version import CLUSTER_VERSIONS, __version__
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import Node
 from tests.console.person import accessibility_faults, confirm, dialog, row_with
 from tests.shared_cluster import SharedCluster
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import kvp2p_at, let_lead, running_cluster
 
 pytestmark = pytest.mark.long
 
@@ -66,13 +67,13 @@ def test_cluster_page_shows_the_release_and_the_cluster_version(page: Page, node
 def test_operator_moves_the_leadership_and_changes_settings(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
-    cluster.let_lead("n1")
+    let_lead(cluster, "n1")
     sign_in(page, node.data_url, node.token, "members")
     for name in ("n2", "n3"):  # n1 sends the second command on to n2
         button(page, f"Make leader {name}").click()
         confirm(page, "Move")
         expect(row_with(page, name).get_by_text("leader", exact=True)).to_be_visible()
-        assert cluster.status_of(name)["leader"]
+        assert cluster.node(name).status()["leader"]
     button(page, "Change settings").click()
     page.get_by_label("Replace after").fill("600")
     page.get_by_role("radio", name=re.compile(r"^all")).check()
@@ -116,7 +117,7 @@ def test_join_token_admits_a_machine_that_can_be_removed_again(
     button(page, "Create join token").click()
     command = page.get_by_label("Run this on the new machine").input_value()
     confirm(page, "Close")
-    cluster.kvp2p(*command.replace("./node", str(short_tmp_path / "n4")).split()[1:])
+    kvp2p_at(cluster.node("n1"), *command.replace("./node", str(short_tmp_path / "n4")).split()[1:])
     button(page, "Remove the unknown node").click()
     confirm(page, "Remove")
     expect(row_with(page, "the unknown node")).to_have_count(0)
@@ -135,7 +136,7 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     page: Page, node: Node, shared: SharedCluster[Cluster]
 ) -> None:
     cluster = shared.use_up()
-    cluster.let_lead("n3")
+    let_lead(cluster, "n3")
     sign_in(page, node.data_url, node.token, "cluster")
     expect(page.get_by_role("heading", name="All members are ready")).to_be_visible()
     expect(row_with(page, "n3")).to_contain_text(re.compile(r"leader.*yes.*2/2.*iB free"))
@@ -149,7 +150,9 @@ def test_lost_nodes_are_explained_as_by_kvp2p_status_and_can_be_replaced(
     shown = page.get_by_role("region", name="State").get_by_role("listitem")
     deadline = time.monotonic() + 60
     while True:  # the sentences change for some seconds after the loss
-        *printed, last = cluster.kvp2p("status", status=6).replace("`", "").splitlines()
+        *printed, last = (
+            kvp2p_at(cluster.node("n1"), "status", status=6).stderr.replace("`", "").splitlines()
+        )
         if sorted(shown.all_inner_texts()) == sorted(printed):
             break
         assert time.monotonic() < deadline, (shown.all_inner_texts(), printed)

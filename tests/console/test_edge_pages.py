@@ -11,11 +11,12 @@ from playwright.sync_api import Locator, Page, expect
 from kvp2p import Client
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.shown import Fetching
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import ATTACK, Node
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 from tests.console.person import accessibility_faults, confirm, row_with
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long
@@ -41,10 +42,10 @@ def add_edges(cluster: Cluster) -> Iterator[AddEdges]:
     def admit_and_report(edges: list[SampleEdge]) -> None:
         admit(cluster.node("n1"), edges)
         admitted.extend(edges)
-        report(cluster.state.nodes, edges)
+        report(cluster.members, edges)
 
     yield admit_and_report
-    with Client(cluster.node("n1").data_url, cluster.state.admin_token, retry_s=WAIT_S) as admin:
+    with cluster.client("n1", retry_s=WAIT_S) as admin:
         for edge in admitted:
             admin.remove_edge(edge.name)
         for site in {edge.site for edge in admitted}:
@@ -60,11 +61,11 @@ def item_of(within: Locator, page: Page, name: str) -> Locator:
 def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
-    report(cluster.state.nodes, EDGES)
+    report(cluster.members, EDGES)
     wait_until(lambda: all(edge["release"] for edge in node.admin("GET", "edges")["edges"]))
     # On a busy machine, the first reports are too old by now.
     paris = [edge for edge in EDGES if edge.site == "paris-1"]
-    report(cluster.state.nodes, [*EDGES[::20], *paris])
+    report(cluster.members, [*EDGES[::20], *paris])
     with page.expect_response("**/admin/v1/edges?*") as answer:
         sign_in(page, node.data_url, node.token, "edges")
     expect(page.get_by_role("heading", name="10,000 edges in 500 sites")).to_be_visible()
@@ -78,7 +79,7 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     assert len(answer.value.body()) < ANSWER_BYTES_MAX
     assert accessibility_faults(page) == []
 
-    report(cluster.state.nodes, paris)
+    report(cluster.members, paris)
     page.get_by_role("searchbox").fill("PARIS-1-till-3")
     expect(page.get_by_role("row")).to_have_count(2)
     expect(row_with(page, "paris-1-till-3")).to_contain_text("It reports 'the disk is too full")

@@ -15,6 +15,7 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from kvp2p import Client
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, Node, many_keys
 from tests.console.person import (
@@ -25,7 +26,7 @@ from tests.console.person import (
     row_with,
     shown_value,
 )
-from tests.system.cluster.rig import Cluster
+from tests.system.cluster.rig import kvp2p_at
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -372,7 +373,7 @@ def test_console_and_command_line_read_each_others_files(
     for size in (1, 100_000):
         packed = gzip.compress(Random(1).randbytes(size))
         node.http.put(f"/v1/{namespace}/{size}", content=packed, headers=HEADERS).raise_for_status()
-    exported = cluster.printed_by("export", namespace)
+    exported = kvp2p_at(cluster.node("n1"), "export", namespace).stdout
     count = len(json.loads(exported))
     node.create_namespace("imported")
     open_keys(page, node, "imported")

@@ -10,9 +10,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from playwright.sync_api import Page, expect
 
-from kvp2p import Client
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.sample_data import Node
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
 
 pytestmark = pytest.mark.long
 
@@ -113,7 +113,7 @@ def test_stored_documents_run_no_script_and_lack_the_origin_of_the_console(
 ) -> None:
     script = "<script>document.documentElement.id = 'ran'</script>"
     svg = f'<svg xmlns="http://www.w3.org/2000/svg">{script}</svg>'
-    with Client(cluster.node("n1").data_url, cluster.state.admin_token) as kv:
+    with cluster.client() as kv:
         kv.create_namespace("hostile")
         url = f"{kv.url}/v1/hostile/a?token={kv.url_token('hostile').token}"
         for kind in ("text/html", "image/svg+xml", "text/xml", "video/mp4;a=b, text/html"):

@@ -8,6 +8,8 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests.cli.command_tree import parse
 from tests.documents.test_documents import DOCUMENTS
 
@@ -35,7 +37,10 @@ def test_shell_and_toml_examples_have_valid_syntax() -> None:
     assert all(map(tomllib.loads, blocks_in("toml")))
 
 
-def test_command_line_accepts_the_arguments_of_each_example() -> None:
+def test_command_line_accepts_each_example(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("KVP2P_LOCAL_DIR", "kv")  # as `kvp2p local start` does
     lines = COMMAND.findall("".join(blocks_in("(?:sh|text)")).replace("\\\n", ""))
     assert len(lines) > 200
     for line in lines:

@@ -22,10 +22,10 @@ import httpx
 import pytest
 
 from kvp2p.client.status.wording import shown_time
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.state_file import read_state
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
 from tests.shared_cluster import SharedCluster
-from tests.system.cluster.rig import Cluster
+from tests.system.cluster.rig import let_lead
 from tests.test_house_rules import project_files
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -180,15 +180,14 @@ def following_the_readme(tmp_path_factory: pytest.TempPathFactory) -> Iterator[F
         .replace("20002", str(first_port + 2))
         for block in code_blocks(ROOT / "README.md", "Five minutes")
     ]
+    cluster = Cluster(directory=directory)
     try:
-        printed = run_shell(blocks[0], ROOT, shell_environment())
-        state = read_state(directory)
-        environment = shell_environment(
-            KVP2P_URL=f"http://127.0.0.1:{first_port}", KVP2P_TOKEN=state.admin_token
-        )
+        owned = blocks[0].replace("local start", f"local start --owner {os.getpid()}")
+        printed = run_shell(owned, ROOT, shell_environment())
+        environment = shell_environment(**cluster.environment, KVP2P_LOCAL_DIR=str(directory))
         yield FiveMinutes(directory, blocks[1:], printed, environment)
     finally:
-        run_shell(f"./scripts/cluster stop --dir {directory}", ROOT, shell_environment())
+        cluster.stop()
 
 
 @pytest.fixture(scope="module")
@@ -217,7 +216,7 @@ def test_commands_of_the_command_line_document_work(
     document = DOCS / "reference/command-line.md"
     (tmp_path / "logo.png").write_bytes(b"\x89PNG")
     (keys,) = code_blocks(document, "Keys and values")
-    Cluster(five_minutes.directory).let_lead("n1")  # for `token recover`
+    let_lead(Cluster(directory=five_minutes.directory), "n1")  # for `token recover`
     before = json.loads(run_shell("kvp2p export settings", tmp_path, five_minutes.environment))
     of_other_tests = {entry["key"] for entry in before} - {"banner", "theme"}
     printed = run_shell(keys, tmp_path, five_minutes.environment)
@@ -375,8 +374,7 @@ def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) 
 @pytest.mark.long
 def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
     (commands,) = code_blocks(DOCS / "guides/secure/encryption.md", "Encrypt the disk")
-    restart = f"{ROOT}/scripts/cluster restart --dir {five_minutes.directory} n1"
-    commands = commands.replace("systemctl restart kvp2p", restart)
+    commands = commands.replace("systemctl restart kvp2p", "kvp2p local restart n1")
     commands = commands.replace("# while the node runs; exits with 9", "&& exit 1 || test $? = 9")
     run_shell(commands, five_minutes.directory, five_minutes.environment)
     status = json.loads(run_shell("kvp2p status --json", ROOT, five_minutes.environment))
@@ -412,7 +410,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     directory, environment = five_minutes.directory, five_minutes.environment
 
     def kill(node: str) -> str:
-        return f"(cd {ROOT} && ./scripts/cluster kill --dir {directory} {node})\n"
+        return f"kvp2p local kill {node}\n"
 
     def run(commands: str) -> str:
         # Without a terminal, the commands cannot ask. `status` reports problems by its exit code.

@@ -11,9 +11,9 @@ import pytest
 from playwright.sync_api import expect
 
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
 from scripts.programs.docs.main import build_site, open_server
 from scripts.programs.docs.pages import DOCS
+from scripts.programs.failures import CannotError
 from scripts.programs.screenshots.browser import chromium, link
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

@@ -1,4 +1,4 @@
-"""The public Python names: the classes of `kvp2p` and `kvp2p.client`, and the mirrors."""
+"""The public Python names: the classes of `kvp2p`, its `client` and `testing`, and the mirrors."""
 
 from __future__ import annotations
 
@@ -12,19 +12,29 @@ from typing import Any, Final, Literal, TypeVar, Union, get_args, get_origin, ge
 
 import kvp2p
 import kvp2p.client
+import kvp2p.testing
 from kvp2p.client import mirror
 from tests.interface.facts import Direction, Facts
 
 _NOT_PUBLIC: Final = ("blame", "given", "is_misdirected", "is_missing_namespace")
 # Users create only these. The constructors of results and errors are not public.
-_CREATED: Final = ("Client", "AsyncClient", "Replica", "KeyPut", "KeyDelete", "KeyIncrement")
+_CREATED: Final = (
+    "Client",
+    "AsyncClient",
+    "Replica",
+    "KeyPut",
+    "KeyDelete",
+    "KeyIncrement",
+    "LocalCluster",
+)
 _IMPORTED_LATE: Final = {"Mirror": mirror.Mirror, "ThreadMirror": mirror.ThreadMirror}
 
 
 def python() -> Facts:
     """Return the classes with their bases, attributes and methods."""
     names = {f"kvp2p.{name}": getattr(kvp2p, name) for name in (*kvp2p.__all__, "Replica")}
-    names |= {f"kvp2p.client.{name}": getattr(kvp2p.client, name) for name in kvp2p.client.__all__}
+    for module in (kvp2p.client, kvp2p.testing):
+        names |= {f"{module.__name__}.{name}": getattr(module, name) for name in module.__all__}
     names |= {f"kvp2p.client.mirror.{name}": kind for name, kind in _IMPORTED_LATE.items()}
     facts = Facts()
     for name, kind in names.items():
@@ -73,7 +83,8 @@ def _attributes_of(kind: type) -> Iterator[tuple[str, Any]]:
 
 
 def _add_function(facts: Facts, function: Callable[..., object], *path: str) -> None:
-    signature = inspect.signature(function, eval_str=True, locals=_IMPORTED_LATE)
+    late = {**_IMPORTED_LATE, "Client": kvp2p.Client}
+    signature = inspect.signature(function, eval_str=True, locals=late)
     is_async = inspect.iscoroutinefunction(function)
     subject = facts.add(*path, call="awaited" if is_async else "plain")
     for position, parameter in list(enumerate(signature.parameters.values()))[1:]:

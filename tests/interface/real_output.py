@@ -21,11 +21,13 @@ import msgspec
 
 from kvp2p.cli.main import main
 from kvp2p.http.api.metrics import parse_sample
+from kvp2p.testing import LocalCluster
+from kvp2p.testing.ports import choose_ports
 from scripts.programs import ROOT
-from scripts.programs.cluster.ports import choose_ports
+from scripts.programs.cluster.node import Node
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import add_result, json_type
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
+from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
 from tests.waiting import wait_until
 
 _TYPE_FIELD: Final = "$type"
@@ -37,7 +39,7 @@ _SETTINGS: Final = {"audit.keys": "writes", "replication.first_contact_ms": 500}
 class Recorder:
     """Runs commands at the node `asked`, and collects the `facts` of their JSON."""
 
-    asked: Served
+    asked: Node
 
     def __init__(self) -> None:
         self.facts = Facts()
@@ -47,10 +49,9 @@ class Recorder:
         """Run a command with --json, and return its last document."""
         words = ["kvp2p", *command.split(), *shlex.split(arguments)]
         words += [] if command == "export" else ["--json"]  # an export is always JSON
-        variables = {"KVP2P_URL": self.asked.url, "KVP2P_TOKEN": self.asked.token}
         with (
             patch.object(sys, "argv", words),
-            patch.dict(os.environ, variables),
+            patch.dict(os.environ, self.asked.environment),
             patch("kvp2p.cli.session.to_builtins", self._with_type),
         ):
             ended, text, remarks = _run_main()
@@ -78,7 +79,7 @@ class Recorder:
         for item in value if isinstance(value, list) and not is_open else ():
             self.add(item, subject, "each")
 
-    def add_labels(self, node: Served) -> None:
+    def add_labels(self, node: Node) -> None:
         """Add the labels in the metrics of a node."""
         for line in node.ask("GET", "/metrics").body.decode().splitlines():
             if not line.startswith("#"):
@@ -113,7 +114,7 @@ def real_output() -> Facts:
     with (
         tempfile.TemporaryDirectory(prefix="kvp2p-") as name,
         patch.object(tempfile, "tempdir", name),  # `undo` leaves files there
-        edge_cluster(Path(name), _SETTINGS) as cluster,
+        edge_cluster(_SETTINGS) as cluster,
     ):
         recorder, folder = Recorder(), Path(name)
         recorder.asked = cluster.member
@@ -123,6 +124,7 @@ def real_output() -> Facts:
         _use_directories(recorder, folder)
         _use_edges(recorder, cluster, folder)
         _lose_the_leader(recorder, cluster, folder)
+        _use_local_cluster(recorder, folder)
         for line in (cluster.member.directory / "audit.log").read_text().splitlines():
             recorder.add(json.loads(line), "audit log")
     return recorder.facts
@@ -229,7 +231,7 @@ def _use_directories(recorder: Recorder, folder: Path) -> None:
 def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     run = recorder.run
     run("site set", "shop --read 'menu*' --write unknown --queue menu")
-    edge = cluster.add_edge("till", site="shop")
+    edge = cluster.join_edge("till", site="shop")
     at_edge = f"--url {edge.url} --token {edge.token}"
     run("status", at_edge)
     run("put", f"menu sale 1 --queue {at_edge}")
@@ -249,20 +251,20 @@ def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     run("edge rewind", "--yes")
     run("edge adopt", "--yes")
     run("edge remove", "till --yes")
-    edge.stop()
+    assert edge.stop() == 0
     run("site remove", "shop --yes")
 
 
 def _lose_the_leader(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     """Let n1 take a write that n2 lacks, and then force n2 to lead."""
     run, first = recorder.run, cluster.member
-    second = cluster.add_member("n2", first)
+    second = cluster.join_member("n2", first)
     run("member list")
     run("leader voters", "n1")
     run("leader acknowledge")
-    second.stop()
+    assert second.stop() == 0
     run("put", "menu lost 1")
-    first.stop()
+    assert first.stop() == 0
     second.start()
     recorder.asked = second
     run("leader force", "n2 --yes")
@@ -277,3 +279,29 @@ def _lose_the_leader(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> 
     wait_until(lambda: first.status()["takes_writes"])
     run("leader move", "n1")
     run("member remove", "n2 --yes")
+
+
+def _use_local_cluster(recorder: Recorder, folder: Path) -> None:
+    def run(command: str, arguments: str = "") -> list[tuple[str, list[str]]]:
+        nodes = recorder.run(f"local {command}", f"--dir {folder}/local {arguments}")["nodes"]
+        return [(node["state"], node["faults"]) for node in nodes]
+
+    run("start", f"--members 1 --set log_level=warning --owner {os.getpid()}")
+    run("add-member")
+    run("add-edge", "--read menu")
+    run("wait-until-current", "e1")
+    run("restart", "n2")
+    run("fill-disk", "leader")
+    run("shift-clock", "n2 --seconds -5")
+    run("delay", "n2 e1 --ms 1")
+    run("throttle", "e1 --kbps 32")
+    run("partition", "e1 --direction in")
+    run("pause", "n2")
+    run("kill", "e1")
+    assert run("status") == [
+        ("leader", ["fill-disk"]),
+        ("paused", ["delay", "shift-clock"]),
+        ("stopped", ["partition", "delay", "throttle"]),
+    ]
+    assert run("heal") == [("leader", []), ("follower", []), ("edge", [])]
+    LocalCluster(directory=folder / "local").stop()

@@ -25,10 +25,12 @@ from kvp2p.core.limits import CHUNK_BYTES, INLINE_VALUE_BYTES_MAX
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
 from kvp2p.version import __version__
+from scripts.programs import ROOT
+from scripts.programs.cluster.node import Node
 from tests.releases import saved_files
 from tests.releases.saved_files import CHECKSUMS, EDGES, HOST, MEMBERS, OBJECT_URLS, described
-from tests.system.disks.nodes import ROOT
-from tests.system.edges.rig import Served
+from tests.system.cluster.rig import kvp2p_at
+from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until
 
 YEAR_2200: Final = 7_258_118_400
@@ -55,15 +57,15 @@ class SavedCluster:
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.folder = folder
-        self._stack = stack
         for name, digits in (("master.key", "b2" * 32), ("archive.key", ARCHIVE_KEY)):
             (folder / name).touch(0o600)
             (folder / name).write_text(digits + "\n")
         created = create_cluster(folder / MEMBERS[0], MEMBERS[0], _settings(MEMBERS[0]))
         self.token = created.admin_token
-        self.nodes: dict[str, Served] = {}
+        self._cluster = stack.enter_context(empty_cluster(folder, self.token))
+        self.nodes: dict[str, Node] = {}
         self.first = self._start(MEMBERS[0])
-        self.admin = stack.enter_context(self.first.client())
+        self.admin = self._cluster.client(self.first)
         self.keys: dict[str, dict[str, Any]] = {}
         self.expected: dict[str, Any] = {
             "admin_token": self.token,
@@ -74,12 +76,10 @@ class SavedCluster:
             "outboxes": {name: {} for name in EDGES},
         }
 
-    def _start(self, name: str) -> Served:
+    def _start(self, name: str) -> Node:
         saved_files.link_object_stores(self.folder / name)
-        node = self.nodes[name] = Served(self.folder / name, self.token)
-        self._stack.callback(node.stop)
+        node = self.nodes[name] = self._cluster.adopt(name, is_edge=name in EDGES)
         node.start()
-        node.wait_until_ready()
         return node
 
     def add_nodes(self) -> None:
@@ -203,8 +203,7 @@ class SavedCluster:
         wait_until(lambda: not self.first.status()["archive"]["age_ms"])
         with self.admin.mirror("menu", "p", file=self.folder / "mirror.json"):
             pass
-        done = self.first.command("export", "menu", "--output", str(self.folder / "export.json"))
-        assert done.returncode == 0, done.stderr
+        kvp2p_at(self.first, "export", "menu", "--output", self.folder / "export.json")
         for name in MEMBERS:
             make_backup(self.folder / name, self.folder / f"{name}.backup")
 
@@ -245,9 +244,10 @@ class SavedCluster:
 
     def _run_only(self, *names: str) -> None:
         for node in self.nodes.values():
-            node.stop()
+            assert node.stop() == 0
         for name in names:
-            self.nodes[name].start()
+            self.nodes[name].launch()
+        self._cluster.control.wait_until_ready(*names)
 
 
 def _settings(name: str) -> dict[str, object]:
@@ -260,7 +260,8 @@ def _settings(name: str) -> dict[str, object]:
 
 
 def _files_in(folder: Path) -> Iterator[Path]:
-    yield from folder.glob("*.*")
+    # The files of `Cluster` itself are no part of a release.
+    yield from (path for path in folder.glob("*.*") if path.stem not in ("cluster", "keeper"))
     for name in OBJECT_URLS:
         yield from (path for path in (folder / name).rglob("*") if path.is_file())
     for name in (*MEMBERS, *EDGES):

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from kvp2p.client import Found, KeyInfo
 from kvp2p.runtime.config import CONFIG_FILE, edit_settings
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 
 FOLDER: Final = Path(__file__).parent
 CHECKSUMS: Final = FOLDER / "checksums.txt"

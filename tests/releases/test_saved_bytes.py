@@ -3,7 +3,6 @@
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,12 +21,13 @@ from kvp2p.store.reads import replica as reads
 from kvp2p.store.reads.key_history import versions_of
 from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS, __version__
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result, run_command
 from tests.releases import save, saved_files
 from tests.releases.saved_files import EDGES, HOST, MEMBERS, RELEASES, described, saved_folder
 from tests.store.test_saved_records import EXAMPLES
-from tests.system.disks.nodes import request
-from tests.system.edges.rig import Served
+from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until
 
 __all__ = ["run_command"]  # a fixture
@@ -36,16 +36,15 @@ WITH_READABLE_CACHE = ("0.1.0", "0.2.0")  # an encrypted edge ignores their file
 
 
 class Saved(NamedTuple):
-    """The unpacked files of a release. `stack` stops the nodes at the end of the test."""
+    """The unpacked files of a release. `cluster` runs its nodes."""
 
     folder: Path
     expected: dict[str, Any]
-    stack: ExitStack
+    cluster: Cluster
 
-    def start(self, name: str) -> Served:
-        node = Served(self.folder / name, self.expected["admin_token"])
-        self.stack.callback(node.stop)
-        node.start()
+    def launch(self, name: str) -> Node:
+        node = self.cluster.adopt(name, is_edge=name in EDGES)
+        node.launch()
         return node
 
     def assert_keys(self, reader: Client | Replica, namespaces: Iterable[str]) -> None:
@@ -55,7 +54,7 @@ class Saved(NamedTuple):
             listed = [key.name for key in reader.list(namespace)]
             assert listed == sorted((key for key in keys if keys[key]), key=str.encode)
 
-    def assert_member(self, node: Served) -> None:
+    def assert_member(self, node: Node) -> None:
         node.wait_until_ready()
         with node.client() as client:
             self.assert_keys(client, self.expected["keys"])
@@ -65,11 +64,11 @@ class Saved(NamedTuple):
             assert client.status().cluster_version == version
         for asked in self.expected["requests"]:
             body = asked["body"].encode() if "body" in asked else None
-            answer = request(asked["method"], node.url + asked["path"], asked["token"], body)
+            answer = node.with_token(asked["token"]).ask(asked["method"], asked["path"], body)
             assert answer.status == asked["status"], (asked, answer)
             assert asked.get("has", "").encode() in answer.body, (asked, answer)
 
-    def assert_outbox_drains(self, edge: Served) -> None:
+    def assert_outbox_drains(self, edge: Node) -> None:
         states = self.expected["outboxes"][edge.directory.name]
         wait_until(lambda: not edge.status()["outbox"]["waiting"])
         with edge.client() as client:
@@ -83,8 +82,9 @@ def release(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def saved(release: str, short_tmp_path: Path) -> Iterator[Saved]:
-    with ExitStack() as stack:
-        yield Saved(short_tmp_path, saved_files.unpack(release, short_tmp_path), stack)
+    expected = saved_files.unpack(release, short_tmp_path)
+    with empty_cluster(short_tmp_path, expected["admin_token"]) as cluster:
+        yield Saved(short_tmp_path, expected, cluster)
 
 
 def test_saved_bytes_are_unchanged() -> None:
@@ -165,12 +165,13 @@ def test_members_and_edges_start_from_their_stores_and_go_on(saved: Saved) -> No
     ports = saved_files.move_in(saved.folder / MEMBERS[0])
     for name in (MEMBERS[1], *EDGES):
         saved_files.move_in(saved.folder / name, join=[f"wss://{HOST}:{ports['mesh_port']}"])
-    members = [saved.start(name) for name in MEMBERS]
-    edges = [saved.start(name) for name in EDGES]
+    members = [saved.launch(name) for name in MEMBERS]
+    edges = [saved.launch(name) for name in EDGES]
     for member in members:
         saved.assert_member(member)
     wait_until(lambda: members[1].ask("PUT", "/v1/office/new", b"write").status == 200)
     for edge in edges:
+        edge.wait_until_ready()
         wait_until(lambda edge=edge: edge.ask("PUT", "/v1/menu/new", b"").status == 200)  # type: ignore[misc]
         with edge.client() as client:
             client.delete("menu", "new")
@@ -188,7 +189,7 @@ def test_backup_is_restored_and_takes_the_export(saved: Saved, run_command: Run)
     done = run_command("restore", str(backup), str(saved.folder / "new"), "--lead-alone")
     assert done.status == 0, done.err
     saved_files.move_in(saved.folder / "new")
-    node = saved.start("new")
+    node = saved.launch("new")
     saved.assert_member(node)
 
     def without_versions(keys: dict[str, Any]) -> dict[str, Any]:
@@ -211,7 +212,7 @@ def test_archive_is_restored(saved: Saved, run_command: Run) -> None:
     done = run_command("restore", source, str(saved.folder / "new"), "--key", key, "--no-archive")
     assert done.status == 0, done.err
     saved_files.move_in(saved.folder / "new")
-    saved.assert_member(saved.start("new"))
+    saved.assert_member(saved.launch("new"))
 
 
 @pytest.mark.slow

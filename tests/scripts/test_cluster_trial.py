@@ -11,27 +11,22 @@ import pytest
 import trio
 
 from scripts.programs import cluster_trial
-from scripts.programs.cluster.state_file import STATE_FILE, CannotError
-
-
-async def make_state_file(directory: Path) -> None:
-    await trio.Path(directory).mkdir()
-    await trio.Path(directory / STATE_FILE).write_text("{}")
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.failures import CannotError
 
 
 def test_sigterm_stops_the_nodes_after_a_start_in_progress_has_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events: list[str] = []
-    monkeypatch.setattr(cluster_trial, "stop_cluster", lambda _: events.append("stopped"))
+    monkeypatch.setattr(Cluster, "stop", lambda _: events.append("stopped"))
 
     def start_node() -> None:
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(0.2)
         events.append("started")
 
-    async def measure(directory: Path) -> dict[str, Any]:
-        await make_state_file(directory)
+    async def measure(_directory: Path) -> dict[str, Any]:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.to_thread.run_sync, start_node)
             await trio.sleep_forever()
@@ -47,14 +42,13 @@ def test_cluster_error_in_a_task_is_printed_and_the_exit_status_is_1(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stopped: list[Path] = []
-    monkeypatch.setattr(cluster_trial, "stop_cluster", stopped.append)
+    monkeypatch.setattr(Cluster, "stop", lambda cluster: stopped.append(cluster.directory))
 
     async def fail() -> None:
         await trio.lowlevel.checkpoint()
         raise CannotError("no node leads")
 
-    async def measure(directory: Path) -> dict[str, Any]:
-        await make_state_file(directory)
+    async def measure(_directory: Path) -> dict[str, Any]:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fail)
         return {}

@@ -11,7 +11,7 @@ import trio
 
 from kvp2p.client import Found
 from kvp2p.client.steps import Response
-from scripts.programs.cluster.state_file import State
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.demo.catalogues import read_catalogue, read_catalogues
 from scripts.programs.demo.steps import Demo, contains_any
 from scripts.programs.outcome_client import OutcomeClient
@@ -61,7 +61,7 @@ class FakeClient:
 
 
 async def compare_nodes(entries: dict[str, bytes], *nodes: dict[str, bytes]) -> Demo:
-    demo = Demo(Path("unused"), State("", "", "", 1, []), entries)
+    demo = Demo(Cluster(), entries)
     clients = {
         f"n{number}": cast("OutcomeClient", FakeClient(values))
         for number, values in enumerate(nodes, 1)

@@ -10,10 +10,10 @@ import httpx
 import pytest
 from playwright.sync_api import Page
 
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
 from tests.console.conftest import browser, cluster, page
 from tests.documents.test_documents import ROOT, code_blocks, run_shell, running, shell_environment
-from tests.system.cluster.rig import Cluster
 from tests.waiting import WAIT_S, wait_until
 
 __all__ = ["browser", "cluster", "page"]
@@ -23,8 +23,7 @@ EXAMPLES = ROOT / "scripts/examples/README.md"
 
 @pytest.fixture
 def environment(cluster: Cluster) -> dict[str, str]:
-    url, token = cluster.node("n1").data_url, cluster.state.admin_token
-    return shell_environment(KVP2P_URL=url, KVP2P_TOKEN=token)
+    return shell_environment(**cluster.node("n1").environment)
 
 
 def test_session_counts_each_visit_once_and_logins_are_limited(

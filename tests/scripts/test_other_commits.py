@@ -9,7 +9,7 @@ import pytest
 
 from scripts.programs import ROOT, other_commits
 from scripts.programs.cluster.own_code import perform
-from scripts.programs.cluster.state_file import CannotError, Node
+from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import checkout_of, python_of, read_releases
 
 # The real `_setup` calls this Python if it has to install libraries.
@@ -59,7 +59,7 @@ def test_release_runs_its_own_code_with_the_present_libraries_and_is_unpacked_on
     assert checkout_of("HEAD~1") == checkout != checkout_of("HEAD")
     assert (checkout / "mark").exists()
     with pytest.raises(CannotError, match="is too old"):
-        perform(Node("n1", "", 1, 2, checkout=str(checkout)), "create_cluster")
+        perform(checkout, Path("n1"), "create_cluster")
 
 
 def test_commit_with_other_pins_installs_its_own_libraries(

@@ -15,7 +15,7 @@ import pytest
 
 from kvp2p.version import __version__
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from scripts.programs.release.building import (
     Build,
     build_npm_package,

@@ -37,9 +37,8 @@ from typing import Any, Final
 import trio
 
 from kvp2p.cli.standard_streams import run_program
-from scripts.programs.cluster.archive import KEY_FILE, run_kvp2p, wait_until_archived
-from scripts.programs.cluster.node_status import wait_until_equal
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.archive import key_of, wait_until_archived
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster_trial import make_parser, run_trial
 from scripts.programs.progress import elapsed, progress
 from tests.soak.samples import Samples
@@ -96,10 +95,10 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
     results.
     """
     start = partial(start_with_short_retentions, directory, arguments.nodes, arguments.edges)
-    await trio.to_thread.run_sync(start)
+    cluster = await trio.to_thread.run_sync(start)
     seconds = arguments.minutes * 60
     samples = Samples([directory / ARCHIVE, directory / BUCKET])
-    use = SteadyUse(directory, arguments.rate, random.Random(seed))
+    use = SteadyUse(cluster, arguments.rate, random.Random(seed))
     began = trio.current_time()
     with progress("soak") as shown:
         passed = elapsed(seconds)
@@ -111,13 +110,12 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
             )
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(take_samples, samples, directory, began, seconds)
+            nursery.start_soon(take_samples, samples, cluster, began, seconds)
             await use.run(seconds)
             nursery.cancel_scope.cancel()
-        await take_sample(samples, directory, began)
-        wait = partial(wait_until_equal, directory, EQUAL_SECONDS_MAX)
-        equal_after_s = await trio.to_thread.run_sync(wait)
-        await use.attempt(_verify_archive, directory)
+        await take_sample(samples, cluster, began)
+        equal_after_s = await trio.to_thread.run_sync(cluster.wait_until_equal, EQUAL_SECONDS_MAX)
+        await use.attempt(_verify_archive, cluster)
     path = trio.Path(directory.parent / "samples.jsonl")
     await path.write_text(samples.lines(), encoding="utf-8")
     series = list(samples.longest(WARM_UP_SHARE * seconds))
@@ -128,23 +126,23 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
     }
 
 
-def _verify_archive(directory: Path) -> None:
+def _verify_archive(cluster: Cluster) -> None:
     """Raise CannotError if retention has removed an object that a restore needs."""
-    wait_until_archived(directory)
-    run_kvp2p(directory, "archive", "verify", "--key", f"file:{directory / KEY_FILE}")
+    wait_until_archived(cluster)
+    cluster.run_json("archive", "verify", "--key", key_of(cluster))
 
 
-async def take_samples(samples: Samples, directory: Path, began: float, seconds: float) -> None:
+async def take_samples(samples: Samples, cluster: Cluster, began: float, seconds: float) -> None:
     """Take samples until cancelled."""
     while True:
-        await take_sample(samples, directory, began)
+        await take_sample(samples, cluster, began)
         await trio.sleep(max(SAMPLE_SECONDS_MIN, seconds / SAMPLES_MAX))
 
 
-async def take_sample(samples: Samples, directory: Path, began: float) -> None:
+async def take_sample(samples: Samples, cluster: Cluster, began: float) -> None:
     """Take a sample of every running node. The run began at `began`, a time of the trio clock."""
     at_s = trio.current_time() - began
-    await trio.to_thread.run_sync(samples.take, read_state(directory), at_s)
+    await trio.to_thread.run_sync(samples.take, cluster, at_s)
 
 
 def main() -> int:

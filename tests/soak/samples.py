@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -18,9 +19,10 @@ from typing import Any, Final, NamedTuple
 from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from kvp2p.store.reads.replica import Replica
+from kvp2p.testing.node_requests import ANSWER_SECONDS
 from scripts.programs.cluster.bucket import disk_bytes
-from scripts.programs.cluster.node_status import http_request, read_pids
-from scripts.programs.cluster.state_file import Node, State
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.process_usage import anonymous_mb
 from tests.soak.slopes import HOUR_S, Point
 
@@ -76,13 +78,12 @@ class Samples:
         self._object_stores = tuple(object_stores)  # the folders of the archive and the bucket
         self._series: dict[tuple[str, str, int], Series] = {}
 
-    def take(self, state: State, at_s: float) -> None:
+    def take(self, cluster: Cluster, at_s: float) -> None:
         """Take a sample of every running node, and of the object stores."""
         for folder in self._object_stores:
             self.add("cluster", folder.name, DISK, 0, at_s, disk_bytes(folder) / 1e6)
-        for node in state.all_nodes:
-            pids = read_pids(node) if node.is_alive() else None
-            if pids is None:
+        for node in cluster.nodes:
+            if not (node.is_alive() and (pids := node.pids())):
                 continue
             for name, pid in _processes(pids):
                 self._take_process(node.name, name, pid, at_s)
@@ -93,10 +94,11 @@ class Samples:
                 history_mb = txn.history_totals.kept / 1e6
             self.add(node.name, "values", ROWS, 0, at_s, values)
             self.add(node.name, "history", DISK, 0, at_s, history_mb)
-            answer = http_request(node, "/metrics", state.admin_token)
-            for metric, value in METRIC.findall(answer[1].decode()) if answer is not None else ():
-                if metric in GAUGES:
-                    self.add(node.name, *GAUGES[metric], pids["node"], at_s, float(value))
+            with suppress(OSError):  # it has just stopped, or is starting
+                metrics = node.ask("GET", "/metrics", timeout_s=ANSWER_SECONDS).body.decode()
+                for metric, value in METRIC.findall(metrics):
+                    if metric in GAUGES:
+                        self.add(node.name, *GAUGES[metric], pids["node"], at_s, float(value))
 
     def add(
         self, node: str, what: str, quantity: Quantity, pid: int, at_s: float, value: float

@@ -11,16 +11,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from kvp2p import Client
 from kvp2p.core.limits import (
     ARCHIVE_RETENTION_SECONDS_MIN,
     BUCKET_KEEP_SECONDS_MIN,
     BUCKET_THRESHOLD_BYTES_MIN,
 )
 from scripts.programs.cluster.archive import KEY_FILE, start_archive
-from scripts.programs.cluster.bucket import set_bucket, set_storage
-from scripts.programs.cluster.start_nodes import add_edges, start_cluster
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.bucket import set_storage
+from scripts.programs.cluster.cluster import Cluster
 
 NAMESPACE: Final = "soak"
 OBJECTS: Final = "objects"  # the namespace whose values are in the bucket
@@ -38,12 +36,13 @@ _SETTINGS: Final = {
 }
 
 
-def start_with_short_retentions(directory: Path, members: int, edges: int) -> None:
+def start_with_short_retentions(directory: Path, members: int, edges: int) -> Cluster:
     """Start a new cluster with its two namespaces. Raises CannotError."""
-    state = start_cluster(directory, members, gateways=1, settings=_SETTINGS)
+    cluster = Cluster(members, directory=directory, settings=_SETTINGS)
+    cluster.start()
     archive_url = (directory / ARCHIVE).as_uri()
-    start_archive(directory, archive_url)
-    with Client([node.data_url for node in state.nodes], state.admin_token) as client:
+    start_archive(cluster, archive_url)
+    with cluster.client() as client:
         client.admin("PUT", "/settings", {"keep_deleted_s": 1})
         archive = {
             "url": archive_url,
@@ -53,16 +52,18 @@ def start_with_short_retentions(directory: Path, members: int, edges: int) -> No
         }
         client.admin("PUT", "/archive", archive)
         client.create_namespace(NAMESPACE)
-        client.admin("PUT", f"/sites/{_SITE}", {"queue": [NAMESPACE]})
         objects = client.create_namespace(OBJECTS)
-    set_bucket(directory, (directory / BUCKET).as_uri(), "--keep", f"{BUCKET_KEEP_SECONDS_MIN}s")
-    set_storage(directory, objects.id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
+    bucket_url = (directory / BUCKET).as_uri()
+    cluster.run_json("bucket", "set", bucket_url, "--keep", f"{BUCKET_KEEP_SECONDS_MIN}s")
+    set_storage(cluster, objects.id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
     patterns = (NAMESPACE, OBJECTS, f"{BRIEF_PREFIX}*")
-    add_edges(directory, edges, patterns, site=_SITE, is_writable=True)
+    for _ in range(edges):
+        cluster.add_edge(write=patterns, queue=[NAMESPACE], site=_SITE)
+    return cluster
 
 
-def rotate_audit_logs(directory: Path) -> None:
+def rotate_audit_logs(cluster: Cluster) -> None:
     """Keep one earlier audit log of each node, as logrotate would. A node removes none itself."""
-    for node in read_state(directory).all_nodes:
+    for node in cluster.nodes:
         with suppress(FileNotFoundError):  # it has logged nothing since the last time
             (node.directory / _AUDIT_FILE).replace(node.directory / f"{_AUDIT_FILE}.1")

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import json
 import random
-import signal
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import trio
@@ -24,11 +22,10 @@ import trio
 from kvp2p import AsyncClient
 from kvp2p.client import Namespace, RequestFailed
 from kvp2p.client.steps import Response
-from scripts.programs.cluster.members import remove_node
-from scripts.programs.cluster.signals import signal_node, stop_node
-from scripts.programs.cluster.start_nodes import add_node, restart_node
-from scripts.programs.cluster.state_file import CannotError, Node, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import config_for, create_namespace, open_clients
+from scripts.programs.failures import CannotError
 from scripts.programs.load_generator import run_open_loop
 from scripts.programs.outcome_client import (
     ClientConfig,
@@ -71,23 +68,20 @@ Result = TypeVar("Result")
 class SteadyUse:
     """Clients and guests that use a running cluster. `counts` says how often they did what."""
 
-    def __init__(self, directory: Path, rate: float, randomness: random.Random) -> None:
-        self.directory = directory
+    def __init__(self, cluster: Cluster, rate: float, randomness: random.Random) -> None:
+        self.cluster = cluster
         self.rate = rate
         self.random = randomness
         self.counts: Counter[str] = Counter()
         self.failures: list[str] = []
-        self._token = ""
         self._clients: list[OutcomeClient] = []  # one for each node except the guests
 
     async def run(self, seconds: float) -> None:
         """Use the cluster for `seconds`, and return when the guests run again."""
-        state = read_state(self.directory)
-        self._token = state.admin_token
-        guest, guest_edge = state.nodes[-1], state.edges[-1]
-        staying = [node for node in state.all_nodes if node not in (guest, guest_edge)]
+        guest, guest_edge = self.cluster.members[-1], self.cluster.edges[-1]
+        staying = [node for node in self.cluster.nodes if node not in (guest, guest_edge)]
         async with AsyncExitStack() as stack:
-            self._clients += (await open_clients(stack, state, staying, CLIENT)).values()
+            self._clients += (await open_clients(stack, staying, CLIENT)).values()
             await create_namespace(NAMESPACE, self._clients)
             async with trio.open_nursery() as nursery:
                 until = trio.current_time() + seconds
@@ -95,8 +89,8 @@ class SteadyUse:
                 nursery.start_soon(self._come_and_go, guest_edge, until)
                 nursery.start_soon(self._keep_watching, staying, until)
                 nursery.start_soon(self._keep_rotating, until)
-                for edge in state.edges:
-                    nursery.start_soon(self._keep_queuing, edge.name, until)
+                for edge in self.cluster.edges:
+                    nursery.start_soon(self._keep_queuing, edge, until)
                 summary = await run_open_loop(self._write, rate_per_s=self.rate, duration_s=seconds)
             self.counts.update(summary.outcomes)
 
@@ -146,10 +140,10 @@ class SteadyUse:
         await other.get(OBJECTS, read)
         return outcome.outcome
 
-    async def _keep_queuing(self, edge: str, until: float) -> None:
+    async def _keep_queuing(self, edge: Node, until: float) -> None:
         """Queue increments at an edge. Then check that its counter has each of them once."""
-        key, path = f"sold/{edge}", f"/v1/{NAMESPACE}"
-        ask = partial(ask_api, read_state(self.directory), edge)
+        key, path = f"sold/{edge.name}", f"/v1/{NAMESPACE}"
+        ask = partial(ask_api, edge)
         body = json.dumps([{"op": "increment", "key": key}]).encode()
         queued = possible = 0
         while trio.current_time() < until:
@@ -164,10 +158,10 @@ class SteadyUse:
             if not queued <= total <= possible:
                 self.failures.append(f"O1, O2: {key} is {total}, not {queued} to {possible}")
             return
-        self.failures.append(f"the outbox of {edge} does not drain in {DRAIN_SECONDS_MAX:g} s")
+        self.failures.append(f"the outbox of {edge.name} does not drain in {DRAIN_SECONDS_MAX:g} s")
 
-    async def _count_if_drained(self, edge: str, key: str) -> int | None:
-        page = await ask_api(read_state(self.directory), edge, b"GET", "/outbox")
+    async def _count_if_drained(self, edge: Node, key: str) -> int | None:
+        page = await ask_api(edge, b"GET", "/outbox")
         if not isinstance(page, Response) or page.status != 200 or json.loads(page.body)["writes"]:
             return None
         try:
@@ -179,7 +173,8 @@ class SteadyUse:
     async def _keep_watching(self, nodes: Sequence[Node], until: float) -> None:
         """Watch at one node after the other."""
         while trio.current_time() < until:
-            async with AsyncClient(self.random.choice(nodes).data_url, self._token) as client:
+            node = self.random.choice(nodes)
+            async with AsyncClient(node.url, node.token) as client:
                 with trio.move_on_at(min(until, trio.current_time() + WATCH_SECONDS)):
                     async with aclosing(client.watch(NAMESPACE, "key/")) as changes:
                         async for _ in changes:
@@ -189,11 +184,11 @@ class SteadyUse:
         with trio.move_on_at(until):
             while True:
                 await trio.sleep(ROTATE_SECONDS)
-                await trio.to_thread.run_sync(rotate_audit_logs, self.directory)
+                await trio.to_thread.run_sync(rotate_audit_logs, self.cluster)
 
     async def _visit(self) -> None:
         """Connect to any running node, read a page of keys with their values, and disconnect."""
-        nodes = [node for node in read_state(self.directory).all_nodes if node.is_alive()]
+        nodes = [node for node in self.cluster.nodes if node.is_alive()]
         try:
             async with self._open(self.random.choice(nodes)) as client:
                 page = await client.list_keys(NAMESPACE, limit=PAGE_KEYS)
@@ -203,7 +198,7 @@ class SteadyUse:
             self.counts["visits cut short"] += 1  # a guest has just stopped or started
 
     def _open(self, node: Node) -> AbstractAsyncContextManager[OutcomeClient]:
-        return open_client(node.data_url, self._token, config=config_for(node, _VISITOR))
+        return open_client(node.url, node.token, config=config_for(node, _VISITOR))
 
     async def _create_and_delete_namespace(self, client: OutcomeClient, title: str) -> None:
         made = await client.create_namespace(title)
@@ -220,9 +215,9 @@ class SteadyUse:
 
         The first guest is removed from the members, because it may be a voter.
         """
-        await self.attempt(signal_node, guest, signal.SIGKILL)
-        await self.attempt(remove_node, self.directory, guest.name)
-        added = await self.attempt(add_node, self.directory)
+        await self.attempt(self.cluster.kill, guest)
+        await self.attempt(self.cluster.remove, guest)
+        added = await self.attempt(self.cluster.add_member)
         if added is not None:
             guest = added
             self.counts["joins"] += 1
@@ -232,15 +227,14 @@ class SteadyUse:
         while trio.current_time() < until:
             with trio.move_on_at(until):
                 await trio.sleep(self.random.uniform(*STAYS_SECONDS))
-            guest = read_state(self.directory).node(guest.name)
             if self.random.choice((True, False)):
-                await self.attempt(stop_node, guest)
+                await self.attempt(guest.stop)
             else:
-                await self.attempt(signal_node, guest, signal.SIGKILL)
+                await self.attempt(self.cluster.kill, guest)
             self.counts["leavings"] += 1
             rest = max(0.0, until - trio.current_time())
             await trio.sleep(min(self.random.uniform(*AWAY_SECONDS), rest))
-            await self.attempt(restart_node, self.directory, guest.name)
+            await self.attempt(self.cluster.restart, guest)
 
     async def attempt(self, act: Callable[..., Result], *arguments: Any) -> Result | None:
         """Call a function in a thread. After an error, keep its text and return None."""

@@ -1,7 +1,7 @@
 """`python -m kvp2p.server.supervisor DIRECTORY [--clock-offset-ms N]`: serve a node.
 
 This starts faster than `kvp2p serve`, because it does not import the command line.
-`scripts/cluster` uses it, and so does `kvp2p serve` for an edge, with `--settings JSON`.
+`kvp2p.testing` uses it, and so does `kvp2p serve` for an edge, with `--settings JSON`.
 """
 
 from __future__ import annotations

@@ -19,8 +19,6 @@ from typing import NamedTuple
 POLL_SECONDS = 0.02
 
 
-# This is a NamedTuple, not a dataclass: `scripts/cluster` starts a new program for each signal, and
-# importing `dataclasses` there would take longer than sending the signal.
 class Process(NamedTuple):
     """A living process.
 
@@ -85,7 +83,7 @@ def _member(process_id: int, group: int, directory: Path) -> Process | None:
         works_in = Path(f"/proc/{process_id}/cwd").readlink()
     except OSError:
         return None  # the process has just ended, or belongs to another user
-    return process if works_in == directory else None
+    return process if str(works_in).removesuffix(" (deleted)") == str(directory) else None
 
 
 def _signal(processes: list[Process], number: signal.Signals) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from scripts.programs.bench.results import CannotMeasure, run_async
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.cluster_trial import first_error
 from scripts.programs.load_generator import run_closed_loop
@@ -50,11 +51,11 @@ async def write_keys(
     return newest
 
 
-def fill(data_url: str, token: str, keys: int, value: bytes) -> str:
+def fill(node: Node, keys: int, value: bytes) -> str:
     """Create a namespace, write `keys` keys with the same value, and return the namespace's id."""
 
     async def create_and_fill() -> str:
-        async with open_client(data_url, token) as client:
+        async with open_client(node.url, node.token) as client:
             namespace = await create_namespace(NAMESPACE, [client])
             await write_keys(client, namespace, range(keys), lambda _: value)
             return namespace

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 import trio
 
 from scripts.programs import ROOT
-from scripts.programs.bench.measured_cluster import Cluster, Node
 from scripts.programs.bench.results import CannotMeasure
+from scripts.programs.cluster.node import Node
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,13 +43,11 @@ class Transfers:
     again.
     """
 
-    def __init__(
-        self, running: Cluster, node: Node, namespace: str, value_bytes: int, keys: int
-    ) -> None:
+    def __init__(self, node: Node, namespace: str, value_bytes: int, keys: int) -> None:
         self._task = {
             "value_bytes": value_bytes,
-            "data_url": node.data_url,
-            "token": running.token,
+            "data_url": node.url,
+            "token": node.token,
             "namespace": namespace,
             "keys": keys,
         }

@@ -27,6 +27,7 @@ figures:
     peers           the goals for reads and writes, against etcd, Redis, NATS and Miniflare
     clients         the clients against redis-py, the commands, and GETs with limited tokens
     start           the start of a node with ten million keys
+    local           the fixtures of kvp2p.testing: one member, three, and an empty namespace
     memory          memory of the node, gateway and api processes, with few keys and with many
     large           values of 25 MiB: their throughput, and how much they delay small writes
     large-memory    memory while 50 values of 25 MiB are written, or read, at once
@@ -68,6 +69,7 @@ from scripts.programs.bench.figures import (
     https,
     large_value_memory,
     large_values,
+    local_cluster,
     memory,
     other_checkout,
     outbox,
@@ -80,7 +82,7 @@ from scripts.programs.bench.figures import (
     watch,
 )
 from scripts.programs.bench.results import Figure, document_head
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import checkout_of
 
 Measure = Callable[[Effort], Figure]
@@ -107,6 +109,7 @@ FIGURES: dict[str, Measure] = {
     "peers": peers.measure,
     "clients": clients.measure,
     "start": start.measure,
+    "local": local_cluster.measure,
     "memory": memory.measure,
     "large": large_values.measure,
     "large-memory": large_value_memory.measure,

@@ -19,7 +19,7 @@ import trio
 
 from kvp2p.core.errors import KvError
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from scripts.programs.load_generator import percentile
 
 _T = TypeVar("_T")

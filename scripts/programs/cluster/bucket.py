@@ -1,4 +1,4 @@
-"""The bucket of a cluster: sets it, and chooses where a namespace stores its values."""
+"""The bucket of a cluster: chooses where a namespace stores its values, and inspects them."""
 
 from __future__ import annotations
 
@@ -6,30 +6,24 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from kvp2p import Client
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_object
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.archive import run_kvp2p
-from scripts.programs.cluster.state_file import CannotError, Node, read_state
-
-
-def set_bucket(directory: Path, url: str, *options: str) -> None:
-    """Run `kvp2p bucket set`. Raises CannotError."""
-    run_kvp2p(directory, "bucket", "set", url, *options)
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
+from scripts.programs.failures import CannotError
 
 
 def set_storage(
-    directory: Path, namespace_id: str, storage: str, threshold_bytes: int | None = None
+    cluster: Cluster, namespace_id: str, storage: str, threshold_bytes: int | None = None
 ) -> None:
     """Choose the storage of a namespace, and do not wait for the move. Raises CannotError."""
-    state = read_state(directory)
     document = {"storage": storage, "threshold_bytes": threshold_bytes}
     try:
-        with Client([node.data_url for node in state.nodes], state.admin_token) as client:
+        with cluster.client() as client:
             client.admin("PUT", f"/namespaces/{namespace_id}/storage", document)
     except KvError as error:
         raise CannotError(str(error)) from error

@@ -1,5 +1,7 @@
 """Run a cluster of real nodes on this machine, and inject faults.
 
+Users have `kvp2p local`. This program also has direct links, other commits and object stores.
+
 DIR is the directory of the cluster. Its file `cluster.json` describes the cluster and contains the
 admin token, so only the owner can read it. Each node has a data directory `nX` in DIR, and writes
 its output to `nX/log`. Nodes keep running after this program has ended. `add --edge` makes the
@@ -8,7 +10,7 @@ edges e1, e2, …. Commands accept these names like those of members.
 `start --faults` makes a cluster in which all connections between nodes pass through one more
 process, the fault proxy. In such a cluster `partition`, `heal` and `link` can cut, delay and reset
 links, and `clock` can make the clock of a node wrong. None of this needs root privileges. The proxy
-writes its log to `DIR/faults.log`.
+writes its log to `DIR/keeper.log`.
 
 `start`, `add` and `restart` take `--commit`, to try an upgrade. The code of that commit then
 creates and runs the node, until `restart --commit .` returns it to the working tree. COMMIT is a
@@ -20,6 +22,8 @@ Exit status: 0 done; 1 failed, with the reason on stderr; 2 wrong usage.
 from __future__ import annotations
 
 import argparse
+import json
+import signal
 import sys
 import time
 from collections.abc import Sequence
@@ -27,122 +31,142 @@ from pathlib import Path
 from typing import Any
 
 from kvp2p.cli.standard_streams import run_program
+from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX
-from scripts.programs.cluster.signals import EFFECTS, SIGNALS, signal_node, stop_cluster
-from scripts.programs.cluster.state_file import CannotError, UsageError, read_state
+from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.testing.keeper_client import update_proxy
+from kvp2p.testing.state_file import STATE_FILE, LinkRule
+from scripts.programs.cluster.archive import start_archive
+from scripts.programs.cluster.cluster import WITHOUT_FAULTS, Cluster
+from scripts.programs.cluster.descriptions import describe, describe_all, link_line, node_line
+from scripts.programs.cluster.node import set_checkout
+from scripts.programs.failures import CannotError
+from scripts.programs.other_commits import checkout_of
 
-# Modules that only some commands need are imported within those commands. So `kill` starts quickly,
-# and acts within milliseconds.
+EFFECTS = {
+    "KILL": "killed",
+    "TERM": "stopped",
+    "STOP": "is paused until it gets CONT",
+    "CONT": "runs",
+}
 
 
-def _checkout(arguments: argparse.Namespace) -> str | None:
+def _checkout(arguments: argparse.Namespace) -> Path | None:
     """Return the folder for --commit, or None for this checkout."""
-    if arguments.commit in (None, "."):
-        return None
-    from scripts.programs.other_commits import checkout_of
-
-    return str(checkout_of(arguments.commit))
+    return None if arguments.commit in (None, ".") else checkout_of(arguments.commit)
 
 
-def start(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.node_status import describe_all, print_document
-    from scripts.programs.cluster.start_nodes import start_cluster
+def _print_cluster(cluster: Cluster, *, fully: bool, as_json: bool) -> None:
+    document = describe_all(cluster, fully=fully)
+    if as_json:
+        print(json.dumps(document, indent=1))
+        return
+    print(f"cluster {document['cluster_id']}  account {document['account_id']}")
+    print(*map(node_line, document["nodes"] + document["edges"]), sep="\n")
+    variables = cluster.environment
+    print(f"console {variables['KVP2P_URL']}{CONSOLE_PATH}  (sign in with KVP2P_TOKEN)")
+    print("export", *(f"{name}={value}" for name, value in variables.items()))
+    if "faults" in document:
+        proxy = f"fault proxy {document['proxy_pid'] or 'does not run'}"
+        print(proxy, *map(link_line, document["faults"] or []), sep="\n      ")
 
-    state = start_cluster(
-        arguments.dir,
-        arguments.nodes,
-        gateways=arguments.gateways,
+
+def start(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    if (cluster.directory / STATE_FILE).exists():
+        if arguments.settings or arguments.commit:
+            raise ConfigError(
+                f"--set and --commit are only for a new cluster, and {cluster.directory} has one. "
+                "To change a node, edit its kvp2p.toml, then `restart` the node with any --commit"
+            )
+        if arguments.faults:
+            cluster.control.require_faults(cluster.state)
+        if arguments.nodes not in (None, count := len(cluster.members)):
+            print(f"cluster: it has {count} nodes; --nodes is ignored", file=sys.stderr)
+    Cluster(
+        arguments.nodes or 3,
+        directory=cluster.directory,
+        settings={"gateways": arguments.gateways, **dict(arguments.settings)},
         base_port=arguments.base_port,
         has_faults=arguments.faults,
-        settings=dict(arguments.settings),
         checkout=_checkout(arguments),
-    )
+    ).start(owner=0)
     if arguments.archive is not None:
-        from scripts.programs.cluster.archive import start_archive
-
-        start_archive(arguments.dir, arguments.archive)
+        start_archive(cluster, arguments.archive)
     if arguments.bucket is not None:
-        from scripts.programs.cluster.bucket import set_bucket
-
-        set_bucket(arguments.dir, arguments.bucket)
-    print_document(describe_all(arguments.dir, state, fully=False), as_json=arguments.json)
+        cluster.run_json("bucket", "set", arguments.bucket)
+    _print_cluster(cluster, fully=False, as_json=arguments.json)
 
 
-def status(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.node_status import describe_all, print_document
-
-    document = describe_all(arguments.dir, read_state(arguments.dir), fully=True)
-    print_document(document, as_json=arguments.json)
+def status(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    _print_cluster(cluster, fully=True, as_json=arguments.json)
 
 
-def stop(arguments: argparse.Namespace) -> None:
-    running = stop_cluster(arguments.dir)
+def stop(cluster: Cluster, _: argparse.Namespace) -> None:
+    running = [node.name for node in cluster.nodes if node.is_alive()]
+    cluster.stop()
     print(f"{', '.join(running)} stopped, the data is kept" if running else "no node ran")
 
 
-def kill(arguments: argparse.Namespace) -> None:
-    node = read_state(arguments.dir).node(arguments.name)
+def kill(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    node = cluster.node(arguments.name)
     was_alive = node.is_alive()
-    signal_node(node, SIGNALS[arguments.signal])
+    node.signal(signal.Signals[f"SIG{arguments.signal}"])
     print(f"{node.name} {EFFECTS[arguments.signal] if was_alive else 'did not run'}")
 
 
-def restart(arguments: argparse.Namespace) -> None:
-    began = time.monotonic()
-    from scripts.programs.cluster.start_nodes import restart_node, set_checkout
-
+def restart(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    began, node = time.monotonic(), cluster.node(arguments.name)
     if arguments.commit is not None:
-        set_checkout(arguments.dir, arguments.name, _checkout(arguments))
-    restart_node(arguments.dir, arguments.name)
-    print(f"{arguments.name} is ready after {time.monotonic() - began:.2f} s")
+        set_checkout(node.directory, _checkout(arguments))
+    cluster.restart(node)
+    print(f"{node.name} is ready after {time.monotonic() - began:.2f} s")
 
 
-def add(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.node_status import describe, print_node
-    from scripts.programs.cluster.start_nodes import add_edges, add_node
-
+def add(cluster: Cluster, arguments: argparse.Namespace) -> None:
     if arguments.edge and not arguments.namespace:
-        raise UsageError("an edge needs at least one --namespace")
+        raise ConfigError("an edge needs at least one --namespace")
+    cluster.control.checkout = _checkout(arguments)
     if arguments.edge:
-        (node,) = add_edges(
-            arguments.dir,
-            1,
-            arguments.namespace,
-            site=arguments.site,
-            is_writable=arguments.writable,
-            checkout=_checkout(arguments),
-        )
+        rights = {"write" if arguments.writable else "read": arguments.namespace}
+        node = cluster.add_edge(site=arguments.site, **rights)
     elif arguments.namespace or arguments.site is not None or arguments.writable:
-        raise UsageError("--namespace, --site and --writable need --edge")
+        raise ConfigError("--namespace, --site and --writable need --edge")
     else:
-        node = add_node(arguments.dir, checkout=_checkout(arguments))
-    print_node(describe(read_state(arguments.dir), node, fully=False), as_json=arguments.json)
+        node = cluster.add_member()
+    document = describe(node, fully=False)
+    print(json.dumps(document, indent=1) if arguments.json else node_line(document))
 
 
-def remove(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.members import remove_node
-
-    remove_node(arguments.dir, arguments.name)
-    kind = "edge" if arguments.name.startswith("e") else "member"
+def remove(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    kind = "edge" if cluster.node(arguments.name).is_edge else "member"
+    cluster.remove(arguments.name)
     print(f"{arguments.name} is no {kind} any more, its data is deleted")
 
 
-def partition(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.partition import partition as cut_links
+def partition(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    groups = [tuple(group.split(",")) for group in arguments.group]
+    named = [cluster.node(name).name for group in groups for name in group]
+    if twice := [name for name in named if named.count(name) > 1]:
+        raise ConfigError(f"{twice[0]} is in two groups, or twice in one")
+    rest = tuple(node.name for node in cluster.nodes if node.name not in named)
+    if len(groups) + bool(rest) < 2:
+        raise ConfigError("all nodes are in one group, so there is nothing to cut")
+    sides = [pair for group in groups for pair in ((group, ()), ((), group))]
+    cluster.control.change_rules(
+        added=[LinkRule(sources, targets, {"cut": True}) for sources, targets in sides],
+        removed=[rule for rule in cluster.state.rules if "cut" in rule.faults],
+    )
+    print(" | ".join(",".join(group) for group in (*groups, rest) if group))
 
-    print(" | ".join(",".join(group) for group in cut_links(arguments.dir, arguments.group)))
 
-
-def heal(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.partition import heal as mend_links
-
-    count = mend_links(arguments.dir)
+def heal(cluster: Cluster, _: argparse.Namespace) -> None:
+    cluster.control.require_faults(cluster.state)
+    count = len(update_proxy(cluster.directory))
+    cluster.mend_links()
     print(f"{count} {'link' if count == 1 else 'links'} mended" if count else "no link had a fault")
 
 
-def link(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.partition import WITHOUT_FAULTS, change_links, show_fault
-
+def link(cluster: Cluster, arguments: argparse.Namespace) -> None:
     pairs = [(arguments.source, arguments.target)]
     if arguments.both:
         pairs.append((arguments.target, arguments.source))
@@ -150,19 +174,16 @@ def link(arguments: argparse.Namespace) -> None:
     changes |= {
         name: value for name in WITHOUT_FAULTS if (value := getattr(arguments, name)) is not None
     }
-    faults = {
-        (fault["from"], fault["to"]): fault
-        for fault in change_links(arguments.dir, pairs, changes, reset=arguments.reset)
-    }
+    found = cluster.change_links(pairs, reset=arguments.reset, **changes)
+    lines = {(fault["from"], fault["to"]): link_line(fault) for fault in found}
     for pair in pairs:
-        line = show_fault(faults[pair]) if pair in faults else f"{pair[0]} -> {pair[1]}: no fault"
+        line = lines.get(pair, f"{pair[0]} -> {pair[1]}: no fault")
         print(f"{line}{', connections were reset' if arguments.reset else ''}")
 
 
-def clock(arguments: argparse.Namespace) -> None:
-    from scripts.programs.cluster.clock_fault import shift_clock
-
-    shift_clock(arguments.dir, arguments.name, arguments.offset_ms)
+def clock(cluster: Cluster, arguments: argparse.Namespace) -> None:
+    cluster.control.require_faults(cluster.state)
+    cluster.control.set_clock_offset(arguments.name, arguments.offset_ms)
     off = f"is off by {arguments.offset_ms:+} ms" if arguments.offset_ms else "is right"
     print(f"the clock of {arguments.name} {off}")
 
@@ -249,9 +270,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--base-port",
         type=int,
         metavar="P",
-        help="the first port of a new cluster, which uses 2 successive ports for each node, or 3 "
-        "with --faults, all within 20000–32000 (default: `start` looks for free ports, as `add` "
-        "always does)",
+        help="the first port of a new cluster, which uses 2 successive ports for each node "
+        "(default: `start` looks for free ports, as `add` always does)",
     )
     starting.add_argument(
         "--set",
@@ -288,7 +308,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     killing.add_argument(
         "--signal",
         type=signal_name,
-        choices=sorted(SIGNALS),
+        choices=sorted(EFFECTS),
         default="KILL",
         help="KILL, TERM, STOP or CONT (default: KILL)",
     )
@@ -386,10 +406,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 def main() -> int:
     arguments = parse(sys.argv[1:])
-    arguments.dir = arguments.dir.resolve()
     try:
-        arguments.run(arguments)
-    except UsageError as error:
+        arguments.run(Cluster(directory=arguments.dir), arguments)
+    except ConfigError as error:
         print(f"cluster: {error}", file=sys.stderr)
         return 2
     except CannotError as error:

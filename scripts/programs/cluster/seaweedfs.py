@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.state_file import HOST, CannotError
+from kvp2p.testing.ports import choose_ports
+from kvp2p.testing.state_file import HOST
+from scripts.programs.failures import CannotError
 from scripts.programs.third_party.installing import SEAWEEDFS, installed
 
 BUCKET: Final = "s3://kvp2p"

@@ -24,15 +24,15 @@ from typing import Any
 
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.client import RequestFailed
-from scripts.programs.cluster.signals import stop_cluster
-from scripts.programs.cluster.start_nodes import start_cluster
-from scripts.programs.cluster.state_file import STATE_FILE, CannotError, UsageError
+from kvp2p.core.errors import ConfigError
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.demo.catalogues import DOMAINS, read_catalogues
 from scripts.programs.demo.output import console, heading
 from scripts.programs.demo.shop import show_shop
 from scripts.programs.demo.steps import NAMESPACE, Demo, StepFailed
+from scripts.programs.failures import CannotError
 
-NODES = 3
+NODES, GATEWAYS = 3, 2
 # These make the cluster as safe as one on the internet: no plain HTTP, no clear text on the disks,
 # and a log of who has written what.
 SETTINGS = {"http.plain_http": "never", "audit.keys": "writes"}
@@ -53,10 +53,10 @@ def show_kept(demo: Demo) -> None:
     """Print how to use the cluster that keeps running."""
     heading("The cluster keeps running (--keep)")
     demo.print_nodes()
-    console.print(f"  export KVP2P_URL={demo.writer.data_url} KVP2P_TOKEN={demo.state.admin_token}")
-    console.print(f"  export KVP2P_CA_FILE={demo.writer.directory / 'ca.pem'}")
+    console.print(f"  export KVP2P_URL={demo.writer.url} KVP2P_TOKEN={demo.writer.token}")
+    console.print(f"  export KVP2P_CA_FILE={demo.writer.ca_file}")
     console.print(f"  .venv/bin/kvp2p list {NAMESPACE} --prefix iso4217/de/")
-    console.print(f"  stop it: scripts/cluster stop --dir {demo.directory}")
+    console.print(f"  stop it: scripts/cluster stop --dir {demo.cluster.directory}")
 
 
 def interrupt(_number: int, _frame: Any) -> None:
@@ -90,6 +90,8 @@ def main() -> int:
     began = time.monotonic()
     place = Path(arguments.dir or tempfile.mkdtemp(prefix="kvp2p-demo-")).absolute()
     directory = place / "cluster"
+    if directory.exists():
+        parser.error(f"{place} already has a cluster; name a new directory")
     kept: Demo | None = None
     try:
         entries = read_catalogues()
@@ -98,7 +100,9 @@ def main() -> int:
             f"{' and '.join(DOMAINS)}"
         )
         settings = {**SETTINGS, "master_key": create_master_key(place)}
-        demo = Demo(directory, start_cluster(directory, NODES, settings=settings), entries)
+        cluster = Cluster(NODES, directory=directory, settings={**settings, "gateways": GATEWAYS})
+        cluster.start(owner=0 if arguments.keep else None)
+        demo = Demo(cluster, entries)
         demo.run()
         show_shop(place / "shop", settings, demo.summary)
         console.print()
@@ -106,7 +110,7 @@ def main() -> int:
         console.print(f"{time.monotonic() - began:.0f} s in all")
         kept = demo if arguments.keep else None
         return 0 if demo.summary.is_good else 1
-    except (StepFailed, RequestFailed, CannotError, UsageError) as error:
+    except (StepFailed, RequestFailed, CannotError, ConfigError) as error:
         console.print(f"[bold red]failed:[/bold red] {error}")
         return 1
     except (KeyboardInterrupt, BaseExceptionGroup) as error:
@@ -120,8 +124,7 @@ def main() -> int:
         if kept is not None:
             show_kept(kept)
         else:
-            if (directory / STATE_FILE).exists():
-                stop_cluster(directory)
+            Cluster(directory=directory).stop()
             if arguments.dir is None:
                 shutil.rmtree(place, ignore_errors=True)
 

@@ -8,10 +8,9 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from kvp2p import Client
 from kvp2p.cli.failures import UNDONE
-from scripts.programs.cluster.start_nodes import add_edges
-from scripts.programs.cluster.state_file import Node, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.commands import running_kvp2p
 from scripts.programs.demo.output import Summary, console, heading
 from scripts.programs.demo.steps import StepFailed
@@ -21,33 +20,28 @@ FILE = "till.json"
 GOOD, BAD = '{"tax": 19}', '{"tax": 7,5}'
 
 
-def show_rollout(directory: Path, summary: Summary) -> None:
-    """Run these steps on the running cluster in `directory`."""
+def show_rollout(cluster: Cluster, summary: Summary) -> None:
+    """Run these steps on a running cluster."""
     heading("11  Two more shops keep their settings as files with `kvp2p sync`. Roll out a change")
-    state = read_state(directory)
-    member = state.nodes[0]
+    directory, kv = cluster.directory, cluster.client()
+    kv.create_namespace("health")
+    token = kv.admin("POST", "/tokens", {"name": "demo", "permissions": ["read", "write"]})["token"]
+    member = cluster.leader().with_token(token)
     with ExitStack() as stack:
-        kv = stack.enter_context(Client(member.data_url, state.admin_token, ca_file=member.ca_file))
-        kv.create_namespace("health")
-        token = kv.admin("POST", "/tokens", {"name": "demo", "permissions": ["read", "write"]})
-
-        def variables(node: Node) -> dict[str, str]:
-            address = {"KVP2P_URL": node.data_url, "KVP2P_CA_FILE": node.ca_file}
-            return address | {"KVP2P_TOKEN": token["token"]}
-
         check = f"{shlex.quote(sys.executable)} -m json.tool {{}}/{FILE}"
         for shop, stage in STAGE_OF_SHOP.items():
             kv.create_namespace(stage)
             kv.put(stage, FILE, "{}")
-            (edge,) = add_edges(directory, 1, [stage], site=shop)
-            kv.set_site(shop, read=[stage], write_only=["health"])
+            edge = cluster.add_edge(read=[stage], write_only=["health"], site=shop).with_token(
+                token
+            )
             options = ("--to", directory / shop, "--check", check)
             reports = ("--reports", "health", "--name", f"till-{shop}")
-            stack.enter_context(running_kvp2p(variables(edge), "sync", stage, *options, *reports))
-        _roll_out(directory, variables(member), GOOD, expected_status=0)
+            stack.enter_context(running_kvp2p(edge, "sync", stage, *options, *reports))
+        _roll_out(directory, member, GOOD, expected_status=0)
         before = list(kv.list(STAGE_OF_SHOP["paris"]))
         heading("12  Roll out a file with a typing error")
-        _roll_out(directory, variables(member), BAD, expected_status=UNDONE)
+        _roll_out(directory, member, BAD, expected_status=UNDONE)
         is_untouched = list(kv.list(STAGE_OF_SHOP["paris"])) == before
     good = sum((directory / shop / FILE).read_text() == GOOD for shop in STAGE_OF_SHOP)
     reach = "the first shop only" if is_untouched else "both shops"
@@ -55,14 +49,14 @@ def show_rollout(directory: Path, summary: Summary) -> None:
     summary.add("tills that have the good file", f"{good} of 2", good=good == 2)
 
 
-def _roll_out(directory: Path, variables: dict[str, str], text: str, expected_status: int) -> None:
+def _roll_out(directory: Path, member: Node, text: str, expected_status: int) -> None:
     (source := directory / "config").mkdir(exist_ok=True)
     (source / FILE).write_text(text)
     options = [word for stage in STAGE_OF_SHOP.values() for word in ("--stage", stage)]
     options += ["--reports", "health", "--bake", "1s"]
     console.print(f"  $ echo '{text}' > config/{FILE}")
     console.print(f"  $ kvp2p rollout config {' '.join(options)}")
-    with running_kvp2p(variables, "rollout", source, *options, output=subprocess.PIPE) as rollout:
+    with running_kvp2p(member, "rollout", source, *options, output=subprocess.PIPE) as rollout:
         for line in rollout.stdout or ():
             console.print(f"  {line.rstrip()}", markup=False)
         if rollout.wait() != expected_status:

@@ -16,11 +16,8 @@ import trio
 
 from kvp2p import AsyncClient
 from kvp2p.client import KeyIncrement, KeyPut, Queued, RequestFailed
-from scripts.programs.cluster.node_status import POLL_SECONDS, ask_status
-from scripts.programs.cluster.partition import heal, partition
-from scripts.programs.cluster.signals import stop_cluster
-from scripts.programs.cluster.start_nodes import add_edges, start_cluster
-from scripts.programs.cluster.state_file import STATE_FILE, Node, State, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.demo.output import Summary, console, heading
 from scripts.programs.demo.rollout import show_rollout
@@ -28,6 +25,7 @@ from scripts.programs.demo.steps import CLIENT, WAIT_SECONDS_MAX, StepFailed, in
 from scripts.programs.outcome_client import Acked, OutcomeClient
 
 EDGES = 3
+POLL_SECONDS = 0.02
 PRICES, PAYROLL, ORDERS = "prices", "payroll", "orders"
 SALES, CENTS = 50, 420  # at each edge, and for each sale
 KEYS = [f"item/{number}" for number in range(100)]
@@ -39,24 +37,16 @@ _Statuses = dict[str, dict[str, Any]]  # by the name of the edge
 def show_shop(directory: Path, settings: Mapping[str, object], summary: Summary) -> None:
     """Run these steps, and those of the rollout, on a new cluster in `directory`, and stop it."""
     heading(f"8  Another cluster: one member, and a shop with {EDGES} edges that hold {PRICES!r}")
-    try:
-        start_cluster(directory, 1, gateways=1, has_faults=True, settings=settings)
-        trio.run(_Shop(directory, summary).run)
-        show_rollout(directory, summary)
-    finally:
-        if (directory / STATE_FILE).exists():
-            stop_cluster(directory)
+    with Cluster(1, has_faults=True, directory=directory, settings=settings) as cluster:
+        trio.run(_Shop(cluster, summary).run)
+        show_rollout(cluster, summary)
 
 
 class _Shop:
-    def __init__(self, directory: Path, summary: Summary) -> None:
-        self._directory = directory
+    def __init__(self, cluster: Cluster, summary: Summary) -> None:
+        self._cluster = cluster
         self._summary = summary
         self._edges: dict[str, OutcomeClient] = {}
-
-    @property
-    def _state(self) -> State:
-        return read_state(self._directory)
 
     async def run(self) -> None:
         # This unwraps an error from the nurseries of the clients.
@@ -64,25 +54,21 @@ class _Shop:
 
     async def _run(self) -> None:
         async with AsyncExitStack() as stack:
-            (member,) = (await open_clients(stack, self._state, self._state.nodes, CLIENT)).values()
+            (member,) = (await open_clients(stack, self._cluster.members, CLIENT)).values()
             for title in (PRICES, PAYROLL, ORDERS):
                 await create_namespace(title, [member])
             await _set_prices(member, OLD_PRICE)
-            admin = await stack.enter_async_context(self._client(self._state.nodes[0]))
-            await admin.set_site("shop", read=[PRICES], queue=[ORDERS])
+            admin = await stack.enter_async_context(_client(self._cluster.members[0]))
             seller = {"name": "till", "permissions": ["read", "write"]}
             token = (await admin.admin("POST", "/tokens", seller))["token"]
-            add = partial(add_edges, self._directory, EDGES, [PRICES], site="shop")
-            edges = await trio.to_thread.run_sync(add)
-            self._edges = await open_clients(stack, self._state, edges, CLIENT)
+            add = partial(self._cluster.add_edge, read=[PRICES], queue=[ORDERS], site="shop")
+            edges = [await trio.to_thread.run_sync(add) for _ in range(EDGES)]
+            self._edges = await open_clients(stack, edges, CLIENT)
             await self._show_tree()
             await self._cut_off(member)
-            await in_parallel([partial(self._sell, edge, token) for edge in edges])
+            await in_parallel([partial(self._sell, edge.with_token(token)) for edge in edges])
             await self._catch_up()
             await self._check_totals(admin)
-
-    def _client(self, node: Node, token: str | None = None) -> AsyncClient:
-        return AsyncClient(node.data_url, token or self._state.admin_token, ca_file=node.ca_file)
 
     async def _show_tree(self) -> None:
         def has_one_root(statuses: _Statuses) -> bool:
@@ -101,7 +87,7 @@ class _Shop:
 
     async def _cut_off(self, member: OutcomeClient) -> None:
         heading(f"9  Cut the line to the shop. Meanwhile the member raises all {len(KEYS)} prices")
-        await trio.to_thread.run_sync(partition, self._directory, [",".join(self._edges)])
+        await trio.to_thread.run_sync(self._cluster.partition, *self._edges)
         await _set_prices(member, NEW_PRICE)
         statuses = await self._wait_for(
             "noticed the cut", lambda found: all(status["lag_ms"] for status in found.values())
@@ -118,8 +104,8 @@ class _Shop:
             "reads at edges that are cut off", f"{answered} of {asked}", good=answered == asked
         )
 
-    async def _sell(self, edge: Node, token: str) -> None:
-        async with self._client(edge, token) as till:
+    async def _sell(self, edge: Node) -> None:
+        async with _client(edge) as till:
             for number in range(SALES):
                 receipt = KeyPut(f"receipt/{edge.name}/{number}", str(CENTS))
                 sale = await till.queue(ORDERS, [receipt, KeyIncrement("cents", CENTS)])
@@ -144,7 +130,7 @@ class _Shop:
 
     async def _catch_up(self) -> None:
         heading("10  Repair the line")
-        await trio.to_thread.run_sync(heal, self._directory)
+        await trio.to_thread.run_sync(self._cluster.mend_links)
         began = trio.current_time()
         await self._wait_for(
             "caught up", lambda found: not any(status["lag_ms"] for status in found.values())
@@ -168,16 +154,19 @@ class _Shop:
         }
 
     async def _wait_for(self, what: str, condition: Callable[[_Statuses], bool]) -> _Statuses:
-        state = self._state
         with trio.move_on_after(WAIT_SECONDS_MAX):
             while True:
                 statuses = await trio.to_thread.run_sync(
-                    lambda: {edge.name: ask_status(state, edge) or {} for edge in state.edges}
+                    lambda: {edge.name: edge.quick_status() for edge in self._cluster.edges}
                 )
                 if all(statuses.values()) and condition(statuses):
                     return statuses
                 await trio.sleep(POLL_SECONDS)
         raise StepFailed(f"the edges have not {what} within {WAIT_SECONDS_MAX:.0f} s")
+
+
+def _client(node: Node) -> AsyncClient:
+    return AsyncClient(node.url, node.token, ca_file=node.ca_file)
 
 
 async def _set_prices(member: OutcomeClient, price: bytes) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
@@ -13,9 +12,8 @@ import trio
 
 from kvp2p import AsyncClient
 from kvp2p.client import Found, KvError, Namespace, RequestFailed
-from scripts.programs.cluster.node_status import find_leader
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.state_file import Node, State
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import config_for, open_clients
 from scripts.programs.demo.output import Summary, console, heading, progress
 from scripts.programs.load_generator import percentile
@@ -47,9 +45,8 @@ class StepFailed(Exception):
 class Demo:
     """Runs the steps of the demo, and keeps their results."""
 
-    def __init__(self, directory: Path, state: State, entries: dict[str, bytes]) -> None:
-        self.directory = directory
-        self.state = state
+    def __init__(self, cluster: Cluster, entries: dict[str, bytes]) -> None:
+        self.cluster = cluster
         self.entries = entries
         self.comparisons = 0
         self.newest = ""  # the greatest version that was written
@@ -58,7 +55,7 @@ class Demo:
 
     @property
     def followers(self) -> list[Node]:
-        return [node for node in self.state.nodes if node.name != self._leader]
+        return [node for node in self.cluster.members if node.name != self._leader]
 
     @property
     def writer(self) -> Node:
@@ -67,29 +64,26 @@ class Demo:
 
     def run(self) -> None:
         """Run all steps."""
-        found = find_leader(self.state)
-        if found is None:
-            raise StepFailed("no node leads")
-        self._leader = found[0].name
-        heading(f"1  {len(self.state.nodes)} nodes, {self._leader} leads")
+        self._leader = self.cluster.leader().name
+        heading(f"1  {len(self.cluster.members)} nodes, {self._leader} leads")
         self.print_nodes()
-        trio.run(self._with_clients, self._load_and_compare, self.state.nodes)
-        trio.run(self._with_clients, self._measure, self.state.nodes)
+        trio.run(self._with_clients, self._load_and_compare, self.cluster.members)
+        trio.run(self._with_clients, self._measure, self.cluster.members)
         heading(f"5  Kill the leader, {self._leader}, with SIGKILL. It does not come back")
-        signal_node(self.state.node(self._leader), signal.SIGKILL)
+        self.cluster.kill(self._leader)
         trio.run(self._with_clients, self._go_on_without_leader, self.followers)
         trio.run(self._with_clients, self._write_again_and_compare, self.followers)
         self._look_for_clear_text()
 
     def print_nodes(self) -> None:
-        for node in self.state.nodes:
-            console.print(f"  {node.name}  {node.data_url}")
+        for node in self.cluster.members:
+            console.print(f"  {node.name}  {node.url}")
 
     async def _with_clients(
         self, step: Callable[[dict[str, OutcomeClient]], Awaitable[None]], nodes: Sequence[Node]
     ) -> None:
         async with AsyncExitStack() as stack:
-            await step(await open_clients(stack, self.state, nodes, CLIENT))
+            await step(await open_clients(stack, nodes, CLIENT))
 
     async def _load_and_compare(self, clients: dict[str, OutcomeClient]) -> None:
         writer = self.writer.name
@@ -117,8 +111,7 @@ class Demo:
         node = self.writer
         newest = ""
         waiting = iter(entries.items())
-        ca_file = node.ca_file if node.is_https else None
-        async with AsyncClient(node.data_url, self.state.admin_token, ca_file=ca_file) as client:
+        async with AsyncClient(node.url, node.token, ca_file=node.ca_file) as client:
             with progress(label, len(entries)) as advance:
                 while part := dict(islice(waiting, LOADED_AT_ONCE)):
                     try:
@@ -154,7 +147,7 @@ class Demo:
         )
         console.print("  every node, with KV-Min-Version, which waits for the write.")
         config = config_for(writer, ClientConfig())
-        async with open_client(writer.data_url, self.state.admin_token, config=config) as own:
+        async with open_client(writer.url, writer.token, config=config) as own:
             ordered = sorted(await measure_visibility(clients, own))
         p50, p99, most = (percentile(ordered, percent) for percent in (50, 99, 100))
         console.print(f"  p50 {p50:.1f} ms   p99 {p99:.1f} ms   max {most:.1f} ms")
@@ -182,8 +175,7 @@ class Demo:
         async def write() -> None:
             await write_until_acked(clients[writer])
             seconds = trio.current_time() - began
-            found = await trio.to_thread.run_sync(find_leader, self.state)
-            leader = "another node" if found is None else found[0].name
+            leader = (await trio.to_thread.run_sync(self.cluster.leader)).name
             console.print(f"  The write is acknowledged after {seconds:.1f} s: {leader} leads now.")
             self.summary.add(
                 f"writes go on after the loss of {lost}", f"after {seconds:.1f} s", good=True
@@ -211,7 +203,7 @@ class Demo:
     def _look_for_clear_text(self) -> None:
         heading("7  Look for the longest translations in the files of the nodes")
         longest = sorted(self.entries.values(), key=len)[-LONGEST:]
-        files = [path for path in self.directory.rglob("*") if path.is_file()]
+        files = [path for path in self.cluster.directory.rglob("*") if path.is_file()]
         found = [path for path in files if contains_any(path, longest)]
         for path in found:
             console.print(f"  [red]clear text[/red] in {path}", markup=True)

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Final
 
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
 from scripts.programs.docs.pages import copy_pages, read_navigation
+from scripts.programs.failures import CannotError
 from scripts.programs.third_party.installing import ZENSICAL, installed
 
 HERE: Final = Path(__file__).parent

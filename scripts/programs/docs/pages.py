@@ -15,7 +15,7 @@ import shutil
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 
 # Each entry maps a title to the path of a page, or to the entries of a section.
 Navigation: TypeAlias = "list[dict[str, str | Navigation]]"

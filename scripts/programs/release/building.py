@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from scripts.programs.release.programs import run
 from scripts.programs.release.versions import agreed_version
 from scripts.programs.third_party.installing import CLIENTS, CYCLONEDX, installed

@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 
 from scripts.programs import ROOT
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from scripts.programs.release.building import CHECKSUMS_FILE, build_twice
 from scripts.programs.release.programs import run
 from scripts.programs.release.trying import find_pythons, try_release

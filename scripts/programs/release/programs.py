@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 
 SECONDS_MAX: Final = 900  # for the downloads of an installation; guess
 

@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from scripts.programs.release.building import Build
 from scripts.programs.release.programs import run
 from scripts.programs.release.versions import npm_version

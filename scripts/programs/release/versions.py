@@ -6,7 +6,7 @@ import json
 import re
 from pathlib import Path
 
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 
 
 def agreed_version(tree: Path) -> str:

@@ -9,7 +9,7 @@ from typing import Final
 
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 
 PROGRAMS: Final = ("chromium", "chromium-browser", "google-chrome")
 WAIT_MS_MAX: Final = 60_000  # most conditions hold within a second, but the machine may be busy

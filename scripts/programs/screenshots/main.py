@@ -13,7 +13,6 @@ import argparse
 import math
 import random
 import sys
-import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
@@ -23,9 +22,8 @@ from urllib.parse import quote
 from playwright.sync_api import Page, Route, expect
 
 from kvp2p.cli.standard_streams import run_program
-from scripts.programs.cluster.signals import SIGNALS, signal_node, stop_cluster
-from scripts.programs.cluster.start_nodes import start_cluster
-from scripts.programs.cluster.state_file import CannotError, State
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.failures import CannotError
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, Node, many_keys
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
@@ -121,31 +119,31 @@ def show_usual(camera: Camera, node: Node) -> None:
     camera.visit("usual-accounts", "accounts", "yours")
     camera.visit("usual-tokens", "tokens", "deploy")
     button(page, "Create token").click()
-    camera.take("usual-new-token", "Choose none for all")
+    camera.take("usual-new-token", "Permissions in all namespaces")
 
 
-def show_edges(camera: Camera, node: Node, state: State) -> None:
+def show_edges(camera: Camera, node: Node, cluster: Cluster) -> None:
     camera.visit("empty-sites", "sites", "No sites")
     camera.visit("empty-edges", "edges", "No edges")
-    edges = sample_mesh([node.name for node in state.nodes], 500, 20)
+    edges = sample_mesh([node.name for node in cluster.members], 500, 20)
     usual = [edge for index, edge in enumerate(edges[:160]) if index % 20 < 7]
     usual.append(SampleEdge("kiosk", "kiosk", "n1", "n1"))
-    admit(state.nodes[0], usual)
+    admit(cluster.members[0], usual)
     node.admin("POST", "join-tokens", {"site": "oslo-1", "uses": 10})
-    report(state.nodes, usual)
+    report(cluster.members, usual)
     camera.visit("usual-edges", "edges", "kiosk")
     camera.visit("usual-sites", "sites", "edges to oslo-1")
     camera.visit("usual-site", "edges/paris-1", "paris-1-till-7")
-    admit(state.nodes[0], [edge for edge in edges if edge not in usual])
-    report(state.nodes, edges)
-    camera.visit("full-edges", "edges", "in 500 sites")
-    report(state.nodes, edges[:80])
+    admit(cluster.members[0], [edge for edge in edges if edge not in usual])
+    report(cluster.members, edges)
+    camera.visit("full-edges", "edges", "in 501 sites")  # with the kiosk
+    report(cluster.members, edges[:80])
     camera.page.get_by_role("searchbox").fill("paris-1-till-1")
     camera.take("full-edges-search", "11 edges with")
     camera.visit("full-site", "edges/oslo-1", "oslo-1-till-20")
 
 
-def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
+def show_full(camera: Camera, node: Node, cluster: Cluster, keys: int) -> None:
     page = camera.page
     print(f"writing {keys} keys", flush=True)
     node.create_namespace("big", HOSTILE)
@@ -172,7 +170,7 @@ def show_full(camera: Camera, node: Node, state: State, keys: int) -> None:
     print(f"two levels of the tree opened in {time.monotonic() - began:.2f} s")
     camera.take("full-tree-open", "00001/")
     page.route("**/traffic?*", invent_traffic)
-    signal_node(state.nodes[-1], SIGNALS["KILL"])
+    cluster.kill(cluster.members[-1])
     camera.visit("full-cluster", "cluster", "Reads and writes of keys")
     camera.visit("full-members", "members", "Fingerprint")
     page.route(f"{node.data_url}/**", lambda route: route.abort())
@@ -236,17 +234,13 @@ def main() -> int:
 
 def take_all(folder: Path, keys: int) -> list[str]:
     """Take all pictures, and return the faults of the pages."""
-    with chromium() as browser, tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
-        state = start_cluster(Path(name), 3, gateways=1)
-        try:
-            first, camera = state.nodes[0], Camera(browser.new_page(), folder)
-            with closing(Node(first.data_url, state.admin_token)) as node:
-                show_empty(camera, node)
-                show_usual(camera, node)
-                show_edges(camera, node, state)
-                show_full(camera, node, state, keys)
-        finally:
-            stop_cluster(Path(name))
+    with chromium() as browser, Cluster(3) as cluster:
+        camera = Camera(browser.new_page(), folder)
+        with closing(Node(cluster.urls[0], cluster.token)) as node:
+            show_empty(camera, node)
+            show_usual(camera, node)
+            show_edges(camera, node, cluster)
+            show_full(camera, node, cluster, keys)
     return camera.faults
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -20,12 +19,11 @@ from kvp2p.core.edges.publisher.streams import state_digest
 from kvp2p.core.edges.shown import Fetching, shown_by_member
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
-from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, WRITE_DEADLINE_MS
-from kvp2p.runtime.ipc.messages import SubmitWrite
+from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.bare_edges import BareEdge, BareEdges
-from scripts.programs.cluster.node_socket import send_request
-from scripts.programs.cluster.state_file import CannotError, Node
+from scripts.programs.cluster.node import Node
+from scripts.programs.failures import CannotError
 
 PATTERNS: Final = ("settings", "menu-*")
 _CITIES: Final = ("berlin", "paris", "lisbon", "oslo", "vienna", "dublin", "turin", "gdansk")
@@ -77,9 +75,7 @@ def admit(node: Node, edges: Sequence[SampleEdge]) -> None:
     rows = [Put(SYSTEM_NAMESPACE, site_key(name), site) for name in {edge.site for edge in edges}]
     rows += [edge_put(edge.name, EdgeRow(_key(edge).public_key, edge.site), None) for edge in edges]
     for start in range(0, len(rows), ATOMIC_OPERATIONS_MAX):
-        puts = tuple(rows[start : start + ATOMIC_OPERATIONS_MAX])
-        deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000
-        outcome = send_request(node, SubmitWrite(1, deadline_ns, puts))
+        outcome = node.submit(*rows[start : start + ATOMIC_OPERATIONS_MAX])
         if outcome.version is None:
             raise CannotError(f"the rows of edges were not written: {outcome.message}")
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 import base64
 import random
 import re
-import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -30,27 +29,20 @@ import trio
 from kvp2p.client import RequestFailed
 from kvp2p.core.data.operations import DeleteNamespace, Ending
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import (
-    BUCKET_KEEP_SECONDS_MIN,
-    BUCKET_THRESHOLD_BYTES_MIN,
-    CHUNK_BYTES,
-    WRITE_DEADLINE_MS,
-)
-from kvp2p.runtime.ipc.messages import SubmitWrite
-from scripts.programs.cluster.archive import run_kvp2p
-from scripts.programs.cluster.bucket import cache_files, object_rows, set_bucket, set_storage
-from scripts.programs.cluster.node_socket import send_request
+from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MIN, BUCKET_THRESHOLD_BYTES_MIN, CHUNK_BYTES
+from scripts.programs.cluster.bucket import cache_files, object_rows, set_storage
 from scripts.programs.cluster.seaweedfs import BUCKET
-from scripts.programs.cluster.state_file import CannotError, read_state
 from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unknown
 from tests.chaos.clients.client_sessions import CLIENT, PAUSE_SECONDS_MAX, RETRY_SECONDS
 from tests.chaos.clients.patient_client import UNSETTLED_SECONDS
 from tests.chaos.faults.member_faults import retry
 from tests.chaos.final_state import WAIT_SECONDS_MAX, wait_until_equal
-from tests.chaos.target_cluster import OBJECTS, TargetCluster, in_thread
+from tests.chaos.target_cluster import OBJECTS, TargetCluster
 from tests.simulator.history import Measured
 from tests.simulator.verdicts import Verdict
+from tests.system.cluster.rig import in_thread
 
 # The names of `Measured` records.
 WRITTEN = "values written"
@@ -115,17 +107,15 @@ class BucketClients:
     @classmethod
     async def start(cls, target: TargetCluster, stack: AsyncExitStack, seed: int) -> BucketClients:
         """Set the bucket, create the namespace, and write all its keys. Raises CannotError."""
-        directory = target.directory
-        state = read_state(target.directory)
+        cluster = target.cluster
         clients = [
-            await open_clients(stack, state, state.all_nodes, _CLIENT)
-            for _ in range(WRITERS + READERS)
+            await open_clients(stack, cluster.nodes, _CLIENT) for _ in range(WRITERS + READERS)
         ]
         namespace = await create_namespace(OBJECTS, list(clients[0].values()))
         keep = ("--keep", f"{BUCKET_KEEP_SECONDS_MIN}s")
-        url = f"{BUCKET}/chaos" if target.store else (directory / "values").as_uri()
-        await in_thread(set_bucket, directory, url, *keep)
-        await in_thread(set_storage, directory, namespace, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
+        url = f"{BUCKET}/chaos" if target.store else (cluster.directory / "values").as_uri()
+        await in_thread(cluster.run_json, "bucket", "set", url, *keep)
+        await in_thread(set_storage, cluster, namespace, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
         made = cls(target, clients, namespace, seed)
         with trio.move_on_after(WAIT_SECONDS_MAX):
             for key in KEYS:
@@ -151,9 +141,9 @@ class BucketClients:
 
     async def check_export(self, copy: str, *options: str) -> None:
         """Judge the values that `kvp2p export` reads from a backup or from the archive."""
-        directory, journal = self._target.directory, self._target.journal
+        cluster, journal = self._target.cluster, self._target.journal
         try:
-            entries = await retry(partial(run_kvp2p, directory, "export", OBJECTS, *options))
+            entries = await retry(partial(cluster.run_json, "export", OBJECTS, *options))
         except CannotError as error:
             journal.add_alarm(copy, "B7", str(error))
             return
@@ -180,7 +170,9 @@ class BucketClients:
                 "not every node returns all values of the bucket",
                 Verdict.STUCK,
             )
-        logs = "".join(target.node(name).log.read_text(errors="replace") for name in target.names)
+        logs = "".join(
+            target.cluster.node(name).log.read_text(errors="replace") for name in target.names
+        )
         self._counts[REMOVED] = sum(map(int, re.findall(r"objects_removed.* count=(\d+)", logs)))
         for what in BUCKET_FIGURES:
             journal.add(Measured(journal.now_ns(), "", what, self._counts[what], 0))
@@ -249,19 +241,20 @@ class BucketClients:
     async def _read_all(self) -> None:
         target = self._target
         for node, client in self._clients[-1].items():
-            for path in cache_files(target.node(node)):
+            for path in cache_files(target.cluster.node(node)):
                 path.unlink(missing_ok=True)
             for key in KEYS:
                 while not await self._read(client, node, key, is_linearizable=True):  # noqa: ASYNC110  it retries
                     await trio.sleep(RETRY_SECONDS)
-        self._counts[FINAL_OBJECTS] = len(object_rows(target.node(target.names[0]), OBJECTS))
+        self._counts[FINAL_OBJECTS] = len(
+            object_rows(target.cluster.node(target.names[0]), OBJECTS)
+        )
 
     async def _delete_namespace(self) -> None:
-        deletion = (DeleteNamespace(NamespaceId(bytes.fromhex(self._namespace))),)
+        deletion = DeleteNamespace(NamespaceId(bytes.fromhex(self._namespace)))
         while True:
-            leader = self._target.node((await self._target.leader())[0])
-            write = SubmitWrite(1, time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000, deletion)
-            outcome = await in_thread(send_request, leader, write)
+            leader = self._target.cluster.node((await self._target.leader())[0])
+            outcome = await in_thread(leader.submit, deletion)
             if outcome.ending is Ending.ACKED or outcome.code == "namespace_not_found":
                 return
             await trio.sleep(RETRY_SECONDS)

@@ -18,7 +18,8 @@ import trio
 from kvp2p.client import Namespace
 from kvp2p.client.steps import ConnectionLost, Headers, Response
 from kvp2p.core.data.system_rows import hash_token, token_key
-from scripts.programs.cluster.state_file import State
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.outcome_client import Acked, OutcomeClient, WriteOutcome, written
 from scripts.programs.pipelining import PipelinedConnection
 from tests.chaos.clients.client_sessions import CLIENT, Session
@@ -40,21 +41,13 @@ def balance_of(value: bytes) -> int:
 
 
 async def ask_api(
-    state: State,
-    node: str,
-    method: bytes,
-    path: str,
-    body: bytes = b"",
-    *,
-    headers: Headers = (),
-    token: str = "",
+    node: Node, method: bytes, path: str, body: bytes = b"", *, headers: Headers = ()
 ) -> Response | ConnectionLost:
-    """Send one request to a node, by default with the token of the admin."""
-    url, config = state.node(node).data_url, CLIENT.connection
+    """Send one request to a node. Unlike `Node.ask`, this can be cancelled."""
     async with trio.open_nursery() as nursery:
         try:
             connection = await PipelinedConnection.open(
-                nursery, url, token or state.admin_token, config=config
+                nursery, node.url, node.token, config=CLIENT.connection
             )
         except ConnectionLost as lost:
             return lost
@@ -76,10 +69,10 @@ class ContendingSession(Session):
         clients: Mapping[str, OutcomeClient],
         journal: Journal,
         randomness: random.Random,
-        state: State,
+        cluster: Cluster,
     ) -> None:
         super().__init__(number, namespace, clients, journal, randomness)
-        self._state = state
+        self._cluster = cluster
         self._tokens: dict[str, str] = {}  # the key of each token's system row, by its id
 
     def _weights(self) -> dict[Callable[[], Awaitable[None]], int]:
@@ -174,11 +167,11 @@ class ContendingSession(Session):
             await self._create_token()
             return
         token_id = self._random.choice(list(self._tokens))
-        node = self._node
+        node = self._cluster.node(self._node)
         requested = Requested("delete", SYSTEM, self._tokens.pop(token_id), ABSENT_CONTENT)
 
         async def send(_: OutcomeClient) -> WriteOutcome:
-            return written(await ask_api(self._state, node, b"DELETE", f"{TOKENS_PATH}/{token_id}"))
+            return written(await ask_api(node, b"DELETE", f"{TOKENS_PATH}/{token_id}"))
 
         await self._write((requested,), 0, send)
 
@@ -188,7 +181,7 @@ class ContendingSession(Session):
         began_ns = journal.now_ns()
         disk = journal.disks[node]
         body = json.dumps({"name": self._unique_text(), "permissions": ["read"]}).encode()
-        answer = await ask_api(self._state, node, b"POST", TOKENS_PATH, body)
+        answer = await ask_api(self._cluster.node(node), b"POST", TOKENS_PATH, body)
         if isinstance(answer, Response) and answer.status == 201:
             token = json.loads(answer.body)
             key = self._tokens[token["id"]] = token_key(hash_token(token["token"])).hex()

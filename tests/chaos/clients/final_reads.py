@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from kvp2p.client import RequestFailed
 from kvp2p.client.errors import failure_of
 from kvp2p.client.steps import Response
-from scripts.programs.cluster.state_file import State
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.outcome_client import OutcomeClient
 from tests.chaos.clients.contending_sessions import (
     ACCOUNTS,
@@ -27,7 +28,7 @@ from tests.simulator.history import NAMESPACES, FoundKey, Invoked, LinearizableR
 
 
 async def read_everything(
-    journal: Journal, state: State, clients: Mapping[str, OutcomeClient], bank: str
+    journal: Journal, cluster: Cluster, clients: Mapping[str, OutcomeClient], bank: str
 ) -> None:
     """Read everything at one node, and check the total of the accounts in the namespace `bank`."""
     node, client = next(iter(clients.items()))
@@ -39,7 +40,7 @@ async def read_everything(
         found[NAMESPACES] = [
             FoundKey(namespace.id, content=namespace.title) for namespace in namespaces
         ]
-        found[SYSTEM] = await _list_tokens(journal, state, node)
+        found[SYSTEM] = await _list_tokens(journal, cluster.node(node))
         accounts = [
             account for account in await client.get_many(bank, ACCOUNTS) if account is not None
         ]
@@ -64,11 +65,11 @@ async def _list_keys(client: OutcomeClient, namespace: str) -> list[FoundKey]:
             return found
 
 
-async def _list_tokens(journal: Journal, state: State, node: str) -> list[FoundKey]:
+async def _list_tokens(journal: Journal, node: Node) -> list[FoundKey]:
     """Return those tokens of a node whose creation is in the journal. Raises RequestFailed."""
-    answer = await ask_api(state, node, b"GET", TOKENS_PATH)
+    answer = await ask_api(node, b"GET", TOKENS_PATH)
     if not isinstance(answer, Response) or answer.status != 200:
-        raise failure_of(answer, node, is_write=False)
+        raise failure_of(answer, node.name, is_write=False)
     listed = {token["id"] for token in json.loads(answer.body)["tokens"]}
     return [
         FoundKey(operation.key, content=operation.content)

@@ -10,13 +10,13 @@ from typing import Final
 
 import trio
 
-from scripts.programs.cluster.archive import run_kvp2p
-from scripts.programs.cluster.state_file import CannotError, read_state
+from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Refused
 from tests.chaos.clients.client_sessions import PAUSE_SECONDS_MAX
 from tests.chaos.clients.patient_client import PatientClient
 from tests.chaos.faults.fault_plan import Strike
-from tests.chaos.target_cluster import Effect, TargetCluster, in_thread
+from tests.chaos.target_cluster import Effect, TargetCluster
+from tests.system.cluster.rig import in_thread
 
 RIVALS: Final = 3  # clients that compete for a counter or a quota
 QUOTA_KEYS: Final = 4
@@ -107,7 +107,7 @@ async def rename(target: TargetCluster, strike: Strike) -> Effect:
     Each write reaches the namespace that has the title now, also through a node that lags.
     """
     client = PatientClient(target, strike)
-    path = f"/client/v4/accounts/{read_state(target.directory).account_id}/storage/kv/namespaces"
+    path = f"/client/v4/accounts/{target.cluster.state.account_id}/storage/kv/namespaces"
     is_acked: dict[str, bool] = {}  # by key, since the last swap
 
     async def put(node: str, key: str) -> None:
@@ -158,9 +158,9 @@ async def undo(target: TargetCluster, strike: Strike) -> Effect:
         await client.insist("PUT", f"/v1/{namespace}/mistake")
         await trio.sleep(strike.hold_s)
         for name in client.random.sample(target.names, len(target.names)):
-            options = ("--to", version, "--yes", "--url", target.node(name).data_url)
+            options = ("--to", version, "--yes", "--url", target.cluster.node(name).url)
             try:
-                await in_thread(run_kvp2p, target.directory, "undo", namespace, *options)
+                await in_thread(target.cluster.run_json, "undo", namespace, *options)
             except CannotError:
                 continue  # this member is away, or its history is too short
             await client.expect("C19", namespace, values)

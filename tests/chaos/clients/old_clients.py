@@ -25,7 +25,7 @@ import trio
 from kvp2p.cli import failures
 from kvp2p.client import Found, KeyInfo, KeyPage, OutcomeUnknown, RequestFailed
 from kvp2p.client.steps import Response
-from scripts.programs.cluster.state_file import CannotError, read_state
+from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import python_of
 from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unknown, WriteOutcome
 from tests.chaos.clients.client_sessions import LASTING, PAUSE_SECONDS_MAX, Session
@@ -134,13 +134,13 @@ class _CommandSession(Session):
 class OldClients:
     """The clients of the release in `checkout`. `namespace` is an id."""
 
-    def __init__(self, target: TargetCluster, checkout: str, namespace: str, seed: int) -> None:
+    def __init__(self, target: TargetCluster, checkout: Path, namespace: str, seed: int) -> None:
         self._target = target
         self._python = python_of(checkout)
         self._namespace = namespace
         self._random = random.Random(f"{seed}/old clients")
-        self._nodes = {name: target.node(name) for name in target.names + target.edges}
-        self._environment = {**os.environ, "KVP2P_TOKEN": read_state(target.directory).admin_token}
+        self._nodes = {name: target.cluster.node(name) for name in target.names + target.edges}
+        self._environment = {**os.environ, "KVP2P_TOKEN": target.cluster.token}
         self._counts: Counter[str] = Counter()
 
     @asynccontextmanager
@@ -148,7 +148,7 @@ class OldClients:
         """Work during the block, which upgrades the cluster. Then try each client at each node."""
         ended = trio.Event()
         async with self._application("Client") as client, self._application("Replica") as replica:
-            members = [self._nodes[name].data_url for name in self._target.names]
+            members = [self._nodes[name].url for name in self._target.names]
             await client("start_mirror", urls=members, prefix="shared/")
             sessions = (
                 self._session(_ClientSession, _CLIENT_SESSION, client),
@@ -166,7 +166,7 @@ class OldClients:
             journal.add(Measured(journal.now_ns(), "", OLD_CLIENTS + what, count, 0))
 
     def _clients(self, call: Call, names: Iterable[str]) -> Mapping[str, OutcomeClient]:
-        clients = {name: _OldClient(call, self._nodes[name].data_url) for name in names}
+        clients = {name: _OldClient(call, self._nodes[name].url) for name in names}
         return cast("Mapping[str, OutcomeClient]", clients)
 
     def _session(self, kind: type[Session], number: int, call: Call) -> Session:
@@ -181,7 +181,7 @@ class OldClients:
     @asynccontextmanager
     async def _application(self, kind: str) -> AsyncIterator[Call]:
         """Run `old_application.py` during the block. If it ends, its calls raise CannotError."""
-        log = self._target.directory / f"old-{kind}.log"
+        log = self._target.cluster.directory / f"old-{kind}.log"
         with log.open("wb") as errors:
             process = await trio.lowlevel.open_process(
                 [self._python, "-P", _APPLICATION, self._namespace],
@@ -274,7 +274,9 @@ class OldClients:
         """Read a key with the old `Replica`, and record it. Raises RequestFailed."""
         journal = self._target.journal
         began_ns, disk = journal.now_ns(), journal.disks[name]
-        found = await replica("find_in_replica", directory=self._nodes[name].data_dir, key=key)
+        found = await replica(
+            "find_in_replica", directory=str(self._nodes[name].directory), key=key
+        )
         # While a disk is replaced, the read may be from the old one or from the new one.
         is_same_disk = disk == journal.disks[name] and not self._target.locks["disk"].locked()
         version, content = None, ABSENT_CONTENT
@@ -307,7 +309,7 @@ class OldClients:
         member = self._target.names[0]
 
         async def compare_mirror() -> str:
-            stale[:] = await client("stale_in_mirror", url=self._nodes[member].data_url, keys=stale)
+            stale[:] = await client("stale_in_mirror", url=self._nodes[member].url, keys=stale)
             return f"it lacks the newest value of {stale[0]}" if stale else ""
 
         await self._insist("mirror", member, compare_mirror)
@@ -349,7 +351,7 @@ class OldClients:
         try:
             await self._read_store(replica, name, LASTING[0])
         except RequestFailed as error:
-            if self._target.node(name).checkout or "upgrade" not in error.message.lower():
+            if self._target.cluster.node(name).checkout or "upgrade" not in error.message.lower():
                 raise
             self._counts["stores too new for the Replica"] += 1
         return ""

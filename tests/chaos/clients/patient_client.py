@@ -20,7 +20,7 @@ import trio
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.steps import Headers, Response
 from kvp2p.core.limits import CHUNK_BYTES, WRITE_DEADLINE_MS
-from scripts.programs.cluster.state_file import CannotError, read_state
+from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Acked, Refused, Unknown, WriteOutcome, written
 from tests.chaos.clients.contending_sessions import ask_api
 from tests.chaos.faults.fault_plan import Strike
@@ -75,14 +75,13 @@ class PatientClient:
         """Send a request once, by default to any node. A `body` that is not bytes becomes JSON."""
         target = self._target
         edges = target.edges if path.startswith("/v1/") and not self._token else ()
+        asked = target.cluster.node(node or self.random.choice(target.names + edges))
         answer = await ask_api(
-            read_state(target.directory),
-            node or self.random.choice(target.names + edges),
+            asked.with_token(self._token or asked.token),
             method.encode(),
             path,
             body if isinstance(body, bytes) else json.dumps(body).encode(),
             headers=LINEARIZABLE if method == "GET" else headers,
-            token=self._token,
         )
         outcome = written(answer)
         if method != "GET" and isinstance(outcome, Unknown) and not outcome.is_settled:

@@ -23,15 +23,16 @@ import trio
 
 from kvp2p import Replica
 from kvp2p.client.steps import Response
-from scripts.programs.cluster.state_file import CannotError, read_state
+from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Refused, written
 from tests.chaos.clients.client_sessions import PAUSE_SECONDS_MAX, RETRY_SECONDS
 from tests.chaos.clients.contending_sessions import ask_api
 from tests.chaos.clients.patient_client import PatientClient
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.final_state import wait_until_equal
-from tests.chaos.target_cluster import PATTERNS, READY_SECONDS, SITE, TargetCluster, in_thread
+from tests.chaos.target_cluster import PATTERNS, READY_SECONDS, SITE, TargetCluster
 from tests.simulator.history import Measured
+from tests.system.cluster.rig import in_thread
 
 OUTBOX: Final = "outbox: "  # the names of `Measured` records begin with this
 SALES: Final = "sales"  # the edges hold this namespace only through the right to queue
@@ -144,8 +145,8 @@ class QueuingClients:
             {"op": "increment", "key": sale.key, **condition},
             {"op": "increment", "key": TOTAL},
         ]
-        state, body = read_state(self._target.directory), json.dumps(operations).encode()
-        answer = await ask_api(state, edge, b"POST", f"/v1/{SALES}", body, headers=RESPOND_ASYNC)
+        node, body = self._target.cluster.node(edge), json.dumps(operations).encode()
+        answer = await ask_api(node, b"POST", f"/v1/{SALES}", body, headers=RESPOND_ASYNC)
         if isinstance(answer, Response) and answer.status == 202:
             sale = sale._replace(answer=QUEUED)
         elif isinstance(written(answer), Refused):
@@ -192,7 +193,7 @@ class QueuingClients:
             await trio.sleep(RETRY_SECONDS)
 
     def _read_sales(self) -> dict[str, Stored]:
-        with Replica(self._target.node(self._target.names[0]).directory) as replica:
+        with Replica(self._target.cluster.node(self._target.names[0]).directory) as replica:
             return {
                 key.name: Stored(int(replica.get(SALES, key.name) or 0), key.version)
                 for key in replica.list(SALES)

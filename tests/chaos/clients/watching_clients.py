@@ -18,7 +18,7 @@ from typing import Any, Final
 import trio
 
 from kvp2p.store.reads.watch import NO_POSITION
-from scripts.programs.cluster.state_file import HOST, read_state
+from kvp2p.testing.state_file import HOST
 from tests.chaos.clients.linearizable_reads import stored_metadata
 from tests.chaos.final_state import WAIT_SECONDS_MAX
 from tests.chaos.target_cluster import POLL_SECONDS, TargetCluster
@@ -69,13 +69,12 @@ class WatchingClient:
     async def _watch(self, *, ends_when_ready: bool) -> bool:
         """Watch at any node. Return True if it ends at `ready`, False if the node ends it."""
         journal = self._target.journal
-        state = read_state(self._target.directory)
         # End at a member: the checkers compare the keys of a watcher with the store of its node.
         edges = () if ends_when_ready else self._target.edges
-        node = state.node(self._random.choice([*self._target.names, *edges]))
+        node = self._target.cluster.node(self._random.choice([*self._target.names, *edges]))
         request = (
             f"GET /v1/{self._namespace}?watch&values&prefix={self._prefix} HTTP/1.1\r\n"
-            f"Host: {HOST}\r\nAuthorization: Bearer {state.admin_token}\r\n"
+            f"Host: {HOST}\r\nAuthorization: Bearer {node.token}\r\n"
             + (f"Last-Event-ID: {self._position}\r\n" if self._position else "")
         )
         began_ms = journal.clock_ms()

@@ -11,7 +11,6 @@ import os
 import random
 import shutil
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import trio
@@ -19,16 +18,11 @@ import trio
 from kvp2p.core.errors import KvError
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN
 from scripts.programs.cluster.bucket import cache_files, set_storage, stored_namespace
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from tests.chaos.faults.fault_plan import Strike
-from tests.chaos.target_cluster import (
-    OBJECTS,
-    READY_SECONDS,
-    Effect,
-    TargetCluster,
-    in_thread,
-)
+from tests.chaos.target_cluster import OBJECTS, READY_SECONDS, Effect, TargetCluster
 from tests.simulator.history import Ended, Invoked, Read
+from tests.system.cluster.rig import in_thread
 
 _MOVE_SECONDS_MAX = 2 * READY_SECONDS  # the object store or a leader may be away meanwhile
 
@@ -38,7 +32,7 @@ async def kill_store(target: TargetCluster, strike: Strike) -> Effect:
     assert target.store is not None, "the run has a bucket"
     await in_thread(target.store.kill)
     effect = await _hold(target, strike)
-    await in_thread(partial(target.store.start, waits_for_writes=False))
+    await in_thread(target.store.start, waits_for_writes=False)
     return effect._replace(mending_at=trio.current_time())
 
 
@@ -79,7 +73,7 @@ async def _hold(target: TargetCluster, strike: Strike) -> Effect:
 
 async def damage_cache(target: TargetCluster, strike: Strike) -> Effect:
     """Change, cut, swap or delete each file of a cache. Sometimes delete its directory, too."""
-    node = target.node(strike.nodes[0])
+    node = target.cluster.node(strike.nodes[0])
     draw = random.Random(strike.at_s)
     paths: list[Path] = []
 
@@ -120,10 +114,12 @@ async def move_values(target: TargetCluster, strike: Strike) -> Effect:
 async def _has_moved(target: TargetCluster, storage: str, threshold: int) -> bool:
     """Ask for a move, unless the leader knows of it. Return whether it is complete."""
     with suppress(CannotError, KvError):  # other faults strike meanwhile
-        found = await in_thread(stored_namespace, target.node((await target.leader())[0]), OBJECTS)
+        found = await in_thread(
+            stored_namespace, target.cluster.node((await target.leader())[0]), OBJECTS
+        )
         if found.bucket_threshold == threshold:
             return not found.is_moving
         await in_thread(
-            set_storage, target.directory, found.namespace.hex(), storage, threshold or None
+            set_storage, target.cluster, found.namespace.hex(), storage, threshold or None
         )
     return False

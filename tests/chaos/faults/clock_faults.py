@@ -7,20 +7,19 @@ value expire, or moves the versions ahead.
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import Final
 
 import trio
 
-from scripts.programs.cluster.clock_fault import shift_clock
-from scripts.programs.cluster.signals import signal_node
 from tests.chaos.clients.patient_client import PatientClient
 from tests.chaos.faults.fault_plan import Strike
-from tests.chaos.target_cluster import Effect, TargetCluster, in_thread
+from tests.chaos.target_cluster import Effect, TargetCluster, changed
 from tests.simulator.checkers.acknowledged_writes import stamp_of
+from tests.system.cluster.rig import in_thread
 
 _LIFETIME_S: Final = 3_600  # longer than a fault, plus the minutes by which all clocks may be wrong
 
@@ -48,13 +47,13 @@ async def blackout(target: TargetCluster, strike: Strike) -> Effect:
         leader, _ = await target.leader()
         others = [name for name in strike.nodes if name != leader]
         for name in (*others, leader):
-            await in_thread(signal_node, target.node(name), signal.SIGKILL)
+            await in_thread(target.cluster.kill, name)
         async with _shifted(target, leader, strike.amount), trio.open_nursery() as nursery:
             for name in (leader, *others):
                 nursery.start_soon(target.start, name)
                 await trio.sleep(strike.hold_s)
         # Its supervisor would give the wrong clock to each later node process.
-        await in_thread(signal_node, target.node(leader), signal.SIGKILL)
+        await in_thread(target.cluster.kill, leader)
         await target.start(leader)
         return Effect(f"{leader} returned {strike.amount} ms ahead", trio.current_time())
 
@@ -87,14 +86,8 @@ async def _hold(target: TargetCluster, strike: Strike) -> Effect:
     return Effect(text if offset_ms == strike.amount else "", trio.current_time())
 
 
-@asynccontextmanager
-async def _shifted(target: TargetCluster, name: str, offset_ms: int) -> AsyncIterator[None]:
-    try:
-        await in_thread(shift_clock, target.directory, name, offset_ms)
-        yield
-    finally:
-        with trio.CancelScope(shield=True):
-            await in_thread(shift_clock, target.directory, name, 0)
+def _shifted(target: TargetCluster, name: str, offset_ms: int) -> AbstractAsyncContextManager[None]:
+    return changed(partial(target.cluster.control.set_clock_offset, name), to=offset_ms, back=0)
 
 
 @asynccontextmanager

@@ -8,7 +8,6 @@ with the advice to replace it. The checkers of the history judge what clients re
 from __future__ import annotations
 
 import random
-import signal
 from functools import partial
 from typing import Final
 
@@ -17,14 +16,14 @@ import trio
 from kvp2p.core.errors import StoreError
 from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES
-from scripts.programs.cluster.archive import call_kvp2p
 from scripts.programs.cluster.bit_flips import Flip, flip_random_bit
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.state_file import CannotError, Node
+from scripts.programs.cluster.node import Node
+from scripts.programs.failures import CannotError
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.faults.member_faults import replace_member, retry
-from tests.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster, in_thread
+from tests.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster
 from tests.simulator.verdicts import Verdict
+from tests.system.cluster.rig import in_thread
 
 _ADVICE: Final = b"replace this node"
 
@@ -32,12 +31,11 @@ _ADVICE: Final = b"replace this node"
 async def flip(target: TargetCluster, strike: Strike) -> Effect:
     """Flip a bit, let clients meet the damage, and then run `kvp2p scrub` until it finds none."""
     (name,) = strike.nodes
-    node = target.node(name)
+    node = target.cluster.node(name)
 
     def is_sound_or_stopped() -> bool:
-        scrub = ("scrub", "--dir", node.data_dir, "--mib-per-second", "0")
-        command = partial(call_kvp2p, target.directory, *scrub, beside=name)
-        return not node.is_alive() or command().returncode == 0
+        scrub = ("scrub", "--dir", node.directory, "--mib-per-second", "0")
+        return not node.is_alive() or node.command(*scrub).returncode == 0
 
     async with target.losing_a_disk(strike):
         log_from = node.log.stat().st_size
@@ -50,7 +48,7 @@ async def flip(target: TargetCluster, strike: Strike) -> Effect:
             return Effect(f"{flipped}; repaired", mending_at)
         elif flipped.table != META or _ADVICE not in node.log.read_bytes()[log_from:].lower():
             target.journal.add_alarm(name, "I12", f"it has ended after {flipped}; see its log")
-        await in_thread(signal_node, node, signal.SIGKILL)
+        await in_thread(target.cluster.kill, node)
         await replace_member(target, name)
     return Effect(f"{flipped}; replaced", mending_at)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 import shutil
-import signal
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -18,30 +17,32 @@ import trio
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, TOKEN_PREFIX
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.store.reads.replica import Replica
+from kvp2p.testing.control import WAIT_SECONDS
 from scripts.programs.cluster import archive
-from scripts.programs.cluster.node_status import ask_status
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.state_file import CannotError, Node, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
+from scripts.programs.failures import CannotError
 from tests.chaos.faults.store_commands import differences_from_history
 from tests.chaos.final_state import compare_edges
-from tests.chaos.target_cluster import TargetCluster, in_thread
+from tests.chaos.target_cluster import TargetCluster
 from tests.simulator.checkers.violations import SYSTEM
 from tests.simulator.history import Measured, StoredRow
 from tests.simulator.observers.store_inspection import state_of
+from tests.system.cluster.rig import in_thread
 
 # The names of `Measured` records.
 BUCKET_OUTAGES, GAPS, RESTORED_ROWS = ARCHIVE_FIGURES = "bucket outages", "gaps", "rows restored"
 _KEPT_SYSTEM_KEYS = (NAMESPACE_PREFIX.hex(), TOKEN_PREFIX.hex())
 
 
-def bucket_of(directory: Path) -> Path:
-    """Return the directory that is the bucket of the cluster in `directory`."""
-    return directory / "archive"
+def bucket_of(cluster: Cluster) -> Path:
+    """Return the directory that is the bucket of a cluster's archive."""
+    return cluster.directory / "archive"
 
 
 async def disturb_bucket(target: TargetCluster, seconds: float, randomness: random.Random) -> None:
     """Take the bucket away for some seconds, again and again. Some outages make members resign."""
-    bucket = bucket_of(target.directory)
+    bucket = bucket_of(target.cluster)
     outages = 0
     away = bucket.with_suffix(".away")
     with trio.move_on_after(seconds):
@@ -68,11 +69,10 @@ def _put_back(away: Path, bucket: Path) -> None:
 async def export_objects(target: TargetCluster) -> None:
     """Check that the archive gives the values that are in the cluster's bucket, if it has one."""
     if target.objects is not None:
-        url = bucket_of(target.directory).as_uri()
-        key = target.directory / archive.KEY_FILE
+        url = bucket_of(target.cluster).as_uri()
         with suppress(CannotError):  # `lose_all_machines` reports an archive that stays behind
-            await in_thread(archive.wait_until_archived, target.directory)
-        options = ("--from-archive", url, "--key", f"file:{key}")
+            await in_thread(archive.wait_until_archived, target.cluster)
+        options = ("--from-archive", url, "--key", archive.key_of(target.cluster))
         await target.objects.check_export("the archive", *options)
 
 
@@ -81,19 +81,19 @@ async def rehearse_restore(target: TargetCluster) -> int:
 
     Return the number of its rows. Raises CannotError.
     """
-    directory, history = target.directory, list(target.journal.records)
+    cluster, history = target.cluster, list(target.journal.records)
     leader, status = await target.leader()
     written_ms = version_ms(Version(bytes.fromhex(status["position"])))
 
     def is_archived() -> bool:
-        status = ask_status(read_state(directory), target.node(leader))
-        return status is not None and status["archive"]["latest_ms"] > written_ms
+        status = cluster.node(leader).quick_status()
+        return bool(status) and status["archive"]["latest_ms"] > written_ms
 
-    if not await target.until(is_archived, archive.ARCHIVED_SECONDS_MAX):
-        raise CannotError(f"the archive is behind after {archive.ARCHIVED_SECONDS_MAX:g} s")
-    url, restored = bucket_of(directory).as_uri(), directory / "rehearsal"
-    options = ("--key", f"file:{directory / archive.KEY_FILE}", "--no-archive")
-    await in_thread(archive.run_kvp2p, directory, "restore", url, str(restored), *options)
+    if not await target.until(is_archived, WAIT_SECONDS):
+        raise CannotError(f"the archive is behind after {WAIT_SECONDS:g} s")
+    url, restored = bucket_of(cluster).as_uri(), cluster.directory / "rehearsal"
+    options = ("--key", archive.key_of(cluster), "--no-archive")
+    await in_thread(cluster.run_json, "restore", url, restored, *options)
     with Replica(restored) as replica, replica.store.read() as txn:
         state = state_of(txn, restored.name, 0)
     for text in differences_from_history(state, history):
@@ -112,18 +112,18 @@ async def lose_all_machines(target: TargetCluster) -> None:
 
 
 def _lose_and_restore(target: TargetCluster) -> None:
-    directory, journal = target.directory, target.journal
-    nodes = read_state(directory).nodes
-    gaps = len(archive.wait_until_archived(directory)["gaps"])
-    archive.run_kvp2p(directory, "archive", "verify")
+    cluster, journal = target.cluster, target.journal
+    nodes = cluster.members
+    gaps = len(archive.wait_until_archived(cluster)["gaps"])
+    cluster.run_json("archive", "verify")
     before = _rows_of(nodes[0])
     for node in nodes:
-        signal_node(node, signal.SIGKILL)
-    archive.delete_members(directory)
-    master_key = (read_state(directory).settings or {}).get("master_key")
+        cluster.kill(node)
+    archive.delete_members(cluster)
+    master_key = cluster.state.settings.get("master_key")
     options = ("--master-key", str(master_key)) if master_key else ()
-    archive.restore_first_member(directory, bucket_of(directory).as_uri(), *options)
-    archive.start_restored(directory)
+    archive.restore_first_member(cluster, bucket_of(cluster).as_uri(), *options)
+    archive.start_restored(cluster)
     after = _rows_of(nodes[-1])
     now_s = time.time() + target.clock_ahead_ms / 1_000
     for row in sorted(before ^ after, key=str):

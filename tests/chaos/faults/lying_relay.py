@@ -1,10 +1,10 @@
 """A program: an edge that has joined a site, becomes the upstream of its neighbours, and lies.
 
-    python -m tests.chaos.faults.lying_relay LIE
+    python -m tests.chaos.faults.lying_relay LIE DIRECTORY
 
-It runs in its data directory, with the real machine, driver and links, and changes the messages.
-It is honest until a neighbour follows it. Its first line of output says that it has lied. It ends
-when its input is closed.
+`Node.launch` starts it in place of a supervisor, so its links feel the faults of the cluster. It
+runs the real machine, driver and links, and changes the messages. It is honest until a neighbour
+follows it. It prints HAS_LIED after its first lie.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import structlog
 import trio
 from msgspec import structs
 
@@ -43,6 +42,7 @@ from kvp2p.server.node.edge_driver import EdgeDriver
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import CacheLayout
 
+HAS_LIED: Final = "the relay has lied"
 _TICK_SECONDS: Final = 0.2
 _HONEST_DELTAS: Final = 20  # it passes on so many before it lies
 _FLOOD_MESSAGES: Final = 200  # for each link and tick
@@ -112,7 +112,7 @@ class LyingLinks(EdgeLinks):
             super().perform(Transmit(tuple(receivers), message))
         if not self._has_lied and list(told) != ([] if push is None else [push]):
             self._has_lied = True
-            print("lying", flush=True)
+            print(HAS_LIED, flush=True)
 
 
 # A lie returns what is sent in place of a delta. At each tick it gets None.
@@ -174,11 +174,8 @@ async def _serve(directory: Path, lie: Lie) -> None:
             await nursery.start(driver.run)
             listen = partial(trio.serve_tcp, links.accept, config.mesh_port, host=config.host)
             await nursery.start(listen)
-            nursery.start_soon(links.keep_lying)
-            await trio.lowlevel.wait_readable(sys.stdin)
-            nursery.cancel_scope.cancel()
+            await links.keep_lying()
 
 
 if __name__ == "__main__":
-    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-    trio.run(_serve, Path.cwd(), LIES[sys.argv[1]])
+    trio.run(_serve, Path(sys.argv[2]), LIES[sys.argv[1]])

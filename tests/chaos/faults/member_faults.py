@@ -5,7 +5,6 @@ Each function makes a planned change, and returns its effect.
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -13,14 +12,12 @@ from typing import TypeVar
 
 import trio
 
-from scripts.programs.cluster.data_directories import add_member
-from scripts.programs.cluster.members import move_leader, remove_node, replace_node
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import restart_node
-from scripts.programs.cluster.state_file import CannotError
+from kvp2p.core.errors import ConfigError
+from scripts.programs.failures import CannotError
 from tests.chaos.clients.patient_client import PatientClient
 from tests.chaos.faults.fault_plan import Strike
-from tests.chaos.target_cluster import READY_SECONDS, Effect, TargetCluster, in_thread
+from tests.chaos.target_cluster import Effect, TargetCluster
+from tests.system.cluster.rig import in_thread
 
 Result = TypeVar("Result")
 
@@ -36,7 +33,7 @@ async def lose(target: TargetCluster, strike: Strike) -> Effect:
     """
     (name,) = strike.nodes
     async with target.losing_a_disk(strike):
-        await in_thread(signal_node, target.node(name), signal.SIGKILL)
+        await in_thread(target.cluster.kill, name)
         await trio.sleep(strike.hold_s)
         mending_at = trio.current_time()
         await replace_member(target, name, strike.amount)
@@ -45,7 +42,12 @@ async def lose(target: TargetCluster, strike: Strike) -> Effect:
 
 async def replace_member(target: TargetCluster, name: str, killed_again_ms: int = 0) -> None:
     """Remove a stopped member, and start an empty one with its name."""
-    await retry(partial(replace_node, target.directory, name))
+
+    def replace() -> None:
+        target.cluster.expel(name)  # in each attempt: one that seems to fail may have joined
+        target.cluster.join_again(name)
+
+    await retry(replace)
     target.journal.disks[name] += 1
     await target.start(name, killed_again_ms)
 
@@ -60,19 +62,19 @@ async def move(target: TargetCluster, _: Strike) -> Effect:
         return Effect("", mending_at)
     successor = others[status["term"] % len(others)]
     try:
-        await in_thread(move_leader, target.directory, successor)
-    except CannotError:
+        await in_thread(target.cluster.move_leader, successor)
+    except (CannotError, ConfigError):
         return Effect("", mending_at)
     return Effect(f"from {leader} to {successor}", mending_at)
 
 
 async def join(target: TargetCluster, strike: Strike) -> Effect:
     """Add a node to the cluster, and remove it again."""
-    name = await retry(partial(add_member, target.directory))
-    await in_thread(restart_node, target.directory, name, READY_SECONDS)
+    name = await retry(partial(target.cluster.control.join, {}))
+    await target.start(name)
     await trio.sleep(strike.hold_s)
     mending_at = trio.current_time()
-    await in_thread(remove_node, target.directory, name)
+    await retry(partial(target.cluster.remove, name))
     return Effect(f"{name} for {strike.hold_s:.1f} s", mending_at)
 
 
@@ -104,13 +106,13 @@ async def retry(command: Callable[[], Result]) -> Result:
     """Run a command, and try again if it fails, as an operator would.
 
     For example, joining needs a leader, and other faults may leave the cluster without one for some
-    seconds. Raises the last CannotError after RETRY_SECONDS_MAX.
+    seconds, or remove the node that was asked. Raises the last error after RETRY_SECONDS_MAX.
     """
     deadline = trio.current_time() + RETRY_SECONDS_MAX
     while True:
         try:
             return await in_thread(command)
-        except CannotError:
+        except (CannotError, ConfigError):
             if trio.current_time() > deadline:
                 raise
         await trio.sleep(RETRY_SECONDS)

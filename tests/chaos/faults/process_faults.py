@@ -13,18 +13,10 @@ from functools import partial
 import trio
 
 from kvp2p.server.supervisor.process_group import read_process
-from scripts.programs.cluster.data_directories import restore_member
-from scripts.programs.cluster.disk_fault import limit_disk, unlimit_disk
-from scripts.programs.cluster.signals import signal_node, stop_node
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.faults.store_commands import back_up
-from tests.chaos.target_cluster import (
-    SPAWN_SECONDS,
-    Effect,
-    LinkWatch,
-    TargetCluster,
-    in_thread,
-)
+from tests.chaos.target_cluster import SPAWN_SECONDS, Effect, LinkWatch, TargetCluster, changed
+from tests.system.cluster.rig import in_thread
 
 # How long a node may take to notice its full disk. It notices this only when a client writes.
 FULL_SECONDS_MAX = 15.0
@@ -33,25 +25,31 @@ FULL_SECONDS_MAX = 15.0
 async def kill(target: TargetCluster, strike: Strike) -> Effect:
     """Kill all processes of a node at once (SIGKILL), and start it again."""
     (name,) = strike.nodes
-    await in_thread(signal_node, target.node(name), signal.SIGKILL)
-    is_gone = not target.node(name).is_alive()
+    await in_thread(target.cluster.kill, name)
+    is_gone = not target.cluster.node(name).is_alive()
     await trio.sleep(strike.hold_s)
     mending_at = trio.current_time()
     await target.start(name, strike.amount)
     return Effect(f"away for {strike.hold_s:.1f} s" if is_gone else "", mending_at)
 
 
+def _pids(target: TargetCluster, name: str, role: str) -> list[int]:
+    """Return the process ids of a role (node, api, gateways) at a node."""
+    found = target.cluster.node(name).pids().get(role)
+    return [pid for pid in (found if isinstance(found, list) else [found]) if pid is not None]
+
+
 async def _kill_one(target: TargetCluster, strike: Strike, role: str) -> Effect:
     """Kill one process of a node. Its supervisor must start it again."""
     (name,) = strike.nodes
-    before = target.pids(name, role)
+    before = _pids(target, name, role)
     mending_at = trio.current_time()
     if not before:
         return Effect("", mending_at)
     os.kill(before[0], signal.SIGKILL)
 
     def is_back() -> bool:
-        now = target.pids(name, role)
+        now = _pids(target, name, role)
         return len(now) == len(before) and before[0] not in now
 
     if not await target.until(is_back, SPAWN_SECONDS):
@@ -67,14 +65,9 @@ async def pause(target: TargetCluster, strike: Strike) -> Effect:
     (name,) = strike.nodes
     others = [other for other in target.names if other != name]
     watch = await in_thread(LinkWatch, target, name, others)
-    try:
-        await in_thread(signal_node, target.node(name), signal.SIGSTOP)
+    async with changed(target.cluster.node(name).signal, to=signal.SIGSTOP, back=signal.SIGCONT):
         await trio.sleep(strike.hold_s)
-        is_felt = await in_thread(watch.is_lost)
-    finally:
-        mending_at = trio.current_time()
-        with trio.CancelScope(shield=True):
-            await in_thread(signal_node, target.node(name), signal.SIGCONT)
+        is_felt, mending_at = await in_thread(watch.is_lost), trio.current_time()
     return Effect(f"for {strike.hold_s:.1f} s, given up by a peer" if is_felt else "", mending_at)
 
 
@@ -84,15 +77,12 @@ async def pause_gateway(target: TargetCluster, strike: Strike) -> Effect:
     The clients of this gateway give up, while all other processes of the node continue.
     """
     (name,) = strike.nodes
-    pids = target.pids(name, "gateways")
+    pids = _pids(target, name, "gateways")
     if not pids:
         return Effect("", trio.current_time())
-    os.kill(pids[0], signal.SIGSTOP)
-    try:
+    async with changed(partial(os.kill, pids[0]), to=signal.SIGSTOP, back=signal.SIGCONT):
         await trio.sleep(strike.hold_s)
         process = read_process(pids[0])
-    finally:
-        os.kill(pids[0], signal.SIGCONT)
     is_felt = process is not None and process.is_stopped
     text = f"process {pids[0]} for {strike.hold_s:.1f} s" if is_felt else ""
     return Effect(text, trio.current_time())
@@ -102,7 +92,7 @@ async def rolling(target: TargetCluster, strike: Strike) -> Effect:
     """Restart all nodes, one after the other."""
     for name in strike.nodes:
         async with target.locks[name]:
-            await in_thread(stop_node, target.node(name))
+            await in_thread(target.cluster.node(name).stop)
             await target.start(name)
         await trio.sleep(strike.hold_s)
     return Effect(" ".join(strike.nodes), trio.current_time())
@@ -111,13 +101,13 @@ async def rolling(target: TargetCluster, strike: Strike) -> Effect:
 async def restore(target: TargetCluster, strike: Strike) -> Effect:
     """Replace the data of a node by an older backup, as `kvp2p restore` does."""
     (name,) = strike.nodes
-    backup = target.directory / f"{name}.backup"
+    backup = target.cluster.directory / f"{name}.backup"
     await back_up(target, name, backup)
     await trio.sleep(strike.hold_s)
     async with target.losing_a_disk(strike):
-        await in_thread(stop_node, target.node(name))
+        await in_thread(target.cluster.node(name).stop)
         mending_at = trio.current_time()
-        await in_thread(restore_member, target.directory, name, backup)
+        await in_thread(target.cluster.restore, name, backup)
         target.journal.disks[name] += 1
         await target.start(name, strike.amount)
     return Effect(f"back to its data of {strike.hold_s:.1f} s earlier", mending_at)
@@ -126,17 +116,13 @@ async def restore(target: TargetCluster, strike: Strike) -> Effect:
 async def full_disk(target: TargetCluster, strike: Strike) -> Effect:
     """Keep the data file of a node from growing."""
     (name,) = strike.nodes
-    await in_thread(limit_disk, target.node(name), 0)
     reason = ""
-    try:
+    async with changed(partial(target.cluster.control.limit_disk, name), to=0, back=None):
         with trio.move_on_after(FULL_SECONDS_MAX):
             while not (reason := str((await target.status(name)).get("disk_full") or "")):  # noqa: ASYNC110  there is no event to wait for
                 await trio.sleep(0.1)
             await trio.sleep(strike.hold_s)
-    finally:
         mending_at = trio.current_time()
-        with trio.CancelScope(shield=True):
-            await in_thread(unlimit_disk, target.node(name))
     return Effect(reason, mending_at)
 
 

@@ -11,7 +11,6 @@ import json
 import secrets
 import tempfile
 from collections.abc import Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,17 +19,17 @@ import trio
 from kvp2p.cli.failures import UNFINISHED
 from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.archive import call_kvp2p, run_kvp2p
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 from tests.chaos.clients.client_sessions import CONTESTED, LASTING
 from tests.chaos.clients.contending_sessions import ACCOUNTS
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.faults.member_faults import retry
-from tests.chaos.target_cluster import Effect, TargetCluster, in_thread
+from tests.chaos.target_cluster import Effect, TargetCluster
 from tests.simulator.checkers.acknowledged_writes import greatest_acked
 from tests.simulator.checkers.violations import show_key
 from tests.simulator.history import Ended, Record, StoreState
 from tests.simulator.observers.store_inspection import state_of
+from tests.system.cluster.rig import in_thread
 
 _NEVER_REMOVED: Final = frozenset(key.encode().hex() for key in (*LASTING, *CONTESTED, *ACCOUNTS))
 
@@ -46,10 +45,15 @@ def master_key(directory: Path) -> str:
 
 async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
     """Encrypt the store of a node, or replace its keys."""
-    node = target.node(*strike.nodes)
-    options = ("--dir", node.data_dir, "--master-key", master_key(target.directory))
-    command = partial(call_kvp2p, target.directory, "encrypt", *options, beside=node.name)
-    done = await in_thread(command)
+    node = target.cluster.node(*strike.nodes)
+    options = (
+        "--dir",
+        node.directory,
+        "--master-key",
+        master_key(target.cluster.directory),
+        "--json",
+    )
+    done = await in_thread(node.command, "encrypt", *options)
     if done.returncode not in (0, UNFINISHED):  # the first run beside a node is unfinished
         raise CannotError(f"`kvp2p encrypt` has failed: {done.stderr.strip()}")
     was_encrypted = json.loads(done.stdout)["was_encrypted"]
@@ -58,21 +62,31 @@ async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
 
 async def back_up(target: TargetCluster, name: str, file: Path) -> None:
     """Make a backup, and try again while the node refuses. Raises CannotError."""
-    arguments = (target.node(name).data_dir, str(file), "--overwrite")
-    await retry(partial(run_kvp2p, target.directory, "backup", *arguments, beside=name))
+    node = target.cluster.node(name)
+
+    def attempt() -> None:
+        if (done := node.command("backup", node.directory, file, "--overwrite")).returncode:
+            raise CannotError(f"`kvp2p backup` has failed: {done.stderr.strip()}")
+
+    await retry(attempt)
 
 
 async def backup(target: TargetCluster, strike: Strike) -> Effect:
     """Make a backup of a node, whatever happens to it meanwhile, and check what it contains."""
     (name,) = strike.nodes
-    with tempfile.TemporaryDirectory(dir=target.directory) as folder:
+    with tempfile.TemporaryDirectory(dir=target.cluster.directory) as folder:
         file = Path(folder) / "backup"
         try:
             await back_up(target, name, file)
         except CannotError:
             return Effect("", trio.current_time())
         if target.objects is not None:
-            options = ("--from-backup", str(file), "--master-key", master_key(target.directory))
+            options = (
+                "--from-backup",
+                str(file),
+                "--master-key",
+                master_key(target.cluster.directory),
+            )
             await target.objects.check_export(f"the backup of {name}", *options)
         state = await in_thread(_unpack, file, name)
     for text in differences_from_history(state, target.journal.records):

@@ -10,7 +10,7 @@ import pytest
 
 from kvp2p.version import CLUSTER_VERSIONS
 from scripts.programs import ROOT
-from scripts.programs.cluster.signals import stop_cluster
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.other_commits import has_history, read_releases
 from tests.chaos.chaos_run import WATCHERS, run
 from tests.chaos.faults.fault_plan import (
@@ -36,7 +36,7 @@ SMALL = Preset(question="", minutes=4 / 60, kinds={}, nodes=3, purge_after_ms=50
 def directory(short_tmp_path: Path) -> Iterator[Path]:
     """Return a directory for a cluster, and stop the cluster after the test."""
     yield short_tmp_path / "cluster"
-    stop_cluster(short_tmp_path / "cluster")
+    Cluster(directory=short_tmp_path / "cluster").stop()
 
 
 @pytest.mark.long

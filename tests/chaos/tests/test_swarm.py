@@ -53,7 +53,6 @@ async def test_run_ends_at_a_violation_with_the_options_that_repeat_each_round(
         return {**GOOD, "violations": ["C2: lost"] if len(calls) == 4 else []}
 
     monkeypatch.setattr(swarm, "run", run)
-    monkeypatch.setattr(swarm, "stop_cluster", lambda _: None)
     document = await run_rounds(MIXED, 7, tmp_path / "cluster")
     assert document["violations"] == ["C2: lost"]
     repeated = [parse(figures["options"].split()) for figures in document["rounds"]]

@@ -16,11 +16,11 @@ import yaml
 
 from kvp2p.cli.deploy import FOLDER
 from kvp2p.http.api.metrics import METRIC_HELP
-from scripts.programs.cluster.node_status import find_leader, http_request
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
 from tests.cli.deploy.rig import prometheus_program, replaced
 from tests.documents.tables.metrics_table import alert_rules, metrics_in, unit_of
-from tests.system.cluster.rig import SECONDS_MAX, Cluster, running_cluster
+from tests.system.cluster.rig import SECONDS_MAX, kvp2p_at, running_cluster
 from tests.waiting import wait_until
 
 RULES = alert_rules()
@@ -219,14 +219,16 @@ def test_each_fault_fires_exactly_its_alerts(tmp_path: Path) -> None:
 @contextmanager
 def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
     """Run Prometheus as prometheus.yml says, with the cluster's addresses and shorter times."""
-    rules = cluster.printed_by("deploy", "alerts.yml")
+    rules = kvp2p_at(cluster.node("n1"), "deploy", "alerts.yml").stdout
     (folder / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", rules))
-    token = cluster.printed_by("token", "create", "prometheus", "--permission", "metrics")
+    token = kvp2p_at(
+        cluster.node("n1"), "token", "create", "prometheus", "--permission", "metrics"
+    ).stdout
     (folder / "kvp2p.token").write_text(token)
-    (folder / "kvp2p-ca.pem").write_text(cluster.printed_by("cluster", "ca"))
+    (folder / "kvp2p-ca.pem").write_text(kvp2p_at(cluster.node("n1"), "cluster", "ca").stdout)
     targets = {
         f"10.0.0.{number}:8787": f"127.0.0.1:{node.data_port}"
-        for number, node in enumerate(cluster.state.nodes, 1)
+        for number, node in enumerate(cluster.members, 1)
     }
     settings = replaced((FOLDER / "prometheus.yml").read_text(), {"15s": "1s", **targets})
     (folder / "prometheus.yml").write_text(settings)
@@ -269,26 +271,19 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
 
         def have_numbers(texts: list[str]) -> bool:
             for method in ("PUT", "GET"):  # without requests, their durations are NaN
-                path, token = "/v1/flags/theme", cluster.state.admin_token
-                http_request(cluster.node("n2"), path, token, method)
+                cluster.node("n2").ask(method, "/v1/flags/theme")
             results = (query(prometheus, text) for text in texts)
             return all(found and found[0]["value"][1] != "NaN" for found in results)
 
-        def kill_leader() -> None:
-            wait_until(lambda: find_leader(cluster.state))
-            found = find_leader(cluster.state)
-            assert found is not None
-            cluster.kill(found[0].name)
-
         wait_until(lambda: query(prometheus, "sum(kvp2p_node_spare_voters) == 3"))
-        cluster.kvp2p("namespace", "create", "flags")
+        kvp2p_at(cluster.node("n1"), "namespace", "create", "flags")
         wait_until(lambda: have_numbers(QUERIES))
         # The disk of this machine may really be almost full.
         wait_until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
 
-        kill_leader()
+        cluster.kill(cluster.leader())
         wait_until(lambda: firing() >= {"Kvp2pNodeDown", "Kvp2pNoSpareVoter", "Kvp2pLinksMissing"})
         wait_until(lambda: "Kvp2pNoLeader" not in firing())
 
-        kill_leader()
+        cluster.kill(cluster.leader())
         wait_until(lambda: query(prometheus, "sum(up) == 1") and "Kvp2pNoLeader" in firing())

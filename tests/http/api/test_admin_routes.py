@@ -59,7 +59,7 @@ from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.http.api.running_api import running_api
 from tests.server.offline.members import member_of
 

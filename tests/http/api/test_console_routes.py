@@ -22,7 +22,7 @@ from kvp2p.http.api.admin.other_nodes import AdminNodes
 from kvp2p.http.api.traffic_history import INTERVALS_MAX, Intervals
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.runtime.ipc.member_documents import first_that_fits
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.http.api.test_admin_routes import NAMESPACE, Served, serving_api
 
 OTHER = NodeId(b"\x22" * 16)

@@ -6,7 +6,7 @@ import httpx
 import trio
 
 from kvp2p.net.tls.contexts import client_context
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.http.api.cloudflare_rest.rig import serving_rest
 
 

@@ -13,10 +13,11 @@ from playwright.sync_api import expect
 
 from scripts.programs import ROOT
 from scripts.programs.bench.figures.flags import EXAMPLE, example_page
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import chromium
 from scripts.programs.third_party.installing import OPENFEATURE_NPM, OPENFEATURE_PYTHON, installed
 from tests.core.data.test_flags import flag
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -61,8 +62,8 @@ def run(variables: dict[str, str], folder: Path, *command: str | Path) -> list[s
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("flags")) as running:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as running:
         yield running
 
 
@@ -73,12 +74,12 @@ def origin() -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def edge(cluster: EdgeCluster, origin: str) -> Served:
-    return cluster.add_edge("till", {"http.cors_origins": [origin]}, is_writable=True)
+def edge(cluster: EdgeCluster, origin: str) -> Node:
+    return cluster.join_edge("till", {"http.cors_origins": [origin]}, is_writable=True)
 
 
 @pytest.fixture(scope="module")
-def variables(cluster: EdgeCluster, edge: Served) -> dict[str, str]:
+def variables(cluster: EdgeCluster, edge: Node) -> dict[str, str]:
     """Run the commands of the example. Return what its programs need to use the edge."""
     text = (EXAMPLE.parent / "README.md").read_text()
     (commands,) = re.findall(r"kvp2p namespace create features[^`]*", text)
@@ -114,7 +115,7 @@ def test_providers_for_python_and_node_get_each_kind_of_answer(variables: dict[s
 
 
 def test_example_rolls_out_to_the_same_tenth_in_python_and_in_a_browser(
-    cluster: EdgeCluster, edge: Served, origin: str, variables: dict[str, str]
+    cluster: EdgeCluster, edge: Node, origin: str, variables: dict[str, str]
 ) -> None:
     chosen = run(variables, EXAMPLE, installed(OPENFEATURE_PYTHON) / "bin/python", "rollout.py")
     assert 85 <= len(chosen) <= 115
@@ -132,11 +133,11 @@ def test_example_rolls_out_to_the_same_tenth_in_python_and_in_a_browser(
 
 @pytest.mark.usefixtures("variables")
 def test_invalid_flag_is_refused_on_each_way_of_writing(
-    cluster: EdgeCluster, edge: Served, tmp_path: Path
+    cluster: EdgeCluster, edge: Node, tmp_path: Path
 ) -> None:
     bad, place = flag({"if": [{"vr": "x"}, "on"]}), "at $.targeting.if[0]"
     (features,) = (namespace.id for namespace in cluster.admin.namespaces() if namespace.has_flags)
-    rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{features}"
+    rest = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{features}"
     item = {"key": "k", "value": bad.decode()}
     for node in (cluster.member, edge):
         for answer in (

@@ -17,7 +17,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NodeId
 from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
 from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.runtime.ipc.messages import ReadinessReport
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.http.gateway.rig import (
     ADMIN,
     DATA_URL,

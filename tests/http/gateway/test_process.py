@@ -22,7 +22,7 @@ from kvp2p.runtime.child_process import EXIT_ORPHANED, ChildProcess
 from kvp2p.runtime.config import NodeConfig
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.http.gateway.rig import ADMIN, Writer, make_store
 from tests.waiting import WAIT_S, until
 

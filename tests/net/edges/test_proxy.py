@@ -14,7 +14,7 @@ from kvp2p.core.errors import LinkClosed
 from kvp2p.net.edges import tunnels
 from kvp2p.net.edges.proxy import Proxy, proxy_for
 from kvp2p.net.edges.tunnels import open_way
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.net.edges.test_links import ends
 from tests.system.edges.http_proxy import CREDENTIALS, serve
 

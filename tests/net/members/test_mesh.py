@@ -26,8 +26,8 @@ from kvp2p.net.members.handshake import CHECKS, Refusal
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
+from kvp2p.testing.ports import choose_ports
 from kvp2p.version import CLUSTER_VERSIONS, VersionRange
-from scripts.programs.cluster.ports import choose_ports
 from tests.net.hosts import (
     Node,
     RecordingHost,

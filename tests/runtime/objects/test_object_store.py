@@ -19,7 +19,7 @@ from kvp2p.runtime.objects import object_store as bucket_module
 from kvp2p.runtime.objects.bucket_urls import checked_url, directory_of
 from kvp2p.runtime.objects.bucket_values import cipher_of_object
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal, unseal
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 
 KEY = bytes(32)
 

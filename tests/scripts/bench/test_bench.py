@@ -5,8 +5,8 @@ import statistics
 import sys
 import time
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -24,7 +24,7 @@ from scripts.programs.bench.figures import (
     start,
 )
 from scripts.programs.bench.write_hops import TO_A_PEER, TO_THE_CLIENT
-from scripts.programs.cluster.state_file import CannotError
+from scripts.programs.failures import CannotError
 
 pytestmark = pytest.mark.slow
 
@@ -77,20 +77,21 @@ def test_delayed_put_takes_at_least_one_round_trip() -> None:
     assert crowd.cells["per_s_ratio"].least > 0
 
 
-def test_move_counts_if_a_third_node_becomes_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = tuple(SimpleNamespace(name=name) for name in ("n1", "n2", "n3"))
-    leaders = iter(["n1", "n3", "n1", "n1"])
+def test_move_counts_if_a_third_node_becomes_the_leader() -> None:
+    members = n1, _, n3 = [SimpleNamespace(name=name) for name in ("n1", "n2", "n3")]
 
-    def move(_: Path, successor: str) -> None:
+    def move(successor: str) -> None:
         raise CannotError(f"n1 does not hand over to {successor}")
 
-    monkeypatch.setattr(failover, "read_state", lambda _: SimpleNamespace(nodes=nodes))
-    monkeypatch.setattr(failover, "wait_for_leader", lambda *_, **__: None)
-    monkeypatch.setattr(failover, "_leader", lambda _: next(leaders))
-    monkeypatch.setattr(failover, "move_leader", move)
-    failover.move_to_next(Path())
+    cluster: Any = SimpleNamespace(
+        members=members,
+        leader=iter([n1, n3, n1, n1]).__next__,
+        move_leader=move,
+        control=SimpleNamespace(wait_for_leader=lambda **_: None),
+    )
+    failover.move_to_next(cluster)
     with pytest.raises(CannotError, match="does not hand over to n2"):
-        failover.move_to_next(Path())
+        failover.move_to_next(cluster)
 
 
 @pytest.mark.exhaustive

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
-import httpx
 import pytest
 import trio
 from msgspec import structs
@@ -26,7 +25,8 @@ from kvp2p.core.limits import CHUNK_BYTES, EDGE_UPLOADS_MAX, UNAUTHENTICATED_LIN
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 from scripts.programs.bench.bare_edges import BareEdge, BareEdges, admission
-from tests.system.cluster.rig import Cluster, running_cluster
+from scripts.programs.cluster.node import Node
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.slow
@@ -35,22 +35,16 @@ NUMBERS = count(1)
 
 @dataclass
 class Member:
-    cluster: Cluster
+    node: Node
     client: Client
     namespace: NamespaceId
 
     def create_token(self, **limits: Any) -> str:
-        answer = httpx.post(
-            f"{self.client.url}/admin/v1/tokens",
-            json={"name": f"t{next(NUMBERS)}", "permissions": ["read", "write"], **limits},
-            headers={"Authorization": f"Bearer {self.cluster.state.admin_token}"},
-            trust_env=False,
-        )
-        assert answer.is_success, answer.text
-        return str(answer.json()["token"])
+        fields = {"name": f"t{next(NUMBERS)}", "permissions": ["read", "write"], **limits}
+        return str(self.node.administer("POST", "tokens", **fields)["token"])
 
     def audit_lines(self, key: str) -> list[dict[str, Any]]:
-        text = (self.cluster.node("n1").directory / "audit.log").read_text()
+        text = (self.node.directory / "audit.log").read_text()
         lines = map(json.loads, text.split("\n")[:-1])
         return [line for line in lines if line.get("key") == key]
 
@@ -58,12 +52,13 @@ class Member:
 @pytest.fixture(scope="module")
 def member() -> Iterator[Member]:
     with running_cluster(1, settings={"audit.keys": "writes"}) as cluster:
-        assert cluster.pids("n1")["publisher"] is None  # no edge has connected yet
-        assert cluster.metric("n1", "kvp2p_publisher_links") == 0
-        with Client(cluster.node("n1").data_url, cluster.state.admin_token) as client:
+        node = cluster.node("n1")
+        assert node.pids()["publisher"] is None  # no edge has connected yet
+        assert node.metric("kvp2p_publisher_links") == 0
+        with node.client() as client:
             namespace = NamespaceId(bytes.fromhex(client.create_namespace("menu").id))
-            assert cluster.submit("n1", *admission("till", ["menu"], is_writable=True)).version
-            yield Member(cluster, client, namespace)
+            assert node.submit(*admission("till", ["menu"], is_writable=True)).version
+            yield Member(node, client, namespace)
 
 
 @dataclass
@@ -94,13 +89,13 @@ class Till:
 
 @asynccontextmanager
 async def linked(member: Member) -> AsyncIterator[Till]:
-    node = member.cluster.node("n1")
+    node = member.node
     async with trio.open_nursery() as nursery:
-        crowd = BareEdges(nursery, node.directory, f"wss://127.0.0.1:{node.mesh_port}", ["menu"])
+        crowd = BareEdges(nursery, node.directory, node.mesh_url, ["menu"])
         edge = crowd.dial("till")
         await until(lambda: edge.head or edge.ending)
         assert not edge.ending, edge.inbox
-        yield Till(crowd, edge, member.cluster.state.admin_token)
+        yield Till(crowd, edge, member.node.token)
         nursery.cancel_scope.cancel()
 
 
@@ -109,14 +104,14 @@ async def test_first_edge_starts_the_publisher_and_gets_each_write(member: Membe
         for key in ("a", "b"):
             member.client.put("menu", key, "1")
         await until(lambda: till.crowd.arrivals.keys() == {b"a", b"b"})
-        await until(lambda: member.cluster.metric("n1", "kvp2p_publisher_links") == 1)
-    pids = member.cluster.pids("n1")
+        await until(lambda: member.node.metric("kvp2p_publisher_links") == 1)
+    pids = member.node.pids()
     node, publisher = (os.getpriority(os.PRIO_PROCESS, pids[x]) for x in ("node", "publisher"))
     assert publisher == min(19, node + 5)
 
 
 async def test_edge_needs_no_place_of_the_handshakes_of_members(member: Member) -> None:
-    port = member.cluster.node("n1").mesh_port
+    port = member.node.record.mesh_port
     others = [
         await trio.open_tcp_stream("127.0.0.1", port) for _ in range(UNAUTHENTICATED_LINKS_MAX)
     ]
@@ -190,7 +185,7 @@ async def test_large_value_must_have_the_size_that_its_write_claims(member: Memb
 
 @pytest.mark.long
 async def test_time_without_the_node_process_counts_as_lag(member: Member) -> None:
-    node = member.cluster.pids("n1")["node"]
+    node = member.node.pids()["node"]
     async with linked(member) as till:
         await till.until_lag(is_behind=False)
         os.kill(node, signal.SIGSTOP)
@@ -206,7 +201,7 @@ async def test_time_without_the_node_process_counts_as_lag(member: Member) -> No
 
 async def test_edge_that_connects_while_the_publisher_is_down_waits_for_it(member: Member) -> None:
     async with linked(member) as till:
-        os.kill(member.cluster.pids("n1")["publisher"], signal.SIGKILL)
+        os.kill(member.node.pids()["publisher"], signal.SIGKILL)
         await until(lambda: till.edge.ending)
     async with linked(member):
         pass
@@ -215,7 +210,7 @@ async def test_edge_that_connects_while_the_publisher_is_down_waits_for_it(membe
 @pytest.mark.long
 async def test_stolen_edges_cannot_use_up_the_uploads_of_a_member(member: Member) -> None:
     async def fill_uploads(name: str) -> None:
-        member.cluster.submit("n1", *admission(name, ["menu"], is_writable=True))
+        member.node.submit(*admission(name, ["menu"], is_writable=True))
         thief = till.crowd.dial(name)
         await until(lambda: thief.head)
         thief.inbox.clear()

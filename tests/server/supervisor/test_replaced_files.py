@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from kvp2p.version import __version__
-from tests.system.disks.nodes import ROOT
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from scripts.programs import ROOT
+from scripts.programs.cluster.node import Node
+from tests.system.cluster.rig import kvp2p_at
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 LIBRARIES = ("starlette", "prometheus_client", "obstore")
@@ -28,7 +30,7 @@ def replace_files(package: Path) -> None:
             (package / name).write_text("import os; os._exit(99)  # the next release\n")
 
 
-def kill_and_await(node: Served, role: str) -> None:
+def kill_and_await(node: Node, role: str) -> None:
     before = node.pids()[role]
     os.kill(before[0] if role == "gateways" else before, signal.SIGKILL)
     wait_until(lambda: node.pids()[role] not in (before, None, [None]))
@@ -46,8 +48,13 @@ def installation(short_tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def cluster(short_tmp_path: Path, installation: Path) -> Iterator[EdgeCluster]:
-    with edge_cluster(short_tmp_path, installation=installation) as running:
+def cluster(installation: Path) -> Iterator[EdgeCluster]:
+    """Its nodes import from the installation first. Commands do not."""
+    with edge_cluster() as running:
+        for node in (running.member, running.join_edge("till")):
+            assert node.stop() == 0
+            node.launch(variables={"PYTHONPATH": str(installation)})
+            node.wait_until_ready()
         yield running
 
 
@@ -56,8 +63,7 @@ def cluster(short_tmp_path: Path, installation: Path) -> Iterator[EdgeCluster]:
 def test_nodes_keep_their_release_and_refuse_replaced_libraries(
     cluster: EdgeCluster, installation: Path, short_tmp_path: Path
 ) -> None:
-    member = cluster.member
-    edge = cluster.add_edge("till")
+    member, edge = cluster.member, cluster.node("till").with_token(cluster.limited_token)
     assert edge.pids()["api"] is None
     supervisors = [node.pids()["supervisor"] for node in (member, edge)]
     replace_files(installation / "kvp2p")
@@ -65,12 +71,10 @@ def test_nodes_keep_their_release_and_refuse_replaced_libraries(
     # Each process that starts now, and each import in a function, gets the old release.
     for role in ("node", "gateways", "api", "publisher"):
         kill_and_await(member, role)
-    wait_until(member.answers)
     member.wait_until_ready()
     member.status()  # the api process now compiles its modules, and a command would wait less long
     archive = ("archive", "start", (short_tmp_path / "archive").as_uri())
-    started = member.command(*archive, "--key", f"file:{short_tmp_path}/key")
-    assert started.returncode == 0, started.stderr
+    kvp2p_at(member, *archive, "--key", f"file:{short_tmp_path}/key")
     wait_until(lambda: member.pids()["archiver"] and any(short_tmp_path.glob("archive/*/*")))
     cluster.admin.put("menu", "soup", b"leek")
     wait_until(lambda: edge.ask("GET", "/v1/menu/soup").body == b"leek")
@@ -88,7 +92,7 @@ def test_nodes_keep_their_release_and_refuse_replaced_libraries(
     assert refused.status == 503
     assert re.search(f"prometheus_client {advice}", refused.document["error"]["message"])
     os.kill(member.pids()["archiver"], signal.SIGKILL)
-    wait_until(lambda: re.search(f"child_failed.*obstore {advice}", member.log()))
+    wait_until(lambda: re.search(f"child_failed.*obstore {advice}", member.log.read_text()))
     for node in (member, edge):
         kill_and_await(node, "api")
         assert node.ask("GET", "/admin/v1/status").status == 503
@@ -99,4 +103,6 @@ def test_nodes_keep_their_release_and_refuse_replaced_libraries(
     wait_until(lambda: edge.ask("GET", "/v1/menu/soup").body == b"pea")
 
     assert [node.pids()["supervisor"] for node in (member, edge)] == supervisors
-    assert not re.search(r"exit_status\W+99|Traceback", member.log() + edge.log())
+    assert not re.search(
+        r"exit_status\W+99|Traceback", member.log.read_text() + edge.log.read_text()
+    )

@@ -21,7 +21,7 @@ from kvp2p.server.supervisor.startup_checks import (
     lock_directory,
     raise_open_files_limit,
 )
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 
 HOLDER = """
 import os, sys, time

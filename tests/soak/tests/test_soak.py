@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.programs.cluster.signals import stop_cluster
+from scripts.programs.cluster.cluster import Cluster
 from tests.soak.main import parse, soak
 from tests.soak.samples import COUNT, MEMORY, Samples
 from tests.soak.slopes import Point
@@ -15,7 +15,7 @@ from tests.soak.slopes import Point
 def directory(short_tmp_path: Path) -> Iterator[Path]:
     """Return a directory for a cluster, and stop the cluster after the test."""
     yield short_tmp_path / "cluster"
-    stop_cluster(short_tmp_path / "cluster")
+    Cluster(directory=short_tmp_path / "cluster").stop()
 
 
 @pytest.mark.exhaustive

@@ -40,21 +40,18 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId, EpochId, Name
 from kvp2p.core.limits import TTL_SECONDS_MIN
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
 from kvp2p.net.join_messages import SECRET_BYTES, Welcome
-from kvp2p.runtime.config import edit_settings, load_config
-from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.config import CONFIG_FILE, edit_settings, load_config
 from kvp2p.store.reads.listing import encode_cursor
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.data_directories import join, make_cluster
-from scripts.programs.cluster.node_status import ask_status, read_pids
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.signals import stop_node
-from scripts.programs.cluster.start_nodes import Launch, launch, wait_for_leader, wait_until_ready
-from scripts.programs.cluster.state_file import Node, State, read_state, write_state
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster as RealCluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.load_generator import percentile
 from tests.system.bad_input.certificates import AdmittedNodes
 from tests.system.bad_input.honest_client import CLIENTS
 from tests.system.bad_input.rows import Large, Message
-from tests.waiting import WAIT_S, until
+from tests.system.cluster.rig import in_thread
+from tests.waiting import WAIT_S, until, wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
 WORDS, OTHERS, HONEST = NamespaceId(b"w" * 16), NamespaceId(b"o" * 16), NamespaceId(b"h" * 16)
@@ -131,8 +128,7 @@ class Cluster:
     real nodes.
     """
 
-    directory: Path
-    state: State
+    real: RealCluster
     trap_port: int
     words: dict[str, bytes]
     nodes: AdmittedNodes
@@ -144,7 +140,7 @@ class Cluster:
     pids: dict[str, int] = field(default_factory=dict)
 
     def node(self, name: str) -> Node:
-        return self.state.node(name)
+        return self.real.node(name)
 
     # --- messages
 
@@ -200,8 +196,7 @@ class Cluster:
 
     def statuses(self) -> dict[str, dict[str, Any]]:
         """Return the status document of every node."""
-        found = {node.name: ask_status(self.state, node) for node in self.state.nodes}
-        return {name: status or {} for name, status in found.items()}
+        return {node.name: node.quick_status() for node in self.real.members}
 
     def log_lines(self, name: str, since: int = 0) -> list[str]:
         """Return the events that a node has logged after a file position, each as the text `event
@@ -279,11 +274,6 @@ def _queued_ms(samples: list[Any], due: float, latency_ms: float) -> float:
     return float(samples[after][3] - samples[before][3])
 
 
-def _dial_also(path: Path, trap_url: str) -> None:
-    """Add a URL to the setting `join` of a node."""
-    edit_settings(path, {"join": [*load_config(path).join, trap_url]})
-
-
 def _tokens(account: AccountId) -> tuple[dict[str, bytes], list[Operation]]:
     """Return the texts of new tokens of every kind, and the writes that create them."""
     read, write, admin = ({Permission.READ}, {Permission.WRITE}, {Permission.ADMIN})
@@ -319,14 +309,9 @@ def _tokens(account: AccountId) -> tuple[dict[str, bytes], list[Operation]]:
 
 async def write(cluster: Cluster, *writes: Iterable[Operation]) -> None:
     """Write through the socket of the leader, as its api process does."""
-    port = NodeClient(str(cluster.node("n1").directory / "node.sock"), "api")
-    async with trio.open_nursery() as nursery:
-        await nursery.start(port.run)
-        await port.wait_connected()
-        for operations in writes:
-            outcome = await port.submit([*operations], 5_000)
-            assert outcome.ending is Ending.ACKED, outcome
-        nursery.cancel_scope.cancel()
+    for operations in writes:
+        outcome = await in_thread(cluster.node("n1").submit, *operations)
+        assert outcome.ending is Ending.ACKED, outcome
     # After a removal, the leader replaces the signing key. No later test may see that as a change.
     await until(lambda: not _is_signing_key_due(cluster))
 
@@ -369,7 +354,7 @@ def _fill(cluster: Cluster) -> None:
         ],
     ]
     trio.run(write, cluster, *writes)
-    admin = cluster.state.admin_token
+    admin = cluster.real.token
     cluster.words = {
         **words,
         "admin": admin.encode(),
@@ -378,18 +363,15 @@ def _fill(cluster: Cluster) -> None:
         "past": b"%d" % (now - 10),
         "later": b"%d" % (now + 86_400),
     }
-    deadline = time.monotonic() + WAIT_S
-    while not cluster.equal_hashes():
-        assert time.monotonic() < deadline, "the nodes have different data"
-        time.sleep(0.05)
+    wait_until(cluster.equal_hashes)
 
 
 def _processes(cluster: Cluster) -> dict[str, int]:
     """Return the process ids of all processes of all nodes."""
     found: dict[str, int] = {}
-    for node in cluster.state.nodes:
-        pids = read_pids(node)
-        assert pids is not None, f"{node.name} has not stored its process ids"
+    for node in cluster.real.members:
+        pids = node.pids()
+        assert pids, f"{node.name} has not stored its process ids"
         found |= {f"{node.name} {role}": pids[role] for role in ("supervisor", "node", "api")}
         found |= {
             f"{node.name} gateway {number}": pid for number, pid in enumerate(pids["gateways"], 1)
@@ -397,31 +379,20 @@ def _processes(cluster: Cluster) -> dict[str, int]:
     return found
 
 
-def _end_all(directory: Path, launches: dict[str, Launch]) -> None:
-    for node in read_state(directory).nodes:
-        stop_node(node)
-    for launched in launches.values():
-        launched.process.wait()
-
-
 @contextmanager
 def running_cluster(directory: Path) -> Iterator[Cluster]:
     """Run the cluster and its witness."""
-    state = make_cluster(directory, 2, 1, None, has_faults=False, settings=SETTINGS)
-    (trap_port,) = choose_ports(1)
-    write_state(directory, state)
-    launches: dict[str, Launch] = {}
-    with ExitStack() as stack:
-        stack.callback(_end_all, directory, launches)
-        for node in state.nodes:
-            if launches:
-                join(node, state.nodes[0], state)
-                _dial_also(node.directory / "kvp2p.toml", f"wss://127.0.0.1:{trap_port}")
-            launches[node.name] = launch(directory, node.name)
-            state = read_state(directory)
-            wait_until_ready([state.node(node.name)], launches)
-            wait_for_leader(state)
-        replicas = {node.name: stack.enter_context(Replica(node.directory)) for node in state.nodes}
+    with RealCluster(1, settings=SETTINGS, directory=directory) as real, ExitStack() as stack:
+        second = real.node(real.control.join({}))
+        (trap_port,) = choose_ports(1)
+        path = second.directory / CONFIG_FILE
+        edit_settings(path, {"join": [*load_config(path).join, f"wss://127.0.0.1:{trap_port}"]})
+        second.start()
+        real.control.wait_for_leader()
+        state = real.state
+        replicas = {
+            node.name: stack.enter_context(Replica(node.directory)) for node in real.members
+        }
         ids, credentials = {}, {}
         for name, replica in replicas.items():
             with replica.view() as view:
@@ -439,8 +410,7 @@ def running_cluster(directory: Path) -> Iterator[Cluster]:
             )
         )
         cluster = Cluster(
-            directory=directory,
-            state=state,
+            real=real,
             trap_port=trap_port,
             words={},
             nodes=nodes,
@@ -453,8 +423,8 @@ def running_cluster(directory: Path) -> Iterator[Cluster]:
         _fill(cluster)
         cluster.pids = _processes(cluster)
         place = {
-            "ports": [node.data_port for node in state.nodes],
-            "token": state.admin_token,
+            "ports": [node.data_port for node in real.members],
+            "token": real.token,
             "namespace": HONEST.hex(),
             "processes": cluster.pids,
             "record": str(cluster.record),

@@ -130,7 +130,7 @@ async def http_client(cluster: Cluster) -> str:
         await stream.send_all(cluster.spell(request("GET", "/v1/words/good")))
         received = (await read_to_end(stream)).decode()
     assert received.startswith("HTTP/1.1 404 ")
-    assert f"data port is {node.data_url}" in received
+    assert f"data port is {node.url}" in received
     return "404 with the URL of the data port"
 
 

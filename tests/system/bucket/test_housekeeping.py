@@ -14,7 +14,6 @@ import trio
 from kvp2p import Client
 from kvp2p.core.bucket.keeper_state import KeeperSettings
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
-from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import Kind, decode_row
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -26,8 +25,8 @@ from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.server.bucket.housekeeping import Housekeeping
 from kvp2p.server.bucket.writes import BucketWrites
 from kvp2p.store.reads.replica import Replica
-from tests.system.cluster.rig import running_cluster
-from tests.system.edges.rig import Served, edge_cluster
+from tests.system.cluster.rig import kvp2p_at, let_lead, running_cluster
+from tests.system.edges.rig import edge_cluster
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.long
@@ -54,7 +53,7 @@ def test_values_move_there_and_back_although_the_bucket_fails_and_the_leader_cha
     (bucket := tmp_path / "bucket").mkdir()
     with running_cluster(2) as cluster:
         first, second = cluster.node("n1"), cluster.node("n2")
-        with Client(first.data_url, cluster.state.admin_token) as client:
+        with first.client() as client:
             menu = client.create_namespace("menu").id
             for key, value in VALUES.items():
                 client.put("menu", key, value, metadata={"of": key}, expires_in_s=3_600)
@@ -74,7 +73,7 @@ def test_values_move_there_and_back_although_the_bucket_fails_and_the_leader_cha
             away = bucket.rename(tmp_path / "away")
             client.admin("PUT", f"/namespaces/{menu}/storage", {"storage": "local"})
             wait_until(lambda: "the move of" in progress_in(second.directory).problem)
-            cluster.let_lead("n2")
+            let_lead(cluster, "n2")
             away.rename(bucket)
             assert wait_until(kinds_after_move) == [Kind.CHUNKED, Kind.VALUE, Kind.VALUE]
             bucket.rename(away)
@@ -104,11 +103,11 @@ def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_f
 ) -> None:
     directory = tmp_path_factory.mktemp("keeper")
     (bucket := directory / "bucket").mkdir()
-    with edge_cluster(directory) as cluster:
+    with edge_cluster() as cluster:
         member, admin = cluster.member, cluster.admin
         (bucket / "marker").touch()
         row = BucketRow(bucket.as_uri(), keep_s=1, marker="marker")  # no route allows so little
-        submit(member.directory, bucket_put(row, None))
+        assert not member.submit(bucket_put(row, None)).code
         admin.admin("PUT", f"/namespaces/{cluster.menu}/storage", {"storage": "bucket"})
         admin.put("menu", "inline", bytes(20_000))
         (replaced,) = files_in(bucket)
@@ -122,14 +121,12 @@ def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_f
             lambda: not replaced.exists() and not progress_in(member.directory).lists,
         )
         assert files_in(bucket) == kept
-        backup = str(directory / "backup")
-        restored = directory / "copy"
-        assert member.command("backup", str(member.directory), backup).returncode == 0
-    assert member.command("restore", "--lead-alone", backup, str(restored)).returncode == 0
-    (original,) = bucket.glob("*-*")
-    copy = Served(restored, member.token)
-    copy.start()
-    try:
+        backup, restored = directory / "backup", cluster.directory / "copy"
+        kvp2p_at(member, "backup", member.directory, backup)
+        assert member.stop() == 0
+        kvp2p_at(member, "restore", "--lead-alone", backup, restored)
+        (original,) = bucket.glob("*-*")
+        (copy := cluster.adopt("copy")).start()
         with copy.client() as client:
             assert client.get("menu", "inline") == VALUES["inline"]
             wait_until(lambda: progress_in(restored).copied_objects == len(kept))
@@ -139,16 +136,3 @@ def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_f
             assert files_in(original) == kept
             shutil.rmtree(original)
             assert client.get("menu", "chunks") == VALUES["chunks"]  # no cache has it yet
-    finally:
-        copy.stop()
-
-
-def submit(directory: Path, put: Put) -> None:
-    async def send() -> None:
-        node = NodeClient(str(directory / SOCKET_FILE), "bucket")
-        async with trio.open_nursery() as nursery:
-            await nursery.start(node.run)
-            assert not (await node.submit([put], 50_000)).code
-            nursery.cancel_scope.cancel()
-
-    trio.run(send)

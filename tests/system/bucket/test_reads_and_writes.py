@@ -29,7 +29,9 @@ class Node:
         self.cluster = cluster
         self.bucket = bucket
         self.http = http
-        self.rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{cluster.menu}"
+        self.rest = (
+            f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{cluster.menu}"
+        )
         cluster.admin.admin("PUT", "/bucket", {"url": bucket.as_uri()})
         assert cluster.member.pids()["bucket"], "the route waits for this process"
         self.set_storage(cluster.menu, "bucket")
@@ -72,7 +74,7 @@ class Node:
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     directory = tmp_path_factory.mktemp("bucket")
     (directory / "bucket").mkdir()
-    with edge_cluster(directory) as cluster:
+    with edge_cluster() as cluster:
         headers = {"Authorization": f"Bearer {cluster.member.token}"}
         with httpx.Client(base_url=cluster.member.url, headers=headers, timeout=WAIT_S) as http:
             yield Node(cluster, directory / "bucket", http)
@@ -192,7 +194,7 @@ def sent_on_many_connections(
     member = node.cluster.member
     head += b"\r\nHost: a\r\nAuthorization: Bearer %b\r\n" % member.token.encode()
     with ExitStack() as stack:
-        address = ("127.0.0.1", member.config.data_port)
+        address = ("127.0.0.1", member.data_port)
         clients = [
             stack.enter_context(socket.create_connection(address, WAIT_S)) for _ in range(count)
         ]
@@ -304,7 +306,7 @@ def test_pipelined_writes_keep_their_order_on_both_ways_to_the_leader(node: Node
     head = b"PUT /v1/menu/ordered HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer %b\r\n"
     head = head % member.token.encode() + b"Content-Length: %d\r\n\r\n"
     received = b""
-    with socket.create_connection(("127.0.0.1", member.config.data_port), WAIT_S) as connection:
+    with socket.create_connection(("127.0.0.1", member.data_port), WAIT_S) as connection:
         connection.sendall(b"".join(head % size + bytes(size) for size in sizes))
         while len(versions := re.findall(rb'{"version":"(\w+)"}', received)) < len(sizes):
             received += connection.recv(65_536)

@@ -27,8 +27,9 @@ from kvp2p.core.data.admission import decode_authority
 from kvp2p.net.tls.authority import unseal
 from kvp2p.server.offline.data_directory import create_member
 from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.outcome_client import Acked
-from tests.system.cluster.rig import Cluster, clients_of, running_cluster, until_equal
+from tests.system.cluster.rig import clients_of, kvp2p_at, running_cluster, until_equal
 
 _ALL_PROTOCOLS = 3  # ETH_P_ALL
 _SOL_PACKET, _PACKET_STATISTICS = 263, 6
@@ -118,14 +119,14 @@ def main() -> None:
     recorder = Recorder()
     with running_cluster(2, settings={"http.plain_http": "never"}) as cluster:
         trio.run(use, cluster)
-        reader = cluster.printed_by("token", "create", "reader", "-p", "read")
-        join_token = cluster.printed_by("join-token", "create")
+        reader = kvp2p_at(cluster.node("n1"), "token", "create", "reader", "-p", "read").stdout
+        join_token = kvp2p_at(cluster.node("n1"), "join-token", "create").stdout
         create_member(cluster.directory / "joined", "joined", join_token)
-        cluster.run("add")
+        cluster.add_member()
         trio.run(until_equal, cluster)
         secrets = {
             "value": VALUE.encode(),
-            "token": cluster.state.admin_token.encode(),
+            "token": cluster.token.encode(),
             "token of a reader": token_in(reader),
             "secret of a join token": token_in(join_token),
             **keys_of(cluster),

@@ -4,7 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.system.cluster.rig import Cluster, running_cluster
+from scripts.programs.cluster.cluster import Cluster
+from tests.system.cluster.rig import running_cluster
 
 # Short timeouts, so that a test need not wait 5 s until a node gives up a link.
 SETTINGS = {
@@ -17,5 +18,5 @@ SETTINGS = {
 @pytest.fixture(scope="package")
 def cluster_with_faults() -> Iterator[Cluster]:
     """Run three nodes whose links and clocks can have faults."""
-    with running_cluster(has_faults=True, settings=dict(SETTINGS)) as cluster:
+    with running_cluster(has_faults=True, settings=SETTINGS) as cluster:
         yield cluster

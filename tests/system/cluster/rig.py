@@ -1,54 +1,34 @@
-"""Runs clusters of real nodes for tests, and reads what their nodes report and store.
-
-Commands of `scripts/cluster` run as functions in the test's process, because starting an
-interpreter takes longer than most commands. `Cluster.run` starts the program itself.
-"""
+"""Adds to the `Cluster` of the scripts what tests ask of it: its stores, and ways to wait."""
 
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import sys
-import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
+from urllib.parse import urlsplit
 
 import trio
 
 from kvp2p.client import Namespace
-from kvp2p.core.data.operations import Operation, Outcome
 from kvp2p.core.data.row import ChunkId, row_chunks
-from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.runtime.ipc.messages import SubmitWrite
+from kvp2p.runtime.config import CONFIG_FILE, edit_settings
 from kvp2p.server.supervisor.process_group import group_members
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.history import chunked_row_in
 from kvp2p.store.tables.layout import HISTORY
-from scripts.programs.cluster.clock_fault import shift_clock
-from scripts.programs.cluster.members import move_leader
-from scripts.programs.cluster.node_socket import send_request
-from scripts.programs.cluster.node_status import (
-    are_equal,
-    ask_status,
-    describe_all,
-    find_leader,
-    http_request,
-)
-from scripts.programs.cluster.partition import WITHOUT_FAULTS, change_links, heal, partition
-from scripts.programs.cluster.signals import signal_node, stop_cluster
-from scripts.programs.cluster.start_nodes import restart_node, start_cluster, wait_for_leader
-from scripts.programs.cluster.state_file import Node, State, read_state
-from scripts.programs.cluster_clients import config_for
-from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
+from scripts.programs.cluster.cluster import Cluster, are_equal
+from scripts.programs.cluster.node import Node
+from scripts.programs.cluster_clients import open_clients
+from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient
+from tests.client.rig import CuttingProxy
 from tests.node_logs import folder_for_nodes
 from tests.simulator.observers.store_inspection import chunk_states
-from tests.waiting import WAIT_S
+from tests.waiting import wait_until
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -74,239 +54,118 @@ class Stored(NamedTuple):
     clock_offset_ms: int
 
 
-class Cluster:
-    """A cluster of `scripts/cluster` in a directory."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-
-    # --- programs
-
-    def run(
-        self, command: str, *arguments: str, status: int = 0
-    ) -> subprocess.CompletedProcess[str]:
-        """Run a command of `scripts/cluster` as a program."""
-        # This call waits until all processes have closed stdout. So the test fails if a node
-        # inherits it.
-        done = subprocess.run(
-            [*PROGRAM, command, "--dir", str(self.directory), *arguments],
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
-        assert done.returncode == status, done.stderr
-        return done
-
-    def document(self, command: str, *arguments: str) -> dict[str, Any]:
-        """Run a command as a program, and return the JSON document that it prints."""
-        found: dict[str, Any] = json.loads(self.run(command, "--json", *arguments).stdout)
-        return found
-
-    def kvp2p(self, *arguments: str, node: str = "n1", status: int = 0) -> str:
-        """Run the program `kvp2p` against a node, and return its stderr."""
-        return self._run_kvp2p(arguments, node, status).stderr
-
-    def printed_by(self, *arguments: str) -> str:
-        """Run the program `kvp2p` against n1, and return its stdout."""
-        return self._run_kvp2p(arguments, "n1", 0).stdout
-
-    def _run_kvp2p(
-        self, arguments: Sequence[str], node: str, status: int
-    ) -> subprocess.CompletedProcess[str]:
-        state = read_state(self.directory)
-        asked = state.node(node)
-        command = [sys.executable, "-c", "from kvp2p.cli.main import main; main()", *arguments]
-        environment = {**os.environ, "KVP2P_URL": asked.data_url, "KVP2P_TOKEN": state.admin_token}
-        if asked.is_https:
-            environment["KVP2P_CA_FILE"] = asked.ca_file
-        done = subprocess.run(
-            command, capture_output=True, text=True, env=environment, timeout=60, check=False
-        )
-        assert done.returncode == status, done.stderr
-        return done
-
-    # --- commands as functions
-
-    def choose_voters(self, *names: str) -> None:
-        """Make these nodes the voters, and wait until they are."""
-        state = self.state
-        found = find_leader(state)
-        assert found is not None
-        leader, status = found
-        ids = sorted(member["node_id"] for member in status["members"] if member["name"] in names)
-        body = json.dumps({"voters": ids}).encode()
-        path = "/admin/v1/settings"
-        token = state.admin_token
-        answer = http_request(leader, path, token, "PUT", body)
-        assert answer is not None
-        assert answer[0] == 200, answer
-        deadline = time.monotonic() + SECONDS_MAX
-        while (ask_status(state, leader) or {}).get("voters") != ids:
-            assert time.monotonic() < deadline, f"{names} did not become the voters in time"
-            time.sleep(POLL_S)
-
-    def start(self) -> None:
-        """Start the nodes that do not run."""
-        if not all(node.is_alive() for node in self.state.all_nodes):
-            start_cluster(self.directory)
-
-    def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        signal_node(self.node(name), number)
-
-    def restart(self, name: str) -> None:
-        restart_node(self.directory, name)
-
-    def let_lead(self, name: str) -> None:
-        """Move the leadership to a node if another one leads."""
-        wait_for_leader(self.state)
-        found = find_leader(self.state)  # a deposed leader may still claim to lead
-        if found is not None and found[0].name == name:
-            return
-        status = self.status_of(name)
-        # After a fault, the leader can hand over only when it has a digest of the node again.
-        deadline = time.monotonic() + SECONDS_MAX
-        while not self._leader_has_heard(status["node_id"]):
-            assert time.monotonic() < deadline, f"the leader has no link to {name}"
-            time.sleep(POLL_S)
-        move_leader(self.directory, name)
-
-    def _leader_has_heard(self, node_id: str) -> bool:
-        """Return whether a node leads, or has sent a digest over its link to the leader."""
-        found = find_leader(self.state)
-        if found is None:
-            return False
-        heard = [peer["node_id"] for peer in found[1]["peers"] if peer["state_hash"]]
-        return node_id in (found[1]["node_id"], *heard)
-
-    def shift_clock(self, name: str, offset_ms: int) -> None:
-        shift_clock(self.directory, name, offset_ms)
-
-    def partition(self, *groups: str) -> None:
-        partition(self.directory, groups)
-
-    def set_link(self, source: str, target: str, **faults: object) -> None:
-        """Replace the faults of the link from one node to another."""
-        changes = {**WITHOUT_FAULTS, **faults}
-        change_links(self.directory, [(source, target)], changes, reset=False)
-
-    def heal(self) -> None:
-        heal(self.directory)
-
-    # --- what nodes report and store
-
-    @property
-    def state(self) -> State:
-        return read_state(self.directory)
-
-    def nodes(self) -> dict[str, dict[str, Any]]:
-        """Return the entries of `status` by node name."""
-        document = describe_all(self.directory, self.state, fully=True)
-        return {node["name"]: node for node in document["nodes"] + document["edges"]}
-
-    def processes(self) -> dict[str, int]:
-        """Return the number of living processes of each node."""
-        return {
-            node.name: 0 if node.pid is None else len(group_members(node.pid, node.directory))
-            for node in self.state.all_nodes
+def stored(node: Node, namespace: str) -> Stored:
+    """Read the data file of a node, which may run or not."""
+    with Replica(node.directory) as replica, replica.store.read() as txn:
+        rows = (chunked_row_in(entry) for _, entry in txn.tables.scan(HISTORY))
+        kept = Counter(chunk for row in rows if row for chunk in row_chunks(row))
+        chunks = {
+            chunk: content is not None
+            for chunk, state, content in chunk_states(txn)
+            if not 0 < state.references == kept[chunk] or txn.is_staged(chunk)
         }
-
-    def node(self, name: str) -> Node:
-        """Return a node from the state file."""
-        return self.state.node(name)
-
-    def pids(self, name: str) -> dict[str, Any]:
-        """Return the process ids that a node's supervisor has stored."""
-        found: dict[str, Any] = json.loads((self.node(name).directory / "pids.json").read_text())
-        return found
-
-    def status_of(self, name: str) -> dict[str, Any]:
-        """Return the status document of a node. Wait if its api process is still starting."""
-        status = ask_status(self.state, self.node(name), WAIT_S)
-        assert status is not None, f"{name} does not answer"
-        return status
-
-    def metric(self, name: str, sample: str) -> int:
-        """Return one sample of a node's metrics. Wait if its api process is still starting."""
-        answer = http_request(self.node(name), "/metrics", self.state.admin_token, seconds=WAIT_S)
-        assert answer is not None, f"{name} does not answer"
-        for line in answer[1].decode().splitlines():
-            if line.startswith(f"{sample} "):
-                return int(float(line.rpartition(" ")[2]))
-        raise AssertionError(f"the metrics of {name} have no sample {sample}")
-
-    def stored(self, name: str, namespace: str) -> Stored:
-        """Read the data file of a node; the node may run or not."""
-        with Replica(self.node(name).directory) as replica, replica.store.read() as txn:
-            rows = (chunked_row_in(entry) for _, entry in txn.tables.scan(HISTORY))
-            kept = Counter(chunk for row in rows if row for chunk in row_chunks(row))
-            chunks = {
-                chunk: content is not None
-                for chunk, state, content in chunk_states(txn)
-                if not 0 < state.references == kept[chunk] or txn.is_staged(chunk)
-            }
-            return Stored(
-                keys=set(dict(txn.rows(replica.resolve(namespace)))),
-                tombstones=txn.tombstones,
-                log_positions=txn.log_positions,
-                chunks=chunks,
-                staged=len(list(txn.staged())),
-                pending=len(list(txn.pending_rows())),
-                clock_offset_ms=txn.clock_offset_ms,
-            )
-
-    def submit(self, name: str, *operations: Operation) -> Outcome:
-        """Write through the local socket of a node, which also accepts system rows."""
-        deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000
-        return send_request(self.node(name), SubmitWrite(1, deadline_ns, operations))
+        return Stored(
+            keys=set(dict(txn.rows(replica.resolve(namespace)))),
+            tombstones=txn.tombstones,
+            log_positions=txn.log_positions,
+            chunks=chunks,
+            staged=len(list(txn.staged())),
+            pending=len(list(txn.pending_rows())),
+            clock_offset_ms=txn.clock_offset_ms,
+        )
 
 
 @contextmanager
-def running_cluster(
-    nodes: int = 3, *, has_faults: bool = False, settings: dict[str, object] | None = None
-) -> Iterator[Cluster]:
-    """Run a cluster whose nodes have one gateway each."""
+def running_cluster(members: int = 3, **options: Any) -> Iterator[Cluster]:
+    """Run a `Cluster` whose logs are kept after a failure."""
     with folder_for_nodes() as folder:
-        cluster = Cluster(folder / "c")
-        try:
-            start_cluster(
-                cluster.directory, nodes, gateways=1, has_faults=has_faults, settings=settings
-            )
+        with Cluster(members, directory=folder / "c", **options) as cluster:
             yield cluster
-        finally:
-            stop_cluster(cluster.directory)
-            assert set(cluster.processes().values()) == {0}
+        assert not any(map(process_count, cluster.nodes))
+
+
+def process_count(node: Node) -> int:
+    """Return the number of living processes of a node."""
+    pid = node.record.supervisor.pid
+    return pid and len(group_members(pid, node.directory))
+
+
+def script(
+    cluster: Cluster, command: str, *arguments: str, status: int = 0
+) -> subprocess.CompletedProcess[str]:
+    """Run a command of `scripts/cluster`. This never ends if a node inherits its stdout."""
+    words = [*PROGRAM, command, "--dir", str(cluster.directory), *arguments]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == status, done.stderr
+    return done
+
+
+def script_json(cluster: Cluster, command: str, *arguments: str) -> Any:
+    return json.loads(script(cluster, command, "--json", *arguments).stdout)
+
+
+def kvp2p_at(node: Node, *arguments: object, status: int = 0) -> subprocess.CompletedProcess[str]:
+    """Run the program `kvp2p` against a node, and check its exit status."""
+    done = node.command(*arguments)
+    assert done.returncode == status, done.stderr
+    return done
+
+
+def choose_voters(cluster: Cluster, *names: str) -> None:
+    """Make these members the voters, and wait until they are."""
+    leader = cluster.leader()
+    members = leader.status()["members"]
+    ids = sorted(member["node_id"] for member in members if member["name"] in names)
+    leader.administer("PUT", "settings", voters=ids)
+    wait_until(lambda: leader.status().get("voters") == ids)
+
+
+def let_lead(cluster: Cluster, name: str) -> None:
+    """Move the leadership to a member if another one leads."""
+    if cluster.leader().name == name:
+        return
+    node_id = cluster.node(name).status()["node_id"]
+
+    def is_heard() -> bool:
+        """After a fault, the leader can hand over only when it has a digest of the node again."""
+        status = cluster.leader().status()
+        heard = [peer["node_id"] for peer in status["peers"] if peer["state_hash"]]
+        return node_id in (status["node_id"], *heard)
+
+    wait_until(is_heard)
+    cluster.move_leader(name)
+
+
+@contextmanager
+def data_port_without_faults(cluster: Cluster, name: str) -> Iterator[None]:
+    """Restart a member with a data port that the others also reach while its links are cut."""
+    node = cluster.node(name)
+
+    def advertise(url: str) -> None:
+        edit_settings(node.directory / CONFIG_FILE, {"advertise_data_port": urlsplit(url).port})
+        cluster.restart(node)
+        wait_until(lambda: all(url in str(peer.status().get("members")) for peer in cluster.nodes))
+
+    with CuttingProxy(node.url, b"never sent") as bypass:
+        advertise(bypass.url)
+        yield
+    advertise(node.url)
 
 
 def mend(cluster: Cluster) -> None:
-    """Start all nodes, remove all faults of links and clocks, and let n1 lead."""
-    cluster.start()
+    """End all faults, and let n1 lead."""
     cluster.heal()
-    for node in cluster.state.nodes:
-        if node.clock_offset_ms:
-            cluster.shift_clock(node.name, 0)
     trio.run(until_equal, cluster)  # until all links are back, an election may replace n1
-    cluster.let_lead("n1")
+    let_lead(cluster, "n1")
 
 
 @asynccontextmanager
 async def clients_of(
     cluster: Cluster, namespace: str, config: ClientConfig | None = None
 ) -> AsyncIterator[dict[str, OutcomeClient]]:
-    """Open a client for each node, and create a namespace that every node has."""
-    state = cluster.state
-    wanted = config or ClientConfig()
+    """Open a client for each member, and create a namespace that every member has."""
     async with AsyncExitStack() as stack:
-        opened = {
-            node.name: await stack.enter_async_context(
-                open_client(
-                    node.data_url,
-                    state.admin_token,
-                    config=config_for(node, wanted),
-                )
-            )
-            for node in state.nodes
-        }
+        opened = await open_clients(stack, cluster.members, config or ClientConfig())
         assert isinstance(await opened["n1"].create_namespace(namespace), Namespace)
         await until_equal(cluster)
         yield opened
@@ -331,9 +190,7 @@ async def until_equal(cluster: Cluster) -> list[dict[str, Any]]:
     statuses: list[dict[str, Any]] = []
 
     def is_so() -> bool:
-        state = cluster.state
-        # A node that is starting may not answer yet.
-        statuses[:] = [ask_status(state, node) or {} for node in state.nodes]
+        statuses[:] = [member.quick_status() for member in cluster.members]
         # Nodes also become equal through a third node.
         return are_equal(statuses) and all(
             len(status["peers"]) == len(statuses) - 1 for status in statuses

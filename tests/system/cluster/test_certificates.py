@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -14,15 +15,12 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.server.offline.data_directory import create_member
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.node_status import http_request
-from scripts.programs.cluster.signals import stop_node
-from scripts.programs.cluster.start_nodes import launch
-from scripts.programs.cluster.state_file import write_state
+from scripts.programs.cluster.cluster import Cluster
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import (
-    Cluster,
     clients_of,
     in_thread,
+    kvp2p_at,
     running_cluster,
     until,
     until_equal,
@@ -48,7 +46,7 @@ def certificate_of(cluster: Cluster, name: str) -> str:
 
 
 def test_join_token_works_once(cluster: Cluster, tmp_path: Path) -> None:
-    token = cluster.printed_by("join-token", "create")
+    token = kvp2p_at(cluster.node("n1"), "join-token", "create").stdout
     create_member(tmp_path / "n8", "n8", token)
     with pytest.raises(ConfigError, match="was used already: it works once"):
         create_member(tmp_path / "n9", "n9", token)
@@ -65,18 +63,18 @@ def test_join_token_works_once(cluster: Cluster, tmp_path: Path) -> None:
 @pytest.mark.long
 async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Cluster) -> None:
     before = {name: certificate_of(cluster, name) for name in NODES}
-    terms = cluster.status_of("n1")["term"]
+    terms = cluster.node("n1").status()["term"]
     async with clients_of(cluster, "rotated") as clients:
-        await in_thread(cluster.kvp2p, "cluster", "rotate-ca")
+        await in_thread(kvp2p_at, cluster.node("n1"), "cluster", "rotate-ca")
         rotated = time.monotonic()
         while time.monotonic() < rotated + 3:
             for client in clients.values():
                 assert (await client.put("rotated", "k", b"v")).__class__.__name__ == "Acked"
         await until(lambda: all(certificate_of(cluster, name) != before[name] for name in NODES))
-    assert cluster.status_of("n1")["term"] == terms, "the leader has not changed"
+    assert cluster.node("n1").status()["term"] == terms, "the leader has not changed"
     # The clients above trust the old authority only. New connections with it still work.
-    for name in NODES:
-        assert http_request(cluster.node(name), "/readyz") is not None
+    for member in cluster.members:
+        member.ask("GET", "/readyz")
     await in_thread(cluster.restart, "n2")
     await until_equal(cluster)
 
@@ -85,7 +83,7 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
 def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> None:
     node = cluster.node("n1")
     session = None
-    context = client_context(str(node.directory / "ca.pem"))
+    context = client_context(node.ca_file)
     resumed = []
     for _ in range(12):  # the kernel chooses a gateway for each connection
         with (
@@ -103,40 +101,43 @@ def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> No
 def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    joined = create_member(tmp_path / "n7", "n7", cluster.printed_by("join-token", "create"))
+    joined = create_member(
+        tmp_path / "n7", "n7", kvp2p_at(cluster.node("n1"), "join-token", "create").stdout
+    )
     node = joined.node_id.hex()
-    assert f"kvp2p member remove {node}" in cluster.kvp2p("status")
-    cluster.kvp2p("member", "remove", node, "--yes")
-    assert node not in cluster.kvp2p("status")
+    assert f"kvp2p member remove {node}" in kvp2p_at(cluster.node("n1"), "status").stderr
+    kvp2p_at(cluster.node("n1"), "member", "remove", node, "--yes")
+    assert node not in kvp2p_at(cluster.node("n1"), "status").stderr
 
 
 @pytest.mark.long
 def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     """It still has its certificate and its key, and tries to continue."""
-    cluster.run("add")
-    node = cluster.node("n4")
+    node = cluster.add_member()
     old = cluster.directory / "copy"
-    stop_node(node)
+    node.stop()
     node.directory.rename(old)
     (node.directory).mkdir()
-    cluster.kvp2p("member", "remove", "n4", "--yes")
-    cluster.kvp2p("namespace", "create", "after-the-removal")
+    kvp2p_at(cluster.node("n1"), "member", "remove", "n4", "--yes")
+    kvp2p_at(cluster.node("n1"), "namespace", "create", "after-the-removal")
     node.directory.rmdir()
     old.rename(node.directory)
-    started = launch(cluster.directory, "n4")
+    node.launch()
     news = b"an operator has removed this node"
 
     def is_unready_because_it_was_removed() -> bool:
-        status, body = http_request(node, "/readyz") or (None, b"")
-        assert status != 200
-        return news in body
+        with suppress(OSError):
+            status, body = node.ask("GET", "/readyz")
+            assert status != 200
+            return news in body
+        return False
 
     wait_until(is_unready_because_it_was_removed)
-    stop_node(started.node)
-    write_state(cluster.directory, cluster.state.without(cluster.node("n4")))
-    assert news in node.log.read_bytes()[started.log_from :]
+    node.stop()
+    assert news in node.log.read_bytes()[node.record.log_from :]
     with Replica(node.directory) as replica:
         assert "after-the-removal" not in {namespace.title for namespace in replica.namespaces()}
+    cluster.remove(node)
 
 
 @pytest.mark.long

@@ -1,15 +1,12 @@
 """The program `scripts/cluster` with real nodes."""
 
-import json
 import os
 import shutil
 import signal
 import socket
 import subprocess
-import sys
-import time
-import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -18,14 +15,22 @@ import pytest
 
 from kvp2p.http.api.metrics import METRIC_HELP
 from kvp2p.server.supervisor.process_group import group_members, read_process
+from kvp2p.testing.state_file import ClusterState, write_state
 from scripts.programs import ROOT
-from scripts.programs.cluster.node_status import are_equal, http_request
-from scripts.programs.cluster.start_nodes import add_node, start_cluster, wait_until_ready
-from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
+from scripts.programs.cluster.cluster import Cluster, are_equal
+from scripts.programs.cluster.descriptions import describe
+from scripts.programs.failures import CannotError
 from tests.documents.tables.metrics_table import type_of
 from tests.http.api.metric_rules import described_metrics, faults
 from tests.node_logs import folder_for_nodes
-from tests.system.cluster.rig import PROGRAM, SECONDS_MAX, Cluster
+from tests.system.cluster.rig import (
+    PROGRAM,
+    SECONDS_MAX,
+    process_count,
+    running_cluster,
+    script,
+    script_json,
+)
 from tests.waiting import wait_until
 
 NODE_FIELDS = {"name", "pid", "data_url", "api_url", "mesh_url", "data_dir", "leader"}
@@ -54,14 +59,14 @@ class Started(NamedTuple):
 def started() -> Iterator[Started]:
     """Start a cluster of two nodes."""
     with folder_for_nodes() as folder:
-        cluster = Cluster(folder / "c")
+        cluster = Cluster(directory=folder / "c")
         try:
-            document = cluster.document("start", "--nodes", "2", "--gateways", "1")
+            document = script_json(cluster, "start", "--nodes", "2", "--gateways", "1")
             pids = {node["pid"] for node in document["nodes"]}
             yield Started(cluster, document, {pid for pid in pids if read_process(pid) is not None})
         finally:
-            cluster.run("stop")
-            assert set(cluster.processes().values()) == {0}
+            script(cluster, "stop")
+            assert not any(map(process_count, cluster.nodes))
 
 
 @pytest.fixture
@@ -71,13 +76,9 @@ def cluster(started: Started) -> Cluster:
     return started.cluster
 
 
-def wait_for_node(cluster: Cluster, name: str) -> dict[str, Any]:
-    """Wait until a node is ready, and return its status."""
-    deadline = time.monotonic() + SECONDS_MAX
-    while not (node := cluster.nodes()[name])["ready"]:
-        assert time.monotonic() < deadline, node
-        time.sleep(0.05)
-    return node
+def described(cluster: Cluster, name: str) -> dict[str, Any]:
+    """Return the entry of a node in the document of `status`."""
+    return describe(cluster.node(name), fully=True)
 
 
 def test_start_prints_one_document_and_nodes_keep_running(started: Started) -> None:
@@ -102,22 +103,22 @@ def test_start_prints_one_document_and_nodes_keep_running(started: Started) -> N
 
 
 def test_status_as_text_prints_the_environment_variables_for_clients(cluster: Cluster) -> None:
-    text = cluster.run("status").stdout
+    text = script(cluster, "status").stdout
     node = cluster.node("n1")
-    assert f"export KVP2P_URL=http://127.0.0.1:{node.data_port} KVP2P_TOKEN=kv_" in text
+    assert f"\nexport KVP2P_URL=http://127.0.0.1:{node.data_port} KVP2P_TOKEN=kv_" in text
     api = f"http://127.0.0.1:{node.data_port}/client/v4"
-    assert f"export CLOUDFLARE_API_BASE_URL={api} CLOUDFLARE_BASE_URL={api}\n" in text
-    assert "export CLOUDFLARE_ACCOUNT_ID=" in text
+    assert f" CLOUDFLARE_API_BASE_URL={api} CLOUDFLARE_BASE_URL={api} " in text
+    assert " CLOUDFLARE_ACCOUNT_ID=" in text
 
 
 def test_start_names_a_folder_that_it_cannot_make(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    refused = Cluster(tmp_path / "file" / "c").run("start", status=1)
+    refused = script(Cluster(directory=tmp_path / "file" / "c"), "start", status=1)
     assert f"{tmp_path}/file/c cannot be made: Not a directory" in refused.stderr
 
 
 def test_nodes_keep_no_file_or_session_of_the_program_that_started_them(cluster: Cluster) -> None:
-    for node in cluster.nodes().values():
+    for node in script_json(cluster, "status")["nodes"]:
         assert os.getsid(node["pid"]) == node["pid"]
         for process in group_members(node["pid"], Path(node["data_dir"])):
             opened = [
@@ -128,7 +129,7 @@ def test_nodes_keep_no_file_or_session_of_the_program_that_started_them(cluster:
 
 
 def test_status_describes_each_node(cluster: Cluster) -> None:
-    nodes = {node["name"]: node for node in cluster.document("status")["nodes"]}
+    nodes = {node["name"]: node for node in script_json(cluster, "status")["nodes"]}
     for node in nodes.values():
         assert set(node) == STATUS_FIELDS
         assert node["alive"] is node["ready"] is True
@@ -145,19 +146,14 @@ def test_status_describes_each_node(cluster: Cluster) -> None:
 
 
 def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster) -> None:
-    node = cluster.node("n1")
-    # Each process reports its counters once a second.
-    deadline = time.monotonic() + SECONDS_MAX
-    text = ""
-    names = set[str]()
     of_members = {name for name in METRIC_HELP if not name.startswith("kvp2p_edge_")}
-    while names != of_members and time.monotonic() < deadline:
-        answer = http_request(node, "/metrics", cluster.state.admin_token)
-        assert answer is not None
-        text = answer[1].decode()
-        names = {metric.name for metric in described_metrics(text)}
-        time.sleep(0.05)
-    assert names == of_members
+
+    def all_metrics() -> str | None:  # each process reports its counters once a second
+        text = cluster.node("n1").ask("GET", "/metrics").body.decode()
+        return text if {metric.name for metric in described_metrics(text)} >= of_members else None
+
+    text = wait_until(all_metrics)
+    assert {metric.name for metric in described_metrics(text)} == of_members
     assert list(faults(text)) == []
     assert [
         metric.name for metric in described_metrics(text) if metric.kind != type_of(metric.name)
@@ -166,7 +162,7 @@ def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster
 
 
 def test_ps_shows_the_node_and_the_name_of_each_process(cluster: Cluster) -> None:
-    pids = cluster.nodes()["n2"]["pids"]
+    pids = cluster.node("n2").pids()
     expected = {
         pids["node"]: ["kvp2p n2 node", "kvp2p node"],
         pids["api"]: ["kvp2p n2 api", "kvp2p api"],
@@ -176,11 +172,11 @@ def test_ps_shows_the_node_and_the_name_of_each_process(cluster: Cluster) -> Non
         listed = [Path(f"/proc/{pid}/{name}").read_text() for name in ("cmdline", "comm")]
         assert [text.rstrip("\0\n") for text in listed] == shown
     supervisor = Path(f"/proc/{pids['supervisor']}/cmdline").read_text()
-    assert cluster.node("n2").data_dir in supervisor
+    assert str(cluster.node("n2").directory) in supervisor
 
 
 def test_api_process_has_a_lower_priority_than_the_others(cluster: Cluster) -> None:
-    pids = cluster.nodes()["n1"]["pids"]
+    pids = cluster.node("n1").pids()
     others = {os.getpriority(os.PRIO_PROCESS, pid) for pid in (pids["node"], *pids["gateways"])}
     assert others == {os.getpriority(os.PRIO_PROCESS, 0)}
     assert {os.getpriority(os.PRIO_PROCESS, pids["api"])} == {
@@ -189,17 +185,17 @@ def test_api_process_has_a_lower_priority_than_the_others(cluster: Cluster) -> N
 
 
 def test_kill_ends_all_processes_of_a_node_and_restart_keeps_its_ports(cluster: Cluster) -> None:
-    before = cluster.nodes()["n2"]
-    assert cluster.run("kill", "n2").stdout == "n2 killed\n"
-    assert cluster.processes()["n2"] == 0
-    assert cluster.run("kill", "n2").stdout == "n2 did not run\n"
-    dead = cluster.nodes()["n2"]
+    before = described(cluster, "n2")
+    assert script(cluster, "kill", "n2").stdout == "n2 killed\n"
+    assert process_count(cluster.node("n2")) == 0
+    assert script(cluster, "kill", "n2").stdout == "n2 did not run\n"
+    dead = described(cluster, "n2")
     assert (dead["alive"], dead["ready"], dead["leader"]) == (False, False, False)
     assert {dead[name] for name in ("pid", "lag_ms", "state_hash", "position", "pids")} == {None}
-    with pytest.raises(CannotError, match=r"n2 has ended; its log says\n"):
-        wait_until_ready(cluster.state.nodes, {}, seconds=5)
-    cluster.run("restart", "n2")
-    after = cluster.nodes()["n2"]
+    with pytest.raises(CannotError, match=r"n2 (has ended|ended with status -9); its log says\n"):
+        cluster.node("n2").wait_until_ready(5)
+    script(cluster, "restart", "n2")
+    after = described(cluster, "n2")
     assert after["ready"] is True
     assert after["pid"] != before["pid"]
     urls = ("data_url", "mesh_url")
@@ -209,90 +205,62 @@ def test_kill_ends_all_processes_of_a_node_and_restart_keeps_its_ports(cluster: 
 def test_terminated_node_drains_and_restart_shows_the_log_of_one_that_cannot_start(
     cluster: Cluster,
 ) -> None:
-    cluster.run("kill", "n2", "--signal", "TERM")
-    assert cluster.processes()["n2"] == 0
+    script(cluster, "kill", "n2", "--signal", "TERM")
+    assert process_count(cluster.node("n2")) == 0
     assert not (cluster.directory / "n2" / "pids.json").exists()
     settings = cluster.directory / "n2" / "kvp2p.toml"
     text = settings.read_text()
     settings.write_text(text + "dataport = 1\n")
     try:
-        refused = cluster.run("restart", "n2", status=1).stderr
+        refused = script(cluster, "restart", "n2", status=1).stderr
         assert "unknown setting 'dataport'; did you mean 'data_port'?" in refused
     finally:
         settings.write_text(text)
 
 
 def test_stopped_node_is_alive_and_not_ready_until_it_continues(cluster: Cluster) -> None:
-    pid = cluster.nodes()["n2"]["pid"]
+    pid = described(cluster, "n2")["pid"]
     for _ in range(2):
-        cluster.run("kill", "n2", "--signal", "STOP")
+        script(cluster, "kill", "n2", "--signal", "STOP")
         assert all(process.is_stopped for process in group_members(pid, cluster.directory / "n2"))
-    stopped = cluster.nodes()["n2"]
+    stopped = described(cluster, "n2")
     assert (stopped["alive"], stopped["ready"], stopped["pid"]) == (True, False, pid)
     assert {stopped[name] for name in ("lag_ms", "state_hash", "position", "pids")} == {None}
-    cluster.run("kill", "n2", "--signal", "CONT")
+    script(cluster, "kill", "n2", "--signal", "CONT")
     assert not any(process.is_stopped for process in group_members(pid, cluster.directory / "n2"))
-    assert wait_for_node(cluster, "n2")["pid"] == pid
+    cluster.node("n2").wait_until_ready()
+    assert described(cluster, "n2")["pid"] == pid
 
 
 def test_start_waits_until_nodes_that_already_run_are_ready(cluster: Cluster) -> None:
-    cluster.kill("n2", signal.SIGSTOP)
-    try:
-        with pytest.raises(
-            CannotError,
-            match=r"n2 was not ready within 0 s \(SIGSTOP has paused it: kill n2 --signal CONT\)",
-        ):
-            wait_until_ready(cluster.state.nodes, {}, seconds=0.3)
+    with cluster.pause("n2"):
+        with pytest.raises(CannotError, match=r"after \d+ s, n2 is paused"):
+            cluster.node("n2").wait_until_ready(0.3)
         starting = subprocess.Popen([*PROGRAM, "start", "--dir", str(cluster.directory)])
         with pytest.raises(subprocess.TimeoutExpired):
             starting.wait(1.5)
-    finally:
-        cluster.kill("n2", signal.SIGCONT)
     assert starting.wait(SECONDS_MAX) == 0
-    assert all(node["ready"] for node in cluster.nodes().values())
-
-
-def test_kill_imports_no_slow_module(cluster: Cluster) -> None:
-    command = ["kill", "--dir", str(cluster.directory), "n9"]
-    done = subprocess.run(
-        [sys.executable, "-X", "importtime", *PROGRAM[1:], *command],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
-    assert imported >= {"argparse", "json", "scripts.programs.cluster.signals"}
-    slow = {"dataclasses", "http.client", "concurrent.futures", "socket", "subprocess"}
-    if sys.version_info >= (3, 14):
-        slow.remove("dataclasses")  # argparse imports it
-    assert not imported & (slow | {"trio", "click"})
+    assert all(node.is_ready() for node in cluster.nodes)
 
 
 def test_node_is_ready_again_after_its_node_process_is_killed(cluster: Cluster) -> None:
-    before = cluster.nodes()["n2"]
-    os.kill(before["pids"]["node"], signal.SIGKILL)
-    deadline = time.monotonic() + SECONDS_MAX
-    while not (
-        (now := cluster.nodes()["n2"])["ready"]
-        and now["pids"]["node"] not in {None, before["pids"]["node"]}
-    ):
-        assert time.monotonic() < deadline, now
-        time.sleep(0.05)
-    assert now["pids"]["gateways"] == before["pids"]["gateways"]
+    node = cluster.node("n2")
+    before = node.pids()
+    os.kill(before["node"], signal.SIGKILL)
+    wait_until(lambda: node.pids().get("node") not in {None, before["node"]} and node.is_ready())
+    assert node.pids()["gateways"] == before["gateways"]
 
 
 def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) -> None:
     node = cluster.node("n1")
-    token = cluster.state.admin_token
-    pids = cluster.pids("n1")
+    pids = node.pids()
 
-    def status_of(path: str, method: str = "GET") -> int | None:
-        answer = http_request(node, path, token, method)
-        return None if answer is None else answer[0]
+    def status_of(path: str, method: str = "GET") -> int:
+        return node.ask(method, path).status
 
-    assert status_of("/v1/no-api", "PUT") == 201
-    namespace = json.loads((http_request(node, "/v1/no-api", token, "PUT") or (0, b""))[1])["id"]
+    created = node.ask("PUT", "/v1/no-api")
+    assert created.status == 201
+    namespace = created.document["id"]
     rest = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{namespace}"
 
     def check_the_gateways() -> None:
@@ -317,76 +285,86 @@ def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) ->
 
 
 def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
-    before = cluster.document("start")
-
-    def request(method: str, node: int, path: str, body: bytes | None = None) -> bytes:
-        asked = urllib.request.Request(  # noqa: S310  the address of a node on loopback
-            before["nodes"][node]["data_url"] + path,
-            data=body,
-            method=method,
-            headers={"Authorization": f"Bearer {before['admin_token']}"},
-        )
-        with urllib.request.urlopen(asked, timeout=SECONDS_MAX) as answer:  # noqa: S310  as above
-            content: bytes = answer.read()
-        return content
-
-    deadline = time.monotonic() + SECONDS_MAX
-    while not cluster.status_of("n2")["takes_writes"]:  # `start` waits only for the leader
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    request("PUT", 1, "/v1/places")
-    request("PUT", 1, "/v1/places/key", b"value")
-    assert cluster.run("stop").stdout.endswith(" stopped, the data is kept\n")
-    assert cluster.run("stop").stdout == "no node ran\n"
-    assert set(cluster.processes().values()) == {0}
-    assert {node["alive"] for node in cluster.nodes().values()} == {False}
-    after = cluster.document("start")
+    before = script_json(cluster, "start")
+    second = cluster.node("n2")
+    wait_until(lambda: second.status().get("takes_writes"))  # `start` waits only for the leader
+    second.ask("PUT", "/v1/places")
+    assert second.ask("PUT", "/v1/places/key", b"value").status == 200
+    assert script(cluster, "stop").stdout.endswith(" stopped, the data is kept\n")
+    assert script(cluster, "stop").stdout == "no node ran\n"
+    assert not any(map(process_count, cluster.nodes))
+    assert {node["alive"] for node in script_json(cluster, "status")["nodes"]} == {False}
+    after = script_json(cluster, "start")
     for document in (before, after):
         for node in document["nodes"]:
             del node["pid"]
     assert after == before
-    assert [request("GET", node, "/v1/places/key") for node in range(len(after["nodes"]))] == [
-        b"value"
-    ] * len(after["nodes"])
+    assert {node.ask("GET", "/v1/places/key").body for node in cluster.nodes} == {b"value"}
 
 
 def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> None:
-    name = f"n{max(2, cluster.state.removed_max) + 1}"  # no name is used twice
-    added = cluster.document("add")
+    name = f"n{cluster.state.last_numbers['n'] + 1}"  # no name is used twice
+    added = script_json(cluster, "add")
     assert set(added) == NODE_FIELDS
     assert (added["name"], added["leader"]) == (name, False)
-    nodes = cluster.nodes()
+    nodes = {node["name"]: node for node in script_json(cluster, "status")["nodes"]}
     assert len(nodes) == 3
     assert nodes[name]["ready"] is True
     assert len({node["state_hash"] for node in nodes.values()}) == 1
     assert (
-        cluster.run("remove", name).stdout == f"{name} is no member any more, its data is deleted\n"
+        script(cluster, "remove", name).stdout
+        == f"{name} is no member any more, its data is deleted\n"
     )
-    assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
+    assert [node.name for node in cluster.members] == ["n1", "n2"]
     assert not (cluster.directory / name).exists()
-    assert {member["name"] for member in cluster.status_of("n1")["members"]} == {"n1", "n2"}
+    assert {member["name"] for member in cluster.node("n1").status()["members"]} == {"n1", "n2"}
 
 
 def test_node_whose_data_is_lost_can_be_removed(cluster: Cluster) -> None:
-    added = add_node(cluster.directory)
+    added = cluster.add_member()
     cluster.kill(added.name)
     shutil.rmtree(added.directory)
-    cluster.run("remove", added.name)
-    assert [node.name for node in cluster.state.nodes] == ["n1", "n2"]
-    assert {member["name"] for member in cluster.status_of("n1")["members"]} == {"n1", "n2"}
+    script(cluster, "remove", added.name)
+    assert [node.name for node in cluster.members] == ["n1", "n2"]
+    assert {member["name"] for member in cluster.node("n1").status()["members"]} == {"n1", "n2"}
+
+
+def cluster_on_paper(directory: Path) -> Cluster:
+    """Return a cluster without faults that has never run. n1 has an empty directory, n2 none."""
+    cluster = Cluster(directory=directory)
+    write_state(directory, ClusterState(has_faults=False))
+    nodes = {node.name: node for node in map(cluster.control.new_record, [(1, 2), (3, 4)])}
+    write_state(directory, ClusterState(has_faults=False, nodes=nodes))
+    (directory / "n1").mkdir()
+    return cluster
+
+
+@pytest.mark.parametrize(
+    "command", ["partition n1", "heal", "link n1 n2", "start --faults", "clock n1 --offset-ms -5"]
+)
+def test_cluster_without_faults_refuses_them_and_names_the_option(
+    tmp_path: Path, command: str
+) -> None:
+    refused = script(cluster_on_paper(tmp_path), *command.split(), status=2).stderr
+    assert "has no faults of links or clocks; `start --faults` with a new directory" in refused
+
+
+def test_data_directory_stays_when_no_other_node_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = cluster_on_paper(tmp_path)
+    monkeypatch.setattr(cluster.control, "leader", partial(cluster.control.leader, timeout_s=0))
+    with pytest.raises(CannotError, match="no member leads"):
+        cluster.join_again("n1")
+    assert cluster.node("n1").directory.is_dir()
 
 
 def test_missing_data_directory_is_reported_before_any_node_starts(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path / "c")
-    nodes = [Node(name, str(cluster.directory / name), 1, 2, 3) for name in ("n1", "n2")]
-    (cluster.directory / "n1").mkdir(parents=True)
-    write_state(cluster.directory, State("", "", "", 1, nodes))
+    cluster = cluster_on_paper(tmp_path)
     for command in (["start"], ["restart", "n2"]):
-        refused = cluster.run(*command, status=1).stderr
-        assert refused.startswith(
-            f"cluster: n2 has no data directory ({cluster.directory}/n2). Put it back. "
-        )
-        assert "`remove n2`, and `add` an empty node" in refused
+        refused = script(cluster, *command, status=1).stderr
+        assert refused.startswith(f"cluster: n2 has no data directory ({cluster.directory}/n2). ")
+        assert "Put it back, remove the node, or start a new cluster" in refused
         assert list((cluster.directory / "n1").iterdir()) == []
 
 
@@ -402,19 +380,19 @@ def test_help_prints_the_comment_of_a_shell_script_and_does_nothing_else(name: s
 
 
 def test_unknown_node_is_a_usage_error(cluster: Cluster) -> None:
-    assert "no node 'n77'; there are n1, n2" in cluster.run("kill", "n77", status=2).stderr
+    assert "no node 'n77'; there are n1, n2" in script(cluster, "kill", "n77", status=2).stderr
 
 
 def test_start_names_a_taken_port_and_leaves_nothing_behind(
     tmp_path: Path, cluster: Cluster
 ) -> None:
-    taken = cluster.node("n1").mesh_port
-    other = Cluster(tmp_path / "c")
-    refused = other.run("start", "--base-port", str(taken), status=1).stderr
+    taken = cluster.node("n1").record.mesh_port
+    other = Cluster(directory=tmp_path / "c")
+    refused = script(other, "start", "--base-port", str(taken), status=1).stderr
     assert f"port {taken} is taken" in refused
-    assert "has no cluster" in other.run("status", status=1).stderr
-    refused = other.run("start", "--base-port", "31999", status=2).stderr
-    assert "not within 20000 to 32000" in refused
+    assert "has no cluster" in script(other, "status", status=1).stderr
+    refused = script(other, "start", "--base-port", "1023", status=2).stderr
+    assert "not within 1024 to 65535" in refused
 
 
 @pytest.mark.parametrize(
@@ -426,36 +404,33 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
             "unknown setting 'purge_after'; did you mean 'purge_after_ms'?",
         ),
         ("replication.purge_after_ms=soon", 1, "purge_after_ms must be a whole number, not 'soon'"),
-        ("mesh_port=8789", 2, "mesh_port cannot be set: this program chooses it for each node"),
+        ("mesh_port=8789", 2, "mesh_port cannot be set: a local cluster chooses it for each node"),
         ("log_level", 2, "must be NAME=VALUE"),
     ],
 )
 def test_start_refuses_a_wrong_setting_and_leaves_nothing_behind(
     tmp_path: Path, setting: str, status: int, message: str
 ) -> None:
-    refused = Cluster(tmp_path / "c").run("start", "--set", setting, status=status)
+    refused = script(Cluster(directory=tmp_path / "c"), "start", "--set", setting, status=status)
     assert message in refused.stderr
     assert not (tmp_path / "c" / "cluster.json").exists()
 
 
 def test_start_refuses_settings_for_a_cluster_that_exists(cluster: Cluster) -> None:
-    refused = cluster.run("start", "--set", "log_level=debug", status=2).stderr
-    assert "--set is only for a new cluster" in refused
+    refused = script(cluster, "start", "--set", "log_level=debug", status=2).stderr
+    assert "--set and --commit are only for a new cluster" in refused
     assert "edit its kvp2p.toml, then `restart` the node" in refused
 
 
 def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
-    with folder_for_nodes() as folder:
-        broken = Cluster(folder / "c")
-        broken.directory.mkdir()
-        start_cluster(broken.directory, 2, gateways=1)
-        broken.run("stop")
+    with running_cluster(2) as broken:
+        script(broken, "stop")
         settings = broken.directory / "n2" / "kvp2p.toml"
         settings.write_text(settings.read_text() + "gateways = 0\n")
-        refused = broken.run("start", status=1).stderr
+        refused = script(broken, "start", status=1).stderr
         assert "n2 ended with status" in refused
         assert "kvp2p.toml is not valid TOML" in refused
-        assert set(broken.processes().values()) == {0}
+        assert not any(map(process_count, broken.nodes))
 
 
 def test_nodes_are_equal_only_if_one_answers_and_all_have_the_same_data() -> None:

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-import httpx
 import pytest
 import trio
 
@@ -22,18 +20,18 @@ from kvp2p import Replica
 from kvp2p.client import Namespace, Unavailable
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.restore_backup import restore_backup
-from scripts.programs.cluster.data_directories import restore_member
-from scripts.programs.cluster.members import replace_node
-from scripts.programs.cluster.node_status import ask_status, http_request
-from scripts.programs.cluster.start_nodes import wait_for_leader
-from scripts.programs.cluster.state_file import HOST
+from kvp2p.testing.state_file import HOST
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, Refused, Unknown
 from tests.system.cluster.rig import (
     SECONDS_MAX,
-    Cluster,
+    choose_voters,
     clients_of,
     in_thread,
+    kvp2p_at,
+    let_lead,
     running_cluster,
+    stored,
     until,
     until_acked,
     until_equal,
@@ -60,10 +58,9 @@ def cluster() -> Iterator[Cluster]:
 async def mend(cluster: Cluster) -> None:
     """Remove all faults, and wait until n1 leads three equal voters."""
     await in_thread(cluster.heal)
-    await in_thread(cluster.start)
     await until_equal(cluster)
-    await in_thread(wait_for_leader, cluster.state, SECONDS_MAX, spare_voters=1)
-    await in_thread(cluster.let_lead, "n1")
+    await in_thread(cluster.control.wait_for_leader, spare_voters=1)
+    await in_thread(let_lead, cluster, "n1")
     await until_equal(cluster)
 
 
@@ -92,7 +89,7 @@ async def cut_off(cluster: Cluster, *writes: Callable[[], Awaitable[object]]) ->
         if all(isinstance(outcome, Unknown) for outcome in outcomes):
             break
         outcomes.clear()
-    assert cluster.status_of("n1")["tail_entries"] > 0
+    assert cluster.node("n1").status()["tail_entries"] > 0
     await until_led(cluster)
 
 
@@ -100,13 +97,19 @@ async def until_led(cluster: Cluster) -> None:
     """Wait until n2 or n3 leads, and both take writes."""
 
     def is_led() -> bool:
-        statuses = [cluster.status_of(name) for name in ("n2", "n3")]
+        statuses = [cluster.node(name).status() for name in ("n2", "n3")]
         leaders = [status["node_id"] for status in statuses if status["leader"]]
         return all(
             status["takes_writes"] and [status["leader_node_id"]] == leaders for status in statuses
         )
 
     await until(is_led)
+
+
+async def replace(cluster: Cluster, name: str) -> None:
+    """Let a stopped member join again without its data."""
+    await in_thread(cluster.expel, name)
+    await in_thread(cluster.join_again, name)
 
 
 async def assert_all_show(nodes: Clients, namespace: str, values: dict[str, bytes]) -> None:
@@ -122,7 +125,7 @@ async def watching(cluster: Cluster, name: str, namespace: str) -> AsyncIterator
     received = bytearray()
     request = (
         f"GET /v1/{namespace}?watch HTTP/1.1\r\nHost: {HOST}\r\n"
-        f"Authorization: Bearer {cluster.state.admin_token}\r\n\r\n"
+        f"Authorization: Bearer {cluster.token}\r\n\r\n"
     )
 
     async def receive(stream: trio.SocketStream) -> None:
@@ -225,7 +228,7 @@ async def test_linearizable_read_settles_a_504_so_that_a_key_has_one_owner(
         assert isinstance(await nodes["n2"].put("lock", "key", b"2", if_none_match=True), Acked)
         with pytest.raises(Unavailable, check=lambda error: error.status == 503):
             await nodes["n1"].get("lock", "key", linearizable=True)
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         with trio.fail_after(SECONDS_MAX):
             while True:  # the first answer of n1 must be current
                 with suppress(Unavailable):
@@ -252,7 +255,7 @@ async def test_readers_watchers_and_backups_of_a_cut_off_leader_never_see_its_wr
                 assert replica.get("hidden", "before") is not None
                 assert replica.get("hidden", "uncommitted") is None
         await until_acked(nodes["n2"], "hidden", "after", b"")
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         await until(lambda: b'"after"' in events)
         assert b"uncommitted" not in events
 
@@ -266,7 +269,7 @@ async def kill_leader_during_a_large_put(
     """Send 8 MiB to n1, and kill n1 when n2 has a part of them."""
 
     def count_chunks() -> int:
-        return sum(cluster.stored("n2", namespace).chunks.values())
+        return sum(stored(cluster.node("n2"), namespace).chunks.values())
 
     async def put() -> None:
         assert isinstance(await client.put(namespace, "key", os.urandom(8 * MIB)), Unknown)
@@ -278,7 +281,7 @@ async def kill_leader_during_a_large_put(
         nursery.start_soon(put)
         await until(lambda: count_chunks() > before)
         await in_thread(cluster.kill, "n1")
-    await in_thread(cluster.heal)
+    await in_thread(cluster.mend_links)
 
 
 async def test_acknowledged_value_survives_a_leader_that_is_lost_while_it_overwrites_it(
@@ -294,8 +297,8 @@ async def test_acknowledged_value_survives_a_leader_that_is_lost_while_it_overwr
         await kill_leader_during_a_large_put(cluster, nodes["n1"], "overwrite")
         await in_thread(cluster.restart, "n3")
         await until_led(cluster)
-        await in_thread(cluster.let_lead, "n3")
-        await in_thread(replace_node, cluster.directory, "n1")
+        await in_thread(let_lead, cluster, "n3")
+        await replace(cluster, "n1")
         await mend(cluster)
         await assert_all_show(nodes, "overwrite", {"key": value})
 
@@ -329,22 +332,16 @@ async def test_only_voter_goes_on_leading_when_its_successor_dies_as_the_move_be
     pair: Cluster,
 ) -> None:
     async with clients_of(pair, "move") as nodes:
-        successor = pair.status_of("n2")["node_id"]
+        successor = pair.node("n2").status()["node_id"]
         # n1 keeps its link to a paused node for some seconds, so it begins the move.
-        await in_thread(pair.kill, "n2", signal.SIGSTOP)
-        answer = await in_thread(
-            httpx.post,
-            f"{pair.node('n1').data_url}/admin/v1/leader/move",
-            json={"node_id": successor},
-            headers={"Authorization": f"Bearer {pair.state.admin_token}"},
-            timeout=SECONDS_MAX,
-            trust_env=False,
-        )
+        await in_thread(pair.pause, "n2")
+        body = json.dumps({"node_id": successor}).encode()
+        answer = await in_thread(pair.node("n1").ask, "POST", "/admin/v1/leader/move", body)
         await in_thread(pair.kill, "n2")
-        assert answer.json()["error"]["applied"] == "no"
+        assert answer.document["error"]["applied"] == "no"
         assert "handing_over" in pair.node("n1").log.read_text()
         await until_acked(nodes["n1"], "move", "key", b"")
-        status = pair.status_of("n1")
+        status = pair.node("n1").status()
         assert (status["voters"], status["next_voters"]) == ([status["node_id"]], None)
 
 
@@ -354,35 +351,27 @@ async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_
     async with clients(cluster, "restored") as nodes:
         await in_thread(make_backup, cluster.node("n3").directory, tmp_path / "backup")
         await in_thread(cluster.kill, "n3")
-        before = cluster.status_of("n1")
-        await in_thread(
-            restore_member, cluster.directory, "n3", tmp_path / "backup", leads_alone=True
-        )
+        before = cluster.node("n1").status()
+        await in_thread(cluster.restore, "n3", tmp_path / "backup", leads_alone=True)
         await in_thread(cluster.restart, "n3")
         await until_acked(nodes["n3"], "restored", "foreign", b"")
-        body = json.dumps({"name": "foreign", "permissions": ["read"]}).encode()
-        path = "/admin/v1/tokens"
-        admin_token = cluster.state.admin_token
-        answer = http_request(cluster.node("n3"), path, admin_token, "POST", body)
-        assert answer is not None
-        token = json.loads(answer[1])["token"]
+        made = cluster.node("n3").administer("POST", "tokens", name="foreign", permissions=["read"])
 
-        def status_with_token(name: str) -> int | None:
-            found = http_request(cluster.node(name), "/v1/restored", token)
-            return None if found is None else found[0]
+        def status_with_token(name: str) -> int:
+            return cluster.node(name).with_token(made["token"]).ask("GET", "/v1/restored").status
 
         def is_reported(name: str) -> bool:
-            return bool((ask_status(cluster.state, cluster.node(name)) or {}).get("other_epochs"))
+            return bool(cluster.node(name).status().get("other_epochs"))
 
         for name in nodes:
             await until(partial(is_reported, name))
         await until_acked(nodes["n2"], "restored", "own", b"")
-        after = cluster.status_of("n1")
+        after = cluster.node("n1").status()
         assert (after["leader"], after["epoch"]) == (True, before["epoch"])
-        assert after["term"] == before["term"] < cluster.status_of("n3")["term"]
+        assert after["term"] == before["term"] < cluster.node("n3").status()["term"]
         assert [status_with_token(name) for name in nodes] == [401, 401, 200]
         await in_thread(cluster.kill, "n3")
-        await in_thread(replace_node, cluster.directory, "n3")
+        await replace(cluster, "n3")
         await mend(cluster)
         assert [status_with_token(name) for name in nodes] == [401] * 3
         await assert_all_show(nodes, "restored", {"own": b""})
@@ -391,32 +380,24 @@ async def test_restored_backup_that_leads_alone_deposes_no_leader_and_brings_in_
 # --- tokens
 
 
-async def ask(cluster: Cluster, name: str, method: str, path: str, token: str) -> httpx.Response:
-    """Send a request to a node. A POST creates an admin token."""
-    headers = {"Authorization": f"Bearer {token}"}
-    headers |= {"KV-Consistency": "linearizable"} if method == "GET" else {}
-    url = cluster.node(name).data_url + path
-    body = {"name": "test", "permissions": ["admin"]} if method == "POST" else None
-    send = partial(httpx.request, method, url, headers=headers, json=body, timeout=SECONDS_MAX)
-    return await trio.to_thread.run_sync(send)
-
-
 async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster) -> None:
-    admin, tokens = cluster.state.admin_token, "/admin/v1/tokens"
+    n1, _, n3 = cluster.members
+    tokens, wanted = "/admin/v1/tokens", b'{"name": "test", "permissions": ["admin"]}'
     async with clients(cluster, "revoked"):
-        created = (await ask(cluster, "n1", "POST", tokens, admin)).json()
+        created = (await in_thread(n1.ask, "POST", tokens, wanted)).document
         await until_equal(cluster)
         for source in ("n1", "n2"):
-            await in_thread(partial(cluster.set_link, source, "n3", delay_ms=900))
-        revoked = await ask(cluster, "n1", "DELETE", f"{tokens}/{created['id']}", admin)
-        assert revoked.status_code == 204
+            await in_thread(cluster.set_link, source, "n3", delay_ms=900)
+        revoked = await in_thread(n1.ask, "DELETE", f"{tokens}/{created['id']}")
+        assert revoked.status == 204
 
         async def assert_refused(method: str, path: str) -> None:
-            assert (await ask(cluster, "n3", method, path, created["token"])).status_code == 401
+            answer = await in_thread(n3.with_token(created["token"]).ask, method, path, wanted)
+            assert answer.status == 401
 
         async def assert_not_listed() -> None:
-            listed = (await ask(cluster, "n3", "GET", tokens, admin)).json()["tokens"]
-            assert created["id"] not in [namespace["id"] for namespace in listed]
+            listed = await in_thread(n3.ask, "GET", tokens, KV_Consistency="linearizable")
+            assert created["id"] not in [token["id"] for token in listed.document["tokens"]]
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(assert_refused, "PUT", "/v1/revoked/k")
@@ -426,15 +407,15 @@ async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster
 
 async def test_writes_go_on_while_future_voters_fetch_a_large_value(cluster: Cluster) -> None:
     async with clients(cluster, "growing") as nodes:
-        await in_thread(cluster.choose_voters, "n1")
+        await in_thread(choose_voters, cluster, "n1")
         for name in ("n2", "n3"):
             await in_thread(cluster.set_link, "n1", name, rate_kbps=4_000)
         await until_acked(nodes["n1"], "growing", "large", os.urandom(24 * MIB))
-        await in_thread(cluster.kvp2p, "leader", "voters", "3")
-        await until(lambda: len({cluster.status_of(name)["position"] for name in nodes}) == 1)
+        await in_thread(kvp2p_at, cluster.node("n1"), "leader", "voters", "3")
+        await until(lambda: len({cluster.node(name).status()["position"] for name in nodes}) == 1)
         for _ in range(2):
             await trio.sleep(2.5)  # digests now show the leader's position; no change must follow
             assert isinstance(await nodes["n1"].put("growing", "small", b""), Acked)
-            voters = cluster.status_of("n1")["voters"]
-            assert len(voters) == 1 or not cluster.status_of("n2")["pending_values"]
+            voters = cluster.node("n1").status()["voters"]
+            assert len(voters) == 1 or not cluster.node("n2").status()["pending_values"]
         await mend(cluster)

@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.cluster import Cluster
 from tests.runtime.audit.logs import lines_of
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 MASTER_KEY = secrets.token_hex(32)
@@ -30,7 +32,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def processes(cluster: Cluster) -> list[Path]:
-    pids = cluster.pids("n1")
+    pids = cluster.node("n1").pids()
     found = [pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]]
     return [Path(f"/proc/{pid}") for pid in found]
 
@@ -52,7 +54,7 @@ def test_command_lines_have_no_secrets(cluster: Cluster) -> None:
     with Replica(cluster.node("n1").directory) as replica, replica.view() as view:
         credentials = view.transaction.credentials
     assert credentials is not None
-    hidden = [cluster.state.admin_token, MASTER_KEY, credentials.cluster_key.hex()]
+    hidden = [cluster.token, MASTER_KEY, credentials.cluster_key.hex()]
     for process in processes(cluster):
         shown = (process / "cmdline").read_text() + (process / "comm").read_text()
         assert "kvp2p" in shown
@@ -61,9 +63,13 @@ def test_command_lines_have_no_secrets(cluster: Cluster) -> None:
 
 def test_audit_log_says_when_the_node_leads(cluster: Cluster) -> None:
     cluster.restart("n1")
-    lines = lines_of(cluster.node("n1").directory / "audit.log")
-    operations = [line["operation"] for line in lines if line["operation"].startswith("leader.")]
-    assert operations[:3] == ["leader.begin", "leader.end", "leader.begin"]
+
+    def changes() -> list[str]:
+        lines = lines_of(cluster.node("n1").directory / "audit.log")
+        return [line["operation"] for line in lines if line["operation"].startswith("leader.")]
+
+    wait_until(lambda: len(changes()) >= 3)  # a node is ready before it leads
+    assert changes()[:3] == ["leader.begin", "leader.end", "leader.begin"]
 
 
 def test_crashed_process_leaves_no_copy_of_its_memory(cluster: Cluster) -> None:

@@ -9,29 +9,27 @@ import os
 import re
 import shutil
 import signal
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from pathlib import Path
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.config import edit_settings, load_config
-from scripts.programs.cluster.data_directories import empty_member
-from scripts.programs.cluster.members import remove_node
-from scripts.programs.cluster.node_status import http_request
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.proxy_process import end_proxy
-from scripts.programs.cluster.start_nodes import add_node, launch
-from scripts.programs.cluster.state_file import CannotError, Node, State, write_state
+from kvp2p.testing.keeper_client import end_keeper
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unknown, open_client
 from tests.system.cluster.rig import (
-    SECONDS_MAX,
-    Cluster,
     clients_of,
+    data_port_without_faults,
     in_thread,
+    kvp2p_at,
     mend,
+    script,
+    script_json,
     until,
     until_acked,
     until_equal,
@@ -60,7 +58,7 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
 
 def reports_no_copy(cluster: Cluster) -> bool:
     """Nodes report the copy that another test has run for 15 s after its end."""
-    return not any(cluster.status_of(node.name)["copied_nodes"] for node in cluster.state.nodes)
+    return not any(node.status()["copied_nodes"] for node in cluster.members)
 
 
 @pytest.mark.slow
@@ -74,7 +72,7 @@ async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_peer
             await in_thread(cluster.set_link, source, target, cut=True)
 
         def is_routed() -> bool:
-            status = cluster.status_of("n3")
+            status = cluster.node("n3").status()
             return len(status["peers"]) == 1 and bool(status["takes_writes"])
 
         await until(is_routed)
@@ -86,18 +84,26 @@ async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_peer
                 found = await nodes[name].get("routed", key, linearizable=True)
                 assert found is not None
                 assert found.value == wanted
-        status = await in_thread(cluster.status_of, "n3")
+        status = await in_thread(cluster.node("n3").status)
         assert (len(status["peers"]), status["ready"]) == (1, True)
-        assert status["leader_node_id"] == cluster.status_of("n1")["node_id"]
+        assert status["leader_node_id"] == cluster.node("n1").status()["node_id"]
         for key in ("up", "down"):  # other tests of this cluster expect no chunks
             assert isinstance(await nodes["n1"].delete("routed", key), Acked)
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         await until_equal(cluster)
+
+
+@pytest.fixture
+def n3_answers_despite_cuts(cluster: Cluster) -> Iterator[None]:
+    mend(cluster)
+    with data_port_without_faults(cluster, "n3"):
+        yield
 
 
 @pytest.mark.slow
 @pytest.mark.deadline_s(120)
 @pytest.mark.long
+@pytest.mark.usefixtures("n3_answers_despite_cuts")
 async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_links_are_mended(
     cluster: Cluster,
 ) -> None:
@@ -106,7 +112,7 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         before = await nodes["n2"].put("cut", "key", b"before")
         assert isinstance(before, Acked)
         await until_equal(cluster)
-        await in_thread(cluster.partition, "n1,n2", "n3")
+        await in_thread(cluster.partition, "n3")
         async with trio.open_nursery() as nursery:
 
             async def abandon() -> None:
@@ -119,20 +125,22 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
                 assert isinstance(await nodes[name].put("cut", "key", name.encode()), Acked)
         # Wait until the leader has closed its link to n3. If the link were mended earlier, the
         # leader would still receive the write that n3 has forwarded.
-        await until(lambda: len(cluster.status_of("n1")["peers"]) == 1)
-        assert cluster.metric("n1", "kvp2p_node_missing_links") == 1
+        await until(lambda: len(cluster.node("n1").status()["peers"]) == 1)
+        assert cluster.node("n1").metric("kvp2p_node_missing_links") == 1
         refused = await nodes["n3"].put("cut", "key", b"n3")
         assert isinstance(refused, Refused)
         assert (refused.status, refused.code) == (503, "no_leader")
         values = [await value_of(nodes[name], "cut", "key") for name in nodes]
         assert values == [b"n2", b"n2", b"before"]
-        assert [node["ready"] for node in cluster.nodes().values()] == [True] * 3
-        told = await in_thread(cluster.kvp2p, "status", status=1)
+        assert all(node.is_ready() for node in cluster.nodes)
+        told = await in_thread(kvp2p_at, cluster.node("n1"), "status", status=1)
         risk = "the leader has no link to n3, and writes stop if another one is lost"
         # The reason for a missing link appears only after a dial has timed out.
         # Nodes may also report the killed processes and the wrong clocks of other tests.
         skipped = ("cannot open a link", "has logged", "time service")
-        lines = [line for line in told.splitlines() if not any(text in line for text in skipped)]
+        lines = [
+            line for line in told.stderr.splitlines() if not any(text in line for text in skipped)
+        ]
         assert lines.pop(2).startswith("The release is")
         assert lines[:4] == [
             "All 3 members answer, but some links are missing.",
@@ -140,7 +148,7 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
             f"n1 leads. The voters are n1, n2 and n3: {risk}.",
             "n3 takes no writes: there is no leader, because this node cannot reach n1 and n2.",
         ]
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         await until_equal(cluster)
         for client in nodes.values():
             assert await value_of(client, "cut", "key") == b"n2"
@@ -157,15 +165,15 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
     wait_until(lambda: reports_no_copy(cluster))
     for pair in (("n2", "n3"), ("n3", "n2")):
         cluster.set_link(*pair, cut=True)
-    wait_until(lambda: cluster.metric("n2", "kvp2p_node_missing_links") == 1)
+    wait_until(lambda: cluster.node("n2").metric("kvp2p_node_missing_links") == 1)
     # The data port of n3 does not answer while its only gateway is stopped.
-    (gateway,) = cluster.pids("n3")["gateways"]
+    (gateway,) = cluster.node("n3").pids()["gateways"]
     os.kill(gateway, signal.SIGSTOP)
     try:
-        told = cluster.kvp2p("status", node="n2", status=1)
+        told = kvp2p_at(cluster.node("n2"), "status", status=1).stderr
     finally:
         os.kill(gateway, signal.SIGCONT)
-        cluster.heal()
+        cluster.mend_links()
     assert told.startswith(
         "All 3 members answer, but some links are missing.\nn2 has no link to n3."
     )
@@ -174,35 +182,34 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
 @pytest.mark.slow
 def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -> None:
     mend(cluster)
-    assert cluster.run("partition", "n1,n2", "n3").stdout == "n1,n2 | n3\n"
-    faults = cluster.document("status")["faults"]
+    assert script(cluster, "partition", "n1,n2", "n3").stdout == "n1,n2 | n3\n"
+    faults = script_json(cluster, "status")["faults"]
     assert {(fault["from"], fault["to"]) for fault in faults if fault["cut"]} == {
         ("n1", "n3"),
         ("n3", "n1"),
         ("n2", "n3"),
         ("n3", "n2"),
     }
-    assert cluster.run("heal").stdout == "4 links mended\n"
-    assert cluster.run("heal").stdout == "no link had a fault\n"
-    delayed = cluster.run("link", "n1", "n2", "--both", "--delay-ms", "120").stdout
+    assert script(cluster, "heal").stdout == "4 links mended\n"
+    assert script(cluster, "heal").stdout == "no link had a fault\n"
+    delayed = script(cluster, "link", "n1", "n2", "--both", "--delay-ms", "120").stdout
     assert delayed == "n1 -> n2: delay 120 ms\nn2 -> n1: delay 120 ms\n"
-    slow = cluster.run("link", "n1", "n2", "--mend", "--rate-kbps", "4000").stdout
+    slow = script(cluster, "link", "n1", "n2", "--mend", "--rate-kbps", "4000").stdout
     assert slow == "n1 -> n2: at most 4000 kbit/s\n"
-    assert cluster.run("link", "n1", "n2").stdout == slow
-    assert cluster.run("link", "n2", "n1", "--mend").stdout == "n2 -> n1: no fault\n"
+    assert script(cluster, "link", "n1", "n2").stdout == slow
+    assert script(cluster, "link", "n2", "n1", "--mend").stdout == "n2 -> n1: no fault\n"
 
 
 @pytest.mark.long
-def test_faults_end_with_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> None:
+def test_faults_outlive_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> None:
     mend(cluster)
     cluster.set_link("n1", "n2", cut=True)
-    before = cluster.state
-    assert before.has_proxy()
-    end_proxy(before)
-    assert not before.has_proxy()
-    after = cluster.document("start")
-    assert after["proxy_pid"] not in {None, before.proxy_pid}
-    assert after["faults"] == []
+    before = script_json(cluster, "status")
+    end_keeper(cluster.state.keeper)
+    assert script_json(cluster, "status")["proxy_pid"] is None
+    after = script_json(cluster, "start")
+    assert after["proxy_pid"] not in {None, before["proxy_pid"]}
+    assert [(link["from"], link["to"]) for link in after["faults"] if link["cut"]] == [("n1", "n2")]
 
 
 @pytest.mark.long
@@ -211,7 +218,7 @@ async def test_cut_shorter_than_the_link_timeout_ends_no_link_and_loses_no_write
     cluster: Cluster,
 ) -> None:
     async with clients(cluster, "short") as nodes, trio.open_nursery() as nursery:
-        logs = [node.log for node in cluster.state.nodes]
+        logs = [node.log for node in cluster.members]
         before = [log.read_text().count("link_down") for log in logs]
         await in_thread(cluster.set_link, "n2", "n1", cut=True)
         began = trio.current_time()
@@ -224,7 +231,7 @@ async def test_cut_shorter_than_the_link_timeout_ends_no_link_and_loses_no_write
 
         nursery.start_soon(put)
         await trio.sleep(0.5)
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
     assert [log.read_text().count("link_down") for log in logs] == before
 
 
@@ -237,14 +244,12 @@ async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: 
         began = trio.current_time()
         assert isinstance(await nodes["n2"].put("slow", "key", b""), Acked)
         assert trio.current_time() - began > 0.235
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         position = (await until_equal(cluster))[0]["position"]
         log = cluster.node("n2").log
         before = log.read_text().count("link_down")
-        await in_thread(cluster.run, "link", "n1", "n2", "--reset", "--both")
-        with trio.fail_after(SECONDS_MAX):
-            while log.read_text().count("link_down") == before:  # noqa: ASYNC110
-                await trio.sleep(0.02)
+        await in_thread(script, cluster, "link", "n1", "n2", "--reset", "--both")
+        await until(lambda: log.read_text().count("link_down") > before)
         await until_acked(nodes["n2"], "slow", "key", b"after")
         assert (await until_equal(cluster))[0]["position"] > position
 
@@ -253,15 +258,12 @@ async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: 
 @pytest.mark.deadline_s(120)
 async def test_replica_that_was_suspended_gets_the_writes_that_it_missed(cluster: Cluster) -> None:
     async with clients(cluster, "replica") as nodes:
-        await in_thread(cluster.kill, "n3", signal.SIGSTOP)
-        try:
-            await until(lambda: len(cluster.status_of("n1")["peers"]) == 1)
+        with cluster.pause("n3"):
+            await until(lambda: len(cluster.node("n1").status()["peers"]) == 1)
             for number in range(100):
                 assert isinstance(
                     await nodes["n2"].put("replica", f"key/{number}", b"missed"), Acked
                 )
-        finally:
-            await in_thread(cluster.kill, "n3", signal.SIGCONT)
         await until_equal(cluster)
         assert len((await nodes["n3"].list_keys("replica")).keys) == 100
 
@@ -273,14 +275,11 @@ async def test_suspended_leader_is_replaced_and_applies_no_write_after_its_deadl
 ) -> None:
     async with clients(cluster, "leader") as nodes:
         assert isinstance(await nodes["n2"].put("leader", "key", b"before"), Acked)
-        await in_thread(cluster.kill, "n1", signal.SIGSTOP)
-        try:
+        with cluster.pause("n1"):
             began = trio.current_time()
             assert isinstance(await nodes["n2"].put("leader", "abandoned", b""), Unknown)
             await until_acked(nodes["n2"], "leader", "key", b"without n1")
             await trio.sleep_until(began + WRITE_DEADLINE_MS / 1_000 + 0.2)
-        finally:
-            await in_thread(cluster.kill, "n1", signal.SIGCONT)
         await until_equal(cluster)
         for client in nodes.values():
             assert await value_of(client, "leader", "key") == b"without n1"
@@ -307,20 +306,20 @@ async def test_versions_keep_growing_while_clocks_step_by_an_hour(cluster: Clust
                 nursery.start_soon(write, name)
             steps = [("n1", HOUR_MS), ("n2", HOUR_MS), ("n1", -HOUR_MS), ("n2", -HOUR_MS)]
             for name, offset_ms in steps:
-                await in_thread(cluster.shift_clock, name, offset_ms)
-                assert cluster.status_of(name)["clock_offset_ms"] == offset_ms
+                await in_thread(cluster.control.set_clock_offset, name, offset_ms)
+                assert cluster.node(name).status()["clock_offset_ms"] == offset_ms
                 await trio.sleep(0.3)
             # Wait until n3 has noticed that the leader's clock was set back. This takes eight
             # digests. A node reads the leader's clock from each digest, and the greatest of the
             # last eight readings counts, because the reading of a late digest is too low.
-            await until(lambda: abs(cluster.status_of("n3")["skew_ms"] + HOUR_MS) < 60_000)
+            await until(lambda: abs(cluster.node("n3").status()["skew_ms"] + HOUR_MS) < 60_000)
             await until(lambda: all(len(issued) > 10 for issued in versions.values()))
             nursery.cancel_scope.cancel()
         # The leader restarts while its clock is an hour behind. The versions that it issues now
         # must still be greater than all earlier ones.
         await in_thread(cluster.kill, "n1")
         await in_thread(cluster.restart, "n1")
-        assert cluster.status_of("n1")["clock_offset_ms"] == -HOUR_MS
+        assert cluster.node("n1").status()["clock_offset_ms"] == -HOUR_MS
         versions["n2"].append(await until_acked(nodes["n2"], "clocks", "n2", b"last"))
         for name, issued in versions.items():
             assert issued == sorted(set(issued)), name
@@ -341,12 +340,12 @@ async def test_leader_whose_clock_is_a_day_ahead_accepts_writes_and_peers_log_th
         assert isinstance(before, Acked)
         log = cluster.node("n2").log
         alarms = log.read_text().count("clock_skewed")
-        await in_thread(cluster.shift_clock, "n1", 24 * HOUR_MS)
+        await in_thread(cluster.control.set_clock_offset, "n1", 24 * HOUR_MS)
         ahead = await nodes["n2"].put("day", "key", b"ahead")
-        await until(lambda: abs(cluster.status_of("n2")["skew_ms"] - 24 * HOUR_MS) < 60_000)
+        await until(lambda: abs(cluster.node("n2").status()["skew_ms"] - 24 * HOUR_MS) < 60_000)
         assert log.read_text().count("clock_skewed") > alarms
-        assert f"clock +{24 * HOUR_MS} ms" in (await in_thread(cluster.run, "status")).stdout
-        await in_thread(cluster.shift_clock, "n1", 0)
+        assert f"clock +{24 * HOUR_MS} ms" in (await in_thread(script, cluster, "status")).stdout
+        await in_thread(cluster.control.set_clock_offset, "n1", 0)
         after = await nodes["n2"].put("day", "key", b"after")
         assert isinstance(ahead, Acked)
         assert isinstance(after, Acked)
@@ -359,12 +358,12 @@ def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
     cluster: Cluster,
 ) -> None:
     cluster.kill("n3")
-    shifted = cluster.run("clock", "n3", "--offset-ms", str(HOUR_MS)).stdout
+    shifted = script(cluster, "clock", "n3", "--offset-ms", str(HOUR_MS)).stdout
     assert shifted == "the clock of n3 is off by +3600000 ms\n"
     cluster.restart("n3")
-    assert cluster.status_of("n3")["clock_offset_ms"] == HOUR_MS
-    assert cluster.run("clock", "n3", "--offset-ms", "0").stdout == "the clock of n3 is right\n"
-    assert cluster.status_of("n3")["clock_offset_ms"] == 0
+    assert cluster.node("n3").status()["clock_offset_ms"] == HOUR_MS
+    assert script(cluster, "clock", "n3", "--offset-ms", "0").stdout == "the clock of n3 is right\n"
+    assert cluster.node("n3").status()["clock_offset_ms"] == 0
 
 
 @pytest.mark.slow
@@ -384,114 +383,64 @@ def test_command_for_an_impossible_fault_changes_nothing(
     cluster: Cluster, arguments: tuple[str, ...], message: str
 ) -> None:
     mend(cluster)
-    assert message in cluster.run(*arguments, status=2).stderr
-    assert cluster.document("status")["faults"] == []
+    assert message in script(cluster, *arguments, status=2).stderr
+    assert script_json(cluster, "status")["faults"] == []
 
 
 @pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_added_node_has_links_that_can_be_cut(cluster: Cluster) -> None:
     await in_thread(mend, cluster)
-    await in_thread(add_node, cluster.directory)
+    await in_thread(cluster.add_member)
     try:
         added = load_config(cluster.directory / "n4" / "kvp2p.toml")
         assert added.mesh.link_timeout_ms == 2_000
         await until_equal(cluster)
-        cut = await in_thread(cluster.run, "partition", "n4")
+        cut = await in_thread(script, cluster, "partition", "n4")
         assert cut.stdout == "n4 | n1,n2,n3\n"
-        assert "n3 -> n4: cut" in (await in_thread(cluster.run, "status")).stdout
-        await in_thread(cluster.heal)
+        assert "n3 -> n4: cut" in (await in_thread(script, cluster, "status")).stdout
+        await in_thread(cluster.mend_links)
         await until_equal(cluster)
     finally:
-        await in_thread(remove_node, cluster.directory, "n4")
+        await in_thread(cluster.remove, "n4")
 
 
-# --- without a running node
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "arguments", [("partition", "n1"), ("heal",), ("link", "n1", "n2"), ("start", "--faults")]
-)
-def test_cluster_without_faults_refuses_commands_for_links_and_names_the_option(
-    tmp_path: Path, arguments: tuple[str, ...]
-) -> None:
-    write_state(tmp_path, State("", "", "", 1, [Node("n1", str(tmp_path / "n1"), 1, 2, 3)]))
-    refused = Cluster(tmp_path).run(*arguments, status=2).stderr
-    assert "cannot have faults: they are direct. `start --faults` with a new directory" in refused
-
-
-@pytest.mark.long
-def test_cluster_without_faults_refuses_to_shift_a_clock(tmp_path: Path) -> None:
-    write_state(tmp_path, State("", "", "", 1, [Node("n1", str(tmp_path / "n1"), 1, 2, 3)]))
-    refused = Cluster(tmp_path).run("clock", "n1", "--offset-ms", "-5", status=2).stderr
-    assert "the clock of n1 cannot be shifted" in refused
-
-
-@pytest.mark.long
-def test_data_directory_stays_when_no_other_node_runs(tmp_path: Path) -> None:
-    nodes = [Node(name, str(tmp_path / name), 1, 2, 3) for name in ("n1", "n2")]
-    write_state(tmp_path, State("", "", "", 1, nodes))
-    nodes[0].directory.mkdir()
-    with pytest.raises(CannotError, match="no node runs"):
-        empty_member(tmp_path, "n1")
-    assert nodes[0].directory.is_dir()
-
-
-@pytest.mark.long
-def test_heal_reports_a_proxy_that_does_not_run(tmp_path: Path) -> None:
-    write_state(tmp_path, State("", "", "", 1, [], has_faults=True))
-    refused = Cluster(tmp_path).run("heal", status=1).stderr
-    assert "the fault proxy of" in refused
-    assert f"`start --dir {tmp_path}` starts it again" in refused
-
-
-def copy_node(cluster: Cluster, name: str, directory: Path) -> Cluster:
-    """Start a copy of a node on other ports. Return a cluster that has only this copy."""
-    state = cluster.state
-    node = state.node(name)
-    ignored = shutil.ignore_patterns("log", "*.sock")
-    shutil.copytree(node.directory, directory / name, ignore=ignored)
+def start_copy(cluster: Cluster, name: str) -> Node:
+    """Start a copy of a node on other ports, and do not wait for it."""
+    directory, ignored = cluster.directory / "copy", shutil.ignore_patterns("log", "*.sock")
+    shutil.copytree(cluster.node(name).directory, directory, ignore=ignored)
     data_port, mesh_port = choose_ports(2)
-    copy = node._replace(
-        data_dir=str(directory / name),
-        data_port=data_port,
-        mesh_port=mesh_port,
-        pid=None,
-        started=None,
-    )
-    settings = directory / name / "kvp2p.toml"
-    edit_settings(settings, {"data_port": copy.data_port, "mesh_port": copy.mesh_port})
-    write_state(directory, state._replace(nodes=[copy]))
-    launch(directory, name)
-    return Cluster(directory)
+    edit_settings(directory / "kvp2p.toml", {"data_port": data_port, "mesh_port": mesh_port})
+    copy = cluster.adopt(directory.name)
+    copy.launch()
+    return copy
 
 
 @pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
-    cluster: Cluster, short_tmp_path: Path
+    cluster: Cluster,
 ) -> None:
     async with clients(cluster, "copied") as nodes:
-        copy = await in_thread(copy_node, cluster, "n1", short_tmp_path)
-        node = copy.node("n1")
+        copy = await in_thread(start_copy, cluster, "n1")
 
         def is_refused() -> bool:
-            answer = http_request(node, "/readyz")
-            return (
-                answer is not None and answer[0] == 503 and bool(REPORT.search(answer[1].decode()))
-            )
+            with suppress(OSError):
+                status, body = copy.ask("GET", "/readyz")
+                return status == 503 and bool(REPORT.search(body.decode()))
+            return False
 
         try:
             await until(is_refused)
-            async with open_client(node.data_url, cluster.state.admin_token) as client:
+            async with open_client(copy.url, cluster.token) as client:
                 refused = await client.put("copied", "key", b"copy")
             assert isinstance(refused, Refused)
             assert (refused.status, refused.code) == (503, "no_leader")
             assert REPORT.search(refused.message)
             for name, client in nodes.items():
                 assert isinstance(await client.put("copied", "key", name.encode()), Acked)
-            (report,) = cluster.status_of("n2")["copied_nodes"].values()
+            (report,) = cluster.node("n2").status()["copied_nodes"].values()
             assert REPORT.search(report)
         finally:
-            copy.kill("n1")
+            cluster.kill(copy)
+            cluster.remove(copy)

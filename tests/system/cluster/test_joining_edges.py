@@ -1,6 +1,5 @@
 """Edges join real members, and the members replace their signing key."""
 
-import json
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -30,10 +29,17 @@ from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.net.joining import JoinToken, _join, _join_as_edge, parse_join_token
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.node_status import http_request
+from scripts.programs.cluster.cluster import Cluster
 from tests.runtime.audit.logs import lines_of
 from tests.shared_cluster import SharedCluster
-from tests.system.cluster.rig import Cluster, in_thread, running_cluster, until, until_equal
+from tests.system.cluster.rig import (
+    in_thread,
+    kvp2p_at,
+    let_lead,
+    running_cluster,
+    until,
+    until_equal,
+)
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.deadline_s(180)]
@@ -52,12 +58,7 @@ def cluster(shared: SharedCluster[Cluster]) -> Cluster:
 
 
 def admin(cluster: Cluster, method: str, path: str, **fields: object) -> Any:
-    body = json.dumps(fields).encode() if fields else b""
-    token = cluster.state.admin_token
-    answer = http_request(cluster.node("n1"), f"/admin/v1/{path}", token, method, body)
-    assert answer is not None
-    assert answer[0] < 300, answer
-    return json.loads(answer[1] or b"null")
+    return cluster.node("n1").administer(method, path, **fields)
 
 
 def new_token(cluster: Cluster, site: str = "shop", **fields: object) -> tuple[JoinToken, str]:
@@ -91,11 +92,11 @@ def signing_at(cluster: Cluster, name: str) -> SigningRow:
 def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    cluster.kvp2p("site", "set", "berlin", "--write", "menu-*")
+    kvp2p_at(cluster.node("n1"), "site", "set", "berlin", "--write", "menu-*")
     options = ("--site", "berlin", "--forget-after", "600")
-    token = cluster.printed_by("join-token", "create", *options)
+    token = kvp2p_at(cluster.node("n1"), "join-token", "create", *options).stdout
     directory = tmp_path / "till-1"
-    cluster.kvp2p("init", "--dir", str(directory), "--join", token)
+    kvp2p_at(cluster.node("n1"), "init", "--dir", str(directory), "--join", token)
     with Replica(directory) as replica, replica.view() as view:
         txn = view.transaction
         enrolment = txn.enrolment
@@ -113,11 +114,13 @@ def test_directory_of_an_edge_has_its_enrolment_and_no_secret_of_the_cluster(
     assert own.authority != members.authority
     public_key = PrivateKey(own.cluster_key).public_key
     join_id = join_token_id(join_token_key(parse_join_token(token).secret))
-    made_by = Provenance((join_id, hash_token(cluster.state.admin_token).hex()[:16]))
+    made_by = Provenance((join_id, hash_token(cluster.token).hex()[:16]))
     assert decode_row_value(row_at(cluster, "n1", edge_key("till-1")), EdgeRow) == EdgeRow(
         public_key, "berlin", forget_after_s=600, provenance=made_by
     )
-    refusal = cluster.kvp2p("init", "--dir", str(tmp_path / "till-2"), "--join", token, status=3)
+    refusal = kvp2p_at(
+        cluster.node("n1"), "init", "--dir", str(tmp_path / "till-2"), "--join", token, status=3
+    ).stderr
     assert "was used already: it works once" in " ".join(refusal.split())
     assert not (tmp_path / "till-2").exists()
     audit_log = cluster.node("n1").directory / "audit.log"
@@ -134,7 +137,7 @@ async def test_token_admits_exactly_its_uses_when_200_edges_join_through_all_mem
     cluster: Cluster,
 ) -> None:
     token, _ = new_token(cluster, uses=150)
-    addresses = [f"127.0.0.1:{cluster.node(name).mesh_port}" for name in NODES]
+    addresses = [f"127.0.0.1:{cluster.node(name).record.mesh_port}" for name in NODES]
     answers: dict[str, str] = {}
 
     async def join(name: str, address: str) -> None:
@@ -161,7 +164,8 @@ async def test_refused_and_repeated_requests_use_nothing(cluster: Cluster) -> No
         await _join(token._replace(is_for_edges=False), NodeId(b"x" * 16), b"key")
     for_members = parse_join_token(admin(cluster, "POST", "join-tokens")["join_token"])
     assert "admits only members" in await answer(for_members, "b")
-    assert f"{token_id}\tedges\t1/2" in await in_thread(cluster.printed_by, "join-token", "list")
+    listed = await in_thread(kvp2p_at, cluster.node("n1"), "join-token", "list")
+    assert f"{token_id}\tedges\t1/2" in listed.stdout
     assert [await answer(token, "b"), await answer(token, "b")] == ["joined"] * 2
     assert "it works 2 times" in await answer(token, "c")
     assert token_id not in str(admin(cluster, "GET", "join-tokens"))
@@ -192,7 +196,7 @@ async def test_join_token_replaces_only_an_edge_of_its_site_and_ends_with_the_si
 
 async def test_revoked_and_expired_tokens_say_so(cluster: Cluster) -> None:
     (revoked, token_id), (brief, brief_id) = new_token(cluster), new_token(cluster, expires_in=1)
-    await in_thread(cluster.kvp2p, "join-token", "revoke", token_id)
+    await in_thread(kvp2p_at, cluster.node("n1"), "join-token", "revoke", token_id)
     assert "the join token is revoked" in await answer(revoked, "late")
     await until(lambda: brief_id not in str(admin(cluster, "GET", "join-tokens")))
     await trio.sleep(1)  # the leader counts whole seconds
@@ -216,10 +220,10 @@ async def test_new_authority_ends_join_tokens_and_the_signing_key(cluster: Clust
 def test_removed_voter_never_gets_the_next_signing_key(shared: SharedCluster[Cluster]) -> None:
     """It runs, and takes part until the voters have changed."""
     cluster = shared.use_up()
-    cluster.let_lead("n1")
-    wait_until(lambda: len(cluster.status_of("n1")["voters"]) == 3)
+    let_lead(cluster, "n1")
+    wait_until(lambda: len(cluster.node("n1").status()["voters"]) == 3)
     before = signing_at(cluster, "n1")
-    cluster.kvp2p("member", "remove", "n3", "--yes")
+    kvp2p_at(cluster.node("n1"), "member", "remove", "n3", "--yes")
     wait_until(lambda: signing_at(cluster, "n2") != before)
     after = signing_at(cluster, "n2")
     wait_until(lambda: "an operator has removed this node" in cluster.node("n3").log.read_text())

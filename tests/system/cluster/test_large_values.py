@@ -16,6 +16,7 @@ import pytest
 import trio
 
 from kvp2p.core.limits import CHUNK_BYTES
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.outcome_client import (
     Acked,
     ClientConfig,
@@ -25,12 +26,12 @@ from scripts.programs.outcome_client import (
 )
 from tests.store.whole_check import check_store
 from tests.system.cluster.rig import (
-    SECONDS_MAX,
-    Cluster,
     clients_of,
     in_thread,
     mend,
+    stored,
     until,
+    until_acked,
     until_equal,
 )
 
@@ -55,7 +56,7 @@ async def clients(cluster: Cluster) -> AsyncIterator[dict[str, OutcomeClient]]:
         cluster, SPACE, ClientConfig(reconnects=True, read_attempts_max=3)
     ) as nodes:
         yield nodes
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         await until_leading(nodes["n2"])
         await until_equal(cluster)  # a list leaves out a new value that lacks chunks
         for key in (await nodes["n1"].list_keys(SPACE)).keys:
@@ -68,18 +69,16 @@ async def clients(cluster: Cluster) -> AsyncIterator[dict[str, OutcomeClient]]:
 
 def is_clean(cluster: Cluster, name: str) -> bool:
     """Return whether a node has no chunks, no staged chunks and no pending rows."""
-    stored = cluster.stored(name, SPACE)
-    return (stored.chunks, stored.staged, stored.pending) == ({}, 0, 0)
+    found = stored(cluster.node(name), SPACE)
+    return (found.chunks, found.staged, found.pending) == ({}, 0, 0)
 
 
 async def until_leading(client: OutcomeClient) -> None:
-    with trio.fail_after(SECONDS_MAX):
-        while not isinstance(await client.put(SPACE, "small", b""), Acked):  # noqa: ASYNC110
-            await trio.sleep(0.05)
+    await until_acked(client, SPACE, "small", b"")
 
 
 def chunks_here(cluster: Cluster, name: str) -> int:
-    return sum(cluster.stored(name, SPACE).chunks.values())
+    return sum(stored(cluster.node(name), SPACE).chunks.values())
 
 
 async def put(client: OutcomeClient, key: str, value: bytes) -> str:
@@ -124,20 +123,20 @@ async def test_restarted_replica_pulls_only_the_chunks_that_it_lacks(cluster: Cl
         await in_thread(cluster.kill, "n3")
         here = chunks_here(cluster, "n3")
         assert 6 <= here < 16
-        await in_thread(cluster.heal)
+        await in_thread(cluster.mend_links)
         await in_thread(cluster.restart, "n3")
         found = await nodes["n3"].get(SPACE, "key", min_version=version)
         assert found is not None
         assert found.value == value
-        assert cluster.metric("n3", "kvp2p_node_pulled_chunks_total") == 16 - here
-        received = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total")
+        assert cluster.node("n3").metric("kvp2p_node_pulled_chunks_total") == 16 - here
+        received = cluster.node("n3").metric("kvp2p_node_chunk_received_bytes_total")
         assert received == (16 - here) * CHUNK_BYTES, "a chunk was sent twice"
 
 
 @pytest.mark.long
 async def test_replica_stops_pulling_a_value_that_was_replaced(cluster: Cluster) -> None:
     async with clients(cluster) as nodes:
-        before = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total")
+        before = cluster.node("n3").metric("kvp2p_node_chunk_received_bytes_total")
         await in_thread(cluster.set_link, "n1", "n3", rate_kbps=SLOW_KBPS)
         await put(nodes["n1"], "key", os.urandom(10 * MIB))
         await until(lambda: chunks_here(cluster, "n3") >= 3)
@@ -147,7 +146,7 @@ async def test_replica_stops_pulling_a_value_that_was_replaced(cluster: Cluster)
         assert found.value == b"small"
         await until(lambda: is_clean(cluster, "n3"))
         await trio.sleep(1)
-        received = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total") - before
+        received = cluster.node("n3").metric("kvp2p_node_chunk_received_bytes_total") - before
         # n3 requests no more chunks of the old value, but those that it had already requested still
         # arrive.
         assert received < 10 * MIB // 2
@@ -157,24 +156,24 @@ async def test_replica_stops_pulling_a_value_that_was_replaced(cluster: Cluster)
 async def test_member_behind_a_thin_line_gets_and_writes_large_values(cluster: Cluster) -> None:
     """Each value needs 10 s, which is longer than a write and than a pull may be silent."""
     down, up = os.urandom(300_000), os.urandom(300_000)
-    log = cluster.node("n3").directory / "log"
+    log = cluster.node("n3").log
     async with clients(cluster) as nodes, clients_of(cluster, SPACE) as uploaders:
         for peer in ("n1", "n2"):
             await in_thread(cluster.set_link, peer, "n3", rate_kbps=256, delay_ms=300)
             await in_thread(cluster.set_link, "n3", peer, rate_kbps=256, delay_ms=300)
         await forget_rate(cluster, nodes["n3"], "n3")
         closed = log.read_text().count("link_down")
-        before = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total")
+        before = cluster.node("n3").metric("kvp2p_node_chunk_received_bytes_total")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(put, uploaders["n3"], "up", up)
             await put(nodes["n1"], "down", down)
             await trio.sleep(2)
             await put(nodes["n3"], "small", b"passes")  # within its deadline
             assert await value_of(nodes["n1"], "up") is None
-        await until(lambda: cluster.stored("n3", SPACE).pending == 0)
+        await until(lambda: stored(cluster.node("n3"), SPACE).pending == 0)
         assert await value_of(nodes["n3"], "down") == down
         assert await value_of(nodes["n1"], "up") == up
-        received = cluster.metric("n3", "kvp2p_node_chunk_received_bytes_total") - before
+        received = cluster.node("n3").metric("kvp2p_node_chunk_received_bytes_total") - before
         assert (received, log.read_text().count("link_down")) == (len(down), closed)
 
 
@@ -185,12 +184,11 @@ async def upload_in_part(
     cluster: Cluster, name: str, key: str, value: bytes, part_bytes: int
 ) -> trio.SocketStream:
     """Send a PUT request with only a part of its value, and return the open connection."""
-    state = cluster.state
-    stream = await trio.open_tcp_stream("127.0.0.1", state.node(name).data_port)
+    stream = await trio.open_tcp_stream("127.0.0.1", cluster.node(name).data_port)
     lines = [
         f"PUT /v1/{SPACE}/{key} HTTP/1.1",
         "Host: kv",
-        f"Authorization: Bearer {state.admin_token}",
+        f"Authorization: Bearer {cluster.token}",
     ]
     await stream.send_all("\r\n".join([*lines, f"Content-Length: {len(value)}", "", ""]).encode())
     await stream.send_all(value[:part_bytes])
@@ -228,7 +226,7 @@ async def test_upload_leaves_no_chunk_when_its_process_is_killed(
                 await in_thread(cluster.kill, "n2")
                 await in_thread(cluster.restart, "n2")
             else:
-                pids = cluster.pids("n2")
+                pids = cluster.node("n2").pids()
                 os.kill(pids["node"] if victim == "node" else pids["gateways"][0], signal.SIGKILL)
             await until(lambda: is_clean(cluster, "n2"))
             answer = await answer_to_the_rest(stream, MIB)
@@ -243,9 +241,9 @@ async def test_upload_leaves_no_chunk_when_its_process_is_killed(
 
 async def forget_rate(cluster: Cluster, client: OutcomeClient, name: str) -> None:
     """Give a member a new link to the leader. The old one may have proved fast."""
-    log = cluster.node(name).directory / "log"
+    log = cluster.node(name).log
     links = log.read_text().count("link_up")
-    await in_thread(cluster.run, "link", "n1", name, "--reset", "--both")
+    await in_thread(cluster.change_links, [("n1", name), (name, "n1")], reset=True)
     await until(lambda: log.read_text().count("link_up") > links)
     await until_leading(client)
 

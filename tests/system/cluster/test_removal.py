@@ -23,13 +23,16 @@ import trio
 
 from kvp2p.client import RequestFailed
 from kvp2p.core.limits import CHUNK_BYTES
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, Refused
 from tests.system.cluster.rig import (
     SECONDS_MAX,
-    Cluster,
+    choose_voters,
     clients_of,
     in_thread,
+    kvp2p_at,
     running_cluster,
+    stored,
     until,
     until_equal,
 )
@@ -50,7 +53,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     """Run a cluster that purges tombstones and trims log positions when they are 100 s old."""
-    settings: dict[str, object] = {
+    settings = {
         "replication.purge_after_ms": PURGE_AFTER_MS,
         "replication.purge_interval_ms": 200,
         "replication.log_age_ms": PURGE_AFTER_MS,
@@ -61,7 +64,7 @@ def cluster() -> Iterator[Cluster]:
         "log_level": "debug",
     }
     with running_cluster(has_faults=True, settings=settings) as cluster:
-        cluster.choose_voters("n1")
+        choose_voters(cluster, "n1")
         yield cluster
 
 
@@ -74,13 +77,13 @@ async def clients(cluster: Cluster, namespace: str) -> AsyncIterator[dict[str, O
     ) as nodes:
         yield nodes
         delete = ("namespace", "delete", namespace, "--forever", "--yes")
-        await in_thread(cluster.kvp2p, *delete, node="n2")
+        await in_thread(kvp2p_at, cluster.node("n2"), *delete)
 
 
 async def advance(cluster: Cluster, milliseconds: int) -> int:
     """Set the leader's clock forward. Return its new offset from the clock of this machine."""
-    offset_ms = (cluster.node("n1").clock_offset_ms or 0) + milliseconds
-    await in_thread(cluster.shift_clock, "n1", offset_ms)
+    offset_ms = (cluster.node("n1").record.clock_offset_ms or 0) + milliseconds
+    await in_thread(cluster.control.set_clock_offset, "n1", offset_ms)
     return offset_ms
 
 
@@ -104,17 +107,15 @@ def names(prefix: str, count: int) -> list[str]:
 
 def has_only(cluster: Cluster, node: str, namespace: str, keys: list[str]) -> bool:
     """Return whether a node stores exactly these keys with their chunks, and no tombstone."""
-    stored = cluster.stored(node, namespace)
-    is_lean = (stored.tombstones, stored.staged, stored.pending) == (0, 0, 0)
+    found = stored(cluster.node(node), namespace)
+    is_lean = (found.tombstones, found.staged, found.pending) == (0, 0, 0)
     chunks = 3 * sum(key.endswith("7") for key in keys)
-    return (
-        is_lean and stored.keys == {key.encode() for key in keys} and len(stored.chunks) == chunks
-    )
+    return is_lean and found.keys == {key.encode() for key in keys} and len(found.chunks) == chunks
 
 
 def tombstones(cluster: Cluster) -> int:
     """Return the number of tombstones that the leader reports."""
-    number: int = cluster.status_of("n1")["purge"]["tombstones"]
+    number: int = cluster.node("n1").status()["purge"]["tombstones"]
     return number
 
 
@@ -149,9 +150,9 @@ async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_bac
         for name in ("n1", "n2"):
             await until(partial(has_only, cluster, name, "away", left))
         # The log is trimmed, but not empty: it keeps the new Purge.
-        await until(lambda: cluster.status_of("n1")["purge"]["log_positions"] < 5)
+        await until(lambda: cluster.node("n1").status()["purge"]["log_positions"] < 5)
         assert tombstones(cluster) == 0
-        assert len(cluster.stored("n3", "away").keys) == 40, "n3 was down"
+        assert len(stored(cluster.node("n3"), "away").keys) == 40, "n3 was down"
         await in_thread(cluster.restart, "n3")
         await assert_shows_only(cluster, nodes, "away", left)
         assert snapshots(cluster, "n3") == before + 1
@@ -160,7 +161,7 @@ async def test_node_that_missed_a_purge_and_a_log_trim_brings_no_deleted_key_bac
             in cluster.node("n3").log.read_text()
         )
         assert has_only(cluster, "n3", "away", left)
-        assert [node["ready"] for node in cluster.nodes().values()] == [True] * 3
+        assert all(node.is_ready() for node in cluster.nodes)
 
 
 @pytest.mark.exhaustive
@@ -176,7 +177,7 @@ async def test_node_that_was_down_for_a_moment_pulls_only_the_log_that_it_missed
         await in_thread(cluster.restart, "n3")
         await assert_shows_only(cluster, nodes, "moment", names("stays", 100))
         assert snapshots(cluster, "n3") == before
-        received = cluster.metric("n3", 'kvp2p_node_mesh_received_bytes_total{lane="data"}')
+        received = cluster.node("n3").metric('kvp2p_node_mesh_received_bytes_total{lane="data"}')
         assert 0 < received < 5_000, "five tombstones, and none of the 100 values"
 
 
@@ -185,7 +186,7 @@ async def test_voter_that_is_down_delays_no_purge_and_brings_no_deleted_key_back
     cluster: Cluster,
 ) -> None:
     async with clients(cluster, "voters") as nodes:
-        await in_thread(cluster.choose_voters, *NODES)
+        await in_thread(choose_voters, cluster, *NODES)
         try:
             await put_all(nodes["n2"], "voters", [*names("stays", 3), *names("goes", 7)])
             await until_equal(cluster)
@@ -194,12 +195,12 @@ async def test_voter_that_is_down_delays_no_purge_and_brings_no_deleted_key_back
             await advance(cluster, LONG_MS)
             for name in ("n1", "n2"):
                 await until(partial(has_only, cluster, name, "voters", names("stays", 3)))
-            assert len(cluster.stored("n3", "voters").keys) == 10
+            assert len(stored(cluster.node("n3"), "voters").keys) == 10
             await in_thread(cluster.restart, "n3")
             for name in NODES:
                 await until(partial(has_only, cluster, name, "voters", names("stays", 3)))
         finally:
-            await in_thread(cluster.choose_voters, "n1")
+            await in_thread(choose_voters, cluster, "n1")
 
 
 # --- expiry
@@ -273,7 +274,7 @@ async def test_all_nodes_hide_an_expired_value_at_the_same_moment_despite_wrong_
 ) -> None:
     shifts_ms = {"n1": 0, "n2": -HOUR_MS, "n3": HOUR_MS}
     for name in ("n2", "n3"):
-        await in_thread(cluster.shift_clock, name, shifts_ms[name])
+        await in_thread(cluster.control.set_clock_offset, name, shifts_ms[name])
     try:
         async with clients(cluster, "moments") as nodes:
             await put_all(nodes["n2"], "moments", ["key"], expires_in_s=TTL_S)
@@ -285,7 +286,7 @@ async def test_all_nodes_hide_an_expired_value_at_the_same_moment_despite_wrong_
             assert found is not None
             assert found.expires_at is not None
             programs = {name: await start_program(cluster, name) for name in NODES}
-            offset_ms = cluster.node("n1").clock_offset_ms or 0
+            offset_ms = cluster.node("n1").record.clock_offset_ms or 0
             left_ms = found.expires_at * 1_000 - (time.time() * 1_000 + offset_ms)
             assert 0 < left_ms / 1_000 < TTL_S + 1
             offset_ms = await advance(cluster, int(left_ms) - WATCHED_S * 1_000)
@@ -319,7 +320,7 @@ async def test_all_nodes_hide_an_expired_value_at_the_same_moment_despite_wrong_
             await advance(cluster, HOUR_MS)
     finally:
         for name in ("n2", "n3"):
-            await in_thread(cluster.shift_clock, name, 0)
+            await in_thread(cluster.control.set_clock_offset, name, 0)
 
 
 @pytest.mark.long
@@ -335,8 +336,8 @@ async def test_gateway_that_starts_while_its_node_is_stopped_still_hides_expired
         # stopped, a new gateway can read the offset only from the store. An earlier test may have
         # left a much greater offset there.
         near = range(offset_ms - 1_000, offset_ms + 10_000)
-        await until(lambda: cluster.stored("n2", "stuck").clock_offset_ms in near)
-        pids = cluster.pids("n2")
+        await until(lambda: stored(cluster.node("n2"), "stuck").clock_offset_ms in near)
+        pids = cluster.node("n2").pids()
         os.kill(pids["node"], signal.SIGSTOP)
         try:
             os.kill(pids["gateways"][0], signal.SIGKILL)
@@ -345,7 +346,7 @@ async def test_gateway_that_starts_while_its_node_is_stopped_still_hides_expired
                     await trio.sleep(0.02)
             assert await status_of_key(nodes["n2"], "key") == 404
             assert [key.name for key in (await nodes["n2"].list_keys("stuck")).keys] == ["stays"]
-            assert cluster.stored("n2", "stuck").keys == {b"key", b"stays"}, (
+            assert stored(cluster.node("n2"), "stuck").keys == {b"key", b"stays"}, (
                 "the value was purged, not hidden"
             )
         finally:

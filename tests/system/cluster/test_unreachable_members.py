@@ -3,23 +3,20 @@
 import json
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import trio
 
-from kvp2p import Client
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import MEMBERS_MAX
 from kvp2p.net.joining import _join, parse_join_token
 from kvp2p.server.offline.data_directory import create_member
-from scripts.programs.cluster.node_status import http_request
-from scripts.programs.cluster.ports import choose_ports
-from tests.system.cluster.rig import Cluster, in_thread, running_cluster
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
+from tests.system.cluster.rig import choose_voters, in_thread, kvp2p_at, let_lead, running_cluster
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.deadline_s(120)]
@@ -32,10 +29,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def get(cluster: Cluster, node: str, path: str, method: str = "GET") -> dict[str, Any]:
-    answer = http_request(
-        cluster.node(node), f"/admin/v1/{path}", cluster.state.admin_token, method
-    )
-    return {} if answer is None else dict(json.loads(answer[1]))
+    return dict(cluster.node(node).ask(method, f"/admin/v1/{path}").document)
 
 
 def shop_in(document: dict[str, Any]) -> dict[str, Any]:
@@ -43,9 +37,8 @@ def shop_in(document: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def shop(cluster: Cluster) -> None:
     """Run a member that advertises ports at which nothing listens, as behind NAT."""
-    directory = tmp_path_factory.mktemp("nat") / "shop"
     data, mesh, closed_data, closed_mesh = choose_ports(4)
     settings = {
         "gateways": 1,
@@ -54,44 +47,37 @@ def shop(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         "advertise_data_port": closed_data,
         "advertise_mesh_port": closed_mesh,
     }
-    token = cluster.printed_by("join-token", "create", "--no-vote")
-    create_member(directory, "shop", token, settings)
-    command = [sys.executable, "-m", "kvp2p", "serve", "--dir", str(directory)]
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
-        try:
-            wait_until(
-                lambda: shop_in(found := get(cluster, "n1", "cluster")) and found["state"] == "well"
-            )
-            yield
-        finally:
-            process.terminate()
+    token = kvp2p_at(cluster.node("n1"), "join-token", "create", "--no-vote").stdout
+    create_member(cluster.directory / "shop", "shop", token, settings)
+    cluster.adopt("shop").start()
+    wait_until(lambda: shop_in(found := get(cluster, "n1", "cluster")) and found["state"] == "well")
 
 
 @pytest.mark.usefixtures("shop")
 def test_status_and_console_show_a_member_that_nobody_can_dial(cluster: Cluster) -> None:
-    row = shop_in(json.loads(cluster.printed_by("status", "--json")))
-    assert row["status"]["accounts"] == cluster.status_of("n1")["accounts"] != []
+    row = shop_in(json.loads(kvp2p_at(cluster.node("n1"), "status", "--json").stdout))
+    assert row["status"]["accounts"] == cluster.node("n1").status()["accounts"] != []
     assert row["status"]["store_bytes"] > 0
-    assert "\tno-vote\tyes\t" in cluster.printed_by("status")
+    assert "\tno-vote\tyes\t" in kvp2p_at(cluster.node("n1"), "status").stdout
     assert get(cluster, "n2", f"nodes/{row['node_id']}/traffic?after=0")["interval_s"] == 10
 
 
 @pytest.mark.usefixtures("shop")
 def test_member_without_a_vote_cannot_be_named_as_voter_or_leader(cluster: Cluster) -> None:
     for command in (("voters", "n1", "n2", "shop"), ("move", "shop")):
-        assert "shop has joined with --no-vote" in cluster.kvp2p("leader", *command, status=3)
+        assert (
+            "shop has joined with --no-vote"
+            in kvp2p_at(cluster.node("n1"), "leader", *command, status=3).stderr
+        )
 
 
 @pytest.mark.usefixtures("shop")
 def test_hung_member_delays_the_status_only_for_a_moment(cluster: Cluster) -> None:
-    cluster.let_lead("n1")
-    cluster.kill("n3", signal.SIGSTOP)
-    try:
+    let_lead(cluster, "n1")
+    with cluster.pause("n3"):
         # The command itself gives up after some seconds, and then its exit code is 3.
-        told = cluster.kvp2p("status", status=1)
-    finally:
-        cluster.kill("n3", signal.SIGCONT)
-        wait_until(lambda: get(cluster, "n1", "cluster").get("state") == "well")
+        told = kvp2p_at(cluster.node("n1"), "status", status=1).stderr
+    wait_until(lambda: get(cluster, "n1", "cluster").get("state") == "well")
     assert "1 of 4 members does not answer" in told
     assert "no answer over the links, nor from http" in told
 
@@ -100,9 +86,9 @@ def test_hung_member_delays_the_status_only_for_a_moment(cluster: Cluster) -> No
 def places_freed(cluster: Cluster) -> Iterator[None]:
     """After the test, remove the members that have joined but never started."""
     yield
-    with Client(cluster.node("n1").data_url, cluster.state.admin_token, retry_s=WAIT_S) as admin:
-        for node_id in cluster.status_of("n1")["unseen_members"]:
-            admin.admin("DELETE", f"/members/{node_id}")
+    admin = cluster.client("n1", retry_s=WAIT_S)
+    for node_id in cluster.node("n1").status()["unseen_members"]:
+        admin.admin("DELETE", f"/members/{node_id}")
 
 
 @pytest.mark.usefixtures("places_freed")
@@ -110,7 +96,7 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
     cluster: Cluster,
 ) -> None:
     tokens = [get(cluster, "n1", "join-tokens", "POST")["join_token"] for _ in range(MEMBERS_MAX)]
-    members = len(cluster.status_of("n1")["members"])
+    members = len(cluster.node("n1").status()["members"])
     refused = {}
 
     async def join(token: str) -> None:
@@ -124,8 +110,8 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
             nursery.start_soon(join, token)
     assert len(refused) == members
     assert all("`kvp2p join-token create --site SITE`" in text for text in refused.values())
-    unseen = cluster.status_of("n1")["unseen_members"][0]
-    await in_thread(cluster.kvp2p, "member", "remove", unseen, "--yes")
+    unseen = cluster.node("n1").status()["unseen_members"][0]
+    await in_thread(kvp2p_at, cluster.node("n1"), "member", "remove", unseen, "--yes")
     token, _ = refused.popitem()
     await join(token)
     assert token not in refused
@@ -134,12 +120,12 @@ async def test_last_places_are_filled_exactly_and_a_refused_token_stays_unused(
 @pytest.mark.exhaustive
 def test_status_is_well_with_a_member_whose_only_link_leads_to_a_follower() -> None:
     with running_cluster(4, has_faults=True) as cluster:
-        cluster.choose_voters("n1", "n2", "n3")
-        cluster.let_lead("n1")
+        choose_voters(cluster, "n1", "n2", "n3")
+        let_lead(cluster, "n1")
         for other in ("n1", "n3"):
             cluster.set_link("n4", other, cut=True)
             cluster.set_link(other, "n4", cut=True)
-        (gateway,) = cluster.pids("n4")["gateways"]
+        (gateway,) = cluster.node("n4").pids()["gateways"]
         os.kill(gateway, signal.SIGSTOP)  # now the data port of n4 does not answer
 
         def is_well_with_one_link() -> bool:
@@ -149,7 +135,7 @@ def test_status_is_well_with_a_member_whose_only_link_leads_to_a_follower() -> N
 
         try:
             wait_until(is_well_with_one_link)
-            told = cluster.kvp2p("status", status=0)
+            told = kvp2p_at(cluster.node("n1"), "status", status=0).stderr
         finally:
             os.kill(gateway, signal.SIGCONT)
     assert "n4 has no link to n1 and n3. The cluster does not need these links." in told

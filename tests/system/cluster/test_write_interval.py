@@ -6,23 +6,23 @@ import httpx
 import pytest
 import trio
 
-from tests.system.cluster.rig import running_cluster, until_equal
+from tests.system.cluster.rig import kvp2p_at, running_cluster, until_equal
 
 pytestmark = pytest.mark.long
 
 
 def test_second_write_to_a_key_is_refused_at_every_node() -> None:
     with running_cluster(settings={"replication.key_write_interval_ms": 600_000}) as cluster:
-        cluster.kvp2p("namespace", "create", "things")
+        kvp2p_at(cluster.node("n1"), "namespace", "create", "things")
         trio.run(until_equal, cluster)
         headers = {
-            "Authorization": f"Bearer {cluster.state.admin_token}",
+            "Authorization": f"Bearer {cluster.token}",
             "X-KV-Namespace": "things",
         }
         answers = []
         with httpx.Client(headers=headers, trust_env=False) as worker:
             for node, key in (("n2", "k"), ("n3", "k"), ("n1", "k"), ("n3", "other")):
-                url = f"http://127.0.0.1:{cluster.node(node).data_port}/{key}?urlencoded=true"
+                url = f"{cluster.node(node).url}/{key}?urlencoded=true"
                 answer = worker.put(url, content=b"v")
                 answers.append((answer.status_code, answer.reason_phrase))
         refused = (429, "Too Many Requests")

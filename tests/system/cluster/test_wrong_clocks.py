@@ -8,10 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from kvp2p import Client
 from kvp2p.core.ids import Version, version_ms
-from scripts.programs.cluster.start_nodes import wait_for_leader
-from tests.system.cluster.rig import Cluster, running_cluster
+from scripts.programs.cluster.cluster import Cluster
+from tests.system.cluster.rig import choose_voters, let_lead, running_cluster, stored
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(180)]
@@ -29,21 +28,17 @@ SETTINGS: dict[str, object] = {
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with running_cluster(has_faults=True, settings=SETTINGS) as running:
-        running.choose_voters(*NAMES)
+        choose_voters(running, *NAMES)
         yield running
 
 
-def client_of(cluster: Cluster) -> Client:
-    return Client(cluster.node("n1").data_url, cluster.state.admin_token)
-
-
 def wait_until_purged(cluster: Cluster, key: bytes) -> None:
-    wait_until(lambda: key not in cluster.stored("n1", "data").keys)
+    wait_until(lambda: key not in stored(cluster.node("n1"), "data").keys)
 
 
 def test_leader_that_boots_two_days_ahead_purges_no_living_value(cluster: Cluster) -> None:
-    cluster.let_lead("n1")
-    with client_of(cluster) as client:
+    let_lead(cluster, "n1")
+    with cluster.client("n1") as client:
         client.create_namespace("data")
         cluster.kill("n3")  # so n1 has the longer log, and wins
         for number in range(20):
@@ -51,11 +46,11 @@ def test_leader_that_boots_two_days_ahead_purges_no_living_value(cluster: Cluste
         client.put("data", "key 0", "new", expires_in_s=DAY_S)
     cluster.kill("n1")
     cluster.kill("n2")
-    cluster.shift_clock("n1", AHEAD_MS)
+    cluster.control.set_clock_offset("n1", AHEAD_MS)
     cluster.restart("n1")
     cluster.restart("n3")
-    wait_for_leader(cluster.state)
-    with client_of(cluster) as client:
+    cluster.control.wait_for_leader()
+    with cluster.client("n1") as client:
         version = client.put("data", "short", "x", expires_in_s=1)
         assert client.get("data", "key 0", linearizable=True) == b"new"
         wait_until_purged(cluster, b"short")
@@ -66,13 +61,13 @@ def test_leader_that_boots_two_days_ahead_purges_no_living_value(cluster: Cluste
 
 @pytest.mark.exhaustive
 def test_watches_purges_and_lifetimes_work_after_the_documented_cure(cluster: Cluster) -> None:
-    with client_of(cluster) as client:
+    with cluster.client("n1") as client:
         client.create_namespace("data")
         client.create_namespace("other")
         client.put("data", "lost", "x", expires_in_s=DAY_S)
         client.get("data", "lost", linearizable=True)
         for name in NAMES:
-            cluster.shift_clock(name, AHEAD_MS)
+            cluster.control.set_clock_offset(name, AHEAD_MS)
         wait_until_purged(cluster, b"lost")
         client.put("data", "given", "x", expires_in_s=60)
         given = client.find("data", "given")
@@ -80,10 +75,9 @@ def test_watches_purges_and_lifetimes_work_after_the_documented_cure(cluster: Cl
             position = next(watch).position
     for name in NAMES:
         cluster.kill(name)
-        cluster.shift_clock(name, 0)
+        cluster.control.set_clock_offset(name, 0)
     cluster.start()
-    wait_for_leader(cluster.state)
-    with client_of(cluster) as client, closing(client.watch("other", after=position)) as watch:
+    with cluster.client("n1") as client, closing(client.watch("other", after=position)) as watch:
         assert next(watch).event == "ready"
         client.put("data", "short", "x", expires_in_s=1)
         client.put("data", "deleted", "x")

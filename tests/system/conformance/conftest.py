@@ -19,16 +19,13 @@ import pytest
 from kvp2p.core.data.operations import CreateNamespace, Ending, Put
 from kvp2p.core.ids import AccountId, NamespaceId
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN
-from scripts.programs.cluster.bucket import object_rows, set_bucket, set_storage
-from scripts.programs.cluster.clock_fault import shift_clock
-from scripts.programs.cluster.node_status import wait_until_equal
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.state_file import read_state
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.bucket import object_rows, set_storage
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, has_node, installed
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.case import Case
 from tests.system.conformance.running import Place, running_miniflare, running_workerd, write_worker
-from tests.waiting import WAIT_S
 
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
 WITH_NODE = ["test_binding.py", "test_recipes.py", "test_templates.py", "test_wrangler.py"]
@@ -66,28 +63,26 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(scope="package")
 def conformance_cluster() -> Iterator[Cluster]:
     """Run three nodes with a namespace for each client, and an expired key for each Worker."""
-    settings: dict[str, object] = {"store.cache_bytes_max": CACHE_BYTES}
+    settings = {"store.cache_bytes_max": CACHE_BYTES}
     with running_cluster(has_faults=True, settings=settings) as cluster:
-        account = AccountId(bytes.fromhex(read_state(cluster.directory).account_id))
+        first = cluster.node("n1")
+        account = AccountId(bytes.fromhex(cluster.state.account_id))
         for title, namespace in NAMESPACES.items():
-            assert (
-                cluster.submit("n1", CreateNamespace(namespace, account, title)).ending
-                is Ending.ACKED
-            )
-        set_bucket(cluster.directory, (cluster.directory.parent / "bucket").as_uri())
+            assert first.submit(CreateNamespace(namespace, account, title)).ending is Ending.ACKED
+        cluster.run_json("bucket", "set", (cluster.directory.parent / "bucket").as_uri())
         for title in IN_THE_BUCKET:
             namespace_id = NAMESPACES[title].hex()
-            set_storage(cluster.directory, namespace_id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
-        assert wait_until_equal(cluster.directory, WAIT_S) is not None
+            set_storage(cluster, namespace_id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
+        assert cluster.wait_until_equal() is not None
         for title in RUNNERS:
             assert (
-                cluster.submit("n1", Put(NAMESPACES[title], b"expired", b"v", expires_in=60)).ending
+                first.submit(Put(NAMESPACES[title], b"expired", b"v", expires_in=60)).ending
                 is Ending.ACKED
             )
         # A value lives for at least a minute. Instead of waiting, set all clocks forward. The
         # leader ignores a jump that no majority of the clocks shows.
-        for node in ("n1", "n2", "n3"):
-            shift_clock(cluster.directory, node, CLOCK_AHEAD_S * 1_000)
+        for node in cluster.members:
+            cluster.shift_clock(node, seconds=CLOCK_AHEAD_S)
         yield cluster
 
 
@@ -120,9 +115,8 @@ def worker_url(
     """Run a Worker that writes through one follower and reads through another. Return its URL."""
     cluster = conformance_cluster
     namespace = NAMESPACES[worker_title]
-    token = read_state(cluster.directory).admin_token
     places = {
-        name: Place(cluster.node(node).data_port, which.hex(), token)
+        name: Place(cluster.node(node).data_port, which.hex(), cluster.token)
         for name, node, which in (
             ("NEAR", "n2", namespace),
             ("FAR", "n3", namespace),

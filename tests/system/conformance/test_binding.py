@@ -7,7 +7,7 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from tests.system.cluster.rig import Cluster
+from scripts.programs.cluster.cluster import Cluster
 from tests.system.conformance.binding_cases import BINDING_GROUPS
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import check_objects

@@ -10,7 +10,6 @@ import json
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import time
@@ -24,11 +23,11 @@ import httpx
 import pytest
 
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
+from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bucket import disk_bytes
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.signals import stop_cluster
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.conftest import NAMESPACES
 from tests.system.conformance.running import COMPATIBILITY_DATE, running
 
@@ -57,7 +56,7 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "KVP2P_URL": f"https://127.0.0.1:{state.node(node).data_port}",
-        **dict.fromkeys(("KVP2P_TOKEN", "CLOUDFLARE_API_TOKEN"), state.admin_token),
+        **dict.fromkeys(("KVP2P_TOKEN", "CLOUDFLARE_API_TOKEN"), state.token),
         "CLOUDFLARE_ACCOUNT_ID": state.account_id,
         "NAMESPACE_ID": SETTINGS,
         **dict.fromkeys(("KVP2P_CA_FILE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"), ca_file),
@@ -65,7 +64,7 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
 
 
 def https_url(cluster: Cluster) -> str:
-    return f"https://127.0.0.1:{cluster.state.node('n2').data_port}"
+    return f"https://127.0.0.1:{cluster.node('n2').data_port}"
 
 
 def run_shell(commands: str, variables: Mapping[str, str], folder: Path) -> str:
@@ -158,13 +157,13 @@ def test_documented_workerd_service_is_the_one_that_kvp2p_dev_writes(
 def test_namespace_with_its_own_port_or_socket_needs_no_headers(project: Path) -> None:
     (command,) = (line for line in recipe("Workers").splitlines() if line.startswith("kvp2p serve"))
     port, worker_port = choose_ports(2)
-    with running_cluster(nodes=1) as cluster:
+    with running_cluster(1) as cluster:
         variables = environment(cluster, "n1")
         run_shell(
             "kvp2p namespace create settings; kvp2p namespace create texts", variables, project
         )
-        directory = cluster.state.node("n1").data_dir
-        cluster.kill("n1", signal.SIGTERM)
+        directory = str(cluster.node("n1").directory)
+        cluster.node("n1").stop()
         command = (
             command.replace("./n1", directory)
             .replace("8801", str(port))
@@ -373,7 +372,7 @@ def test_site_example_serves_more_than_its_node_holds(short_tmp_path: Path) -> N
     section = section.replace("/tmp/", f"{short_tmp_path}/")  # noqa: S108  it is replaced
     start, load, _ = re.findall(r"```sh\n(.*?)\n```", section, re.DOTALL)
     upload, _, serve = load.rpartition("\n")
-    cluster = Cluster(short_tmp_path / "big")
+    cluster = Cluster(directory=short_tmp_path / "big")
     files = short_tmp_path / "big-site"
     try:
         run_shell(start, os.environ, ROOT)
@@ -387,4 +386,4 @@ def test_site_example_serves_more_than_its_node_holds(short_tmp_path: Path) -> N
         assert 0 < disk_bytes(node / CACHE_DIRECTORY) <= 2_000_000
         assert 2 * disk_bytes(node) < 16_000_000 < disk_bytes(short_tmp_path / "big-bucket")
     finally:
-        stop_cluster(cluster.directory)
+        cluster.stop()

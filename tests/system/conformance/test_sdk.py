@@ -11,8 +11,8 @@ from textwrap import dedent, indent
 
 import pytest
 
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import SDKS, installed
-from tests.system.cluster.rig import Cluster
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import IN_THE_BUCKET, NAMESPACES, check_objects
 from tests.system.conformance.sdk_cases import OF_ONE_SDK, SDK_GROUPS
@@ -54,13 +54,13 @@ def results_of(
     def run(title: str) -> dict[str, object]:
         state = conformance_cluster.state
         sdk = SDK_OF[title]
-        near, far = (f"{state.node(name).data_url}/client/v4" for name in ("n2", "n3"))
+        near, far = (f"{state.node(name).url}/client/v4" for name in ("n2", "n3"))
         folder = tmp_path_factory.mktemp(sdk)
         write_cases(folder, sdk)
         place = {
             "near": near,
             "far": far,
-            "token": state.admin_token,
+            "token": state.token,
             "account": state.account_id,
             "namespace": NAMESPACES[title].hex(),
             "titles": title,

@@ -13,9 +13,9 @@ from urllib.request import urlopen
 
 import pytest
 
+from kvp2p.testing.ports import choose_ports
 from scripts.programs.bench.peers import templates
 from scripts.programs.bench.peers.templates import Address, Template
-from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.third_party.installing import NPM, installed
 from tests.system.conformance.running import Place, running_workerd, write_worker
 

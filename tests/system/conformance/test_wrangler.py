@@ -12,9 +12,8 @@ from string import Template
 
 import pytest
 
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
-from tests.system.cluster.rig import Cluster
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import NAMESPACES, check_objects
 from tests.system.conformance.wrangler_cases import FILES, LONG, WRANGLER_GROUPS
@@ -29,14 +28,12 @@ Run = Callable[[str, str], subprocess.CompletedProcess[str]]
 @pytest.fixture
 def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
     """Return a function that runs a wrangler command against the API of a node."""
-    state = read_state(conformance_cluster.directory)
     program = installed(NPM) / "node_modules" / "wrangler" / "bin" / "wrangler.js"
     for name, content in FILES.items():
         (tmp_path / name).write_text(json.dumps(content))
     environment = {
         **os.environ,
-        "CLOUDFLARE_API_TOKEN": state.admin_token,
-        "CLOUDFLARE_ACCOUNT_ID": state.account_id,
+        **conformance_cluster.environment,
         "WRANGLER_SEND_METRICS": "false",
         "WRANGLER_HIDE_BANNER": "true",  # the banner asks the npm registry for a newer version
         "CI": "1",
@@ -45,7 +42,7 @@ def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
     }
 
     def run(node: str, command: str) -> subprocess.CompletedProcess[str]:
-        url = f"http://127.0.0.1:{state.node(node).data_port}/client/v4"
+        url = f"{conformance_cluster.node(node).url}/client/v4"
         return subprocess.run(
             ["node", str(program), *shlex.split(command)],
             cwd=tmp_path,
@@ -77,7 +74,7 @@ def test_wrangler_prints_the_result_of_the_table(
         "long": LONG,
         "namespace": NAMESPACES["wrangler"].hex(),
         "other": NAMESPACES["wrangler-2"].hex(),
-        "account": read_state(conformance_cluster.directory).account_id,
+        "account": conformance_cluster.state.account_id,
     }
     *before, last = Template(case.does).substitute(words).strip().splitlines()
     for command in before:

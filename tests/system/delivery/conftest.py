@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.node_logs import folder_for_nodes
 from tests.system.delivery.rig import Fleet
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.system.proxies.programs import PROGRAMS
@@ -24,10 +23,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[EdgeCluster]:
     """It keeps no history, because an undo must not depend on one."""
-    with (
-        folder_for_nodes() as folder,
-        edge_cluster(folder, {"store.history_bytes_max": 0}) as running,
-    ):
+    with edge_cluster({"store.history_bytes_max": 0}) as running:
         yield running
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.system.delivery.rig import Fleet, write_files
 from tests.system.edges.rig import EdgeCluster
 from tests.system.proxies.programs import PROGRAMS
@@ -96,7 +96,7 @@ def test_nginx_gets_only_good_changes_and_serves_them_offline(
     stages, ports = [fleet.namespace() for _ in range(3)], choose_ports(3)
     fleet.health = fleet.kv.create_namespace("health").title
     fleet.kv.set_site("shop", read=["space-*"], write_only=["health"])
-    edge = cluster.add_edge("shop")
+    edge = cluster.join_edge("shop")
     one, two = ({(200, text), (200, b"page " + text)} for text in (b"one", b"two"))
     with ExitStack() as stack:
         urls = (edge.url, cluster.member.url, cluster.member.url)
@@ -124,8 +124,8 @@ def test_nginx_gets_only_good_changes_and_serves_them_offline(
         assert [(500, b"error") in seen for seen in answers] == [True, False, False]
         wait_until(lambda: get(ports[0], "/api") == (200, b"two"))
 
-        cluster.member.stop()
-        edge.stop()
+        assert cluster.member.stop() == 0
+        assert edge.stop() == 0
         assert get(ports[0], "/") == (200, b"page two")
         # The edge alone brings back a file that was lost.
         (fleet.folder / stages[0] / "site/index.html").unlink()

@@ -7,10 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client
-from scripts.programs.cluster.node_status import find_leader
-from scripts.programs.cluster.signals import signal_node, stop_cluster
-from scripts.programs.cluster.start_nodes import start_cluster
 from scripts.programs.other_commits import checkout_of, has_history
+from tests.system.cluster.rig import running_cluster
 from tests.system.delivery.rig import Fleet, Running
 from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
@@ -126,9 +124,9 @@ def test_closed_shop_is_listed_and_counts_once(fleet: Fleet, cluster: EdgeCluste
     for shop in ("berlin", "oslo"):
         token = fleet.token("--read", space, "--write-only", fleet.health)
         fleet.kv.set_site(shop, read=[space], write_only=[fleet.health])
-        edges[shop] = edge = cluster.add_edge(f"{shop}-1", site=shop)
+        edges[shop] = edge = cluster.join_edge(f"{shop}-1", site=shop)
         fleet.machine(shop, space, "--url", edge.url, "--token", token, "--report-lifetime", 600)
-    edges["oslo"].stop()
+    assert edges["oslo"].stop() == 0
     command = fleet.rollout(NEW, space)
     assert "--closed-max allows 0" in fleet.run(*command, "--timeout", 1, status=3)
     printed = fleet.run(*command, "--timeout", 15, "--closed-max", 1)
@@ -153,17 +151,13 @@ def test_late_upload_of_a_paused_rollout_is_refused_after_the_undo(fleet: Fleet,
 @pytest.mark.exhaustive
 def test_release_0_1_0_serves_rollouts_also_when_its_leader_dies(short_tmp_path: Path) -> None:
     """In a copy without the history, the nodes run the working tree."""
-    checkout = str(checkout_of("0.1.0")) if has_history() else None
-    with ExitStack() as stack:
-        state = start_cluster(short_tmp_path / "c", 3, gateways=1, checkout=checkout)
-        stack.callback(stop_cluster, short_tmp_path / "c")
-        urls = ",".join(node.data_url for node in state.nodes)
-        fleet = Fleet(urls, state.admin_token, short_tmp_path, stack)
+    checkout = checkout_of("0.1.0") if has_history() else None
+    with running_cluster(3, checkout=checkout) as cluster, ExitStack() as stack:
+        fleet = Fleet(",".join(cluster.urls), cluster.token, short_tmp_path, stack)
         roll_out_bad_and_good(fleet)
         fleet.machine("till", space := fleet.namespace(OLD))
         running = held_in_check(fleet, *fleet.rollout(NEW, space))
-        leader, _ = wait_until(lambda: find_leader(state))
-        signal_node(leader, signal.SIGKILL)
+        cluster.kill(cluster.leader())
         (fleet.folder / "go").touch()
         running.ends_with(0)
         assert fleet.keys(space) == fleet.files("till") == NEW

@@ -4,11 +4,12 @@ import errno
 import os
 import signal
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from tests.store.disk_shim import shim_environment
-from tests.system.disks.nodes import running_nodes
+from tests.system.disks.nodes import cluster_with_things, damage_of, get, put
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -35,29 +36,30 @@ def test_node_process_restarts_until_the_disk_works_and_reads_continue(
 ) -> None:
     faults = short_tmp_path / "faults"
     environment = shim_environment(disk_shim, "/store/data.mdb", faults=faults)
-    with running_nodes(short_tmp_path, 1, environment) as nodes:
-        assert nodes.put("early", b"acknowledged").status == 200
-        before = nodes.pids()
+    with patch.dict(os.environ, environment), cluster_with_things(1) as cluster:
+        node = cluster.node("n1")
+        assert put(node, "early", b"acknowledged").status == 200
+        before = node.pids()
         faults.write_text(f"{fault} {number}\n")
         if fault == "open":
             os.kill(before["node"], signal.SIGKILL)
         else:
-            lost = nodes.put("lost", b"value")
+            lost = put(node, "lost", b"value")
             assert (lost.status, lost.document["error"]["applied"]) == (504, "unknown")
-        wait_until(lambda: nodes.log().count("child_failed") >= 2)
-        assert nodes.get("early").body == b"acknowledged"
-        assert nodes.put("refused", b"value").status in {503, 504}
-        assert message in nodes.log()
-        assert "Traceback" not in nodes.log()
+        wait_until(lambda: node.log.read_text().count("child_failed") >= 2)
+        assert get(node, "early").body == b"acknowledged"
+        assert put(node, "refused", b"value").status in {503, 504}
+        assert message in node.log.read_text()
+        assert "Traceback" not in node.log.read_text()
         faults.unlink()
-        wait_until(lambda: nodes.put("late", b"value").status == 200)
-        after = nodes.pids()
+        wait_until(lambda: put(node, "late", b"value").status == 200)
+        after = node.pids()
         assert after["node"] != before["node"]
         assert (after["supervisor"], after["gateways"]) == (
             before["supervisor"],
             before["gateways"],
         )
-        assert nodes.get("early").body == b"acknowledged"
-        assert nodes.get("lost").status == 404, "its write or its sync failed"
-        assert nodes.get("refused").status == 404
-        assert nodes.damage() == []
+        assert get(node, "early").body == b"acknowledged"
+        assert get(node, "lost").status == 404, "its write or its sync failed"
+        assert get(node, "refused").status == 404
+        assert damage_of(node) == []

@@ -8,10 +8,14 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
 import pytest
 
-from scripts.programs.cluster.ports import choose_ports
-from tests.system.disks.nodes import RESERVE_BYTES, ROOT, Answer, Nodes, request, running_nodes
+from kvp2p.testing.node_requests import NodeResponse
+from kvp2p.testing.ports import choose_ports
+from scripts.programs import ROOT
+from scripts.programs.cluster.node import Node
+from tests.system.disks.nodes import RESERVE_BYTES, cluster_with_things, damage_of, get, put
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.slow
@@ -29,28 +33,27 @@ def small(key: str) -> bytes:
     return key.encode().ljust(20_000, b".")
 
 
-def fill(nodes: Nodes, value_of: Callable[[str], bytes]) -> tuple[dict[str, bytes], Answer]:
+def fill(node: Node, value_of: Callable[[str], bytes]) -> tuple[dict[str, bytes], NodeResponse]:
     """Write until a write is refused. Return the acknowledged values and the refusal."""
     acked: dict[str, bytes] = {}
     while True:
         key = f"{value_of.__name__}-{len(acked)}"
-        answer = nodes.put(key, value_of(key))
+        answer = put(node, key, value_of(key))
         if answer.status != 200:
             return acked, answer
         acked[key] = value_of(key)
         assert len(acked) < 200, "the limit of the file size has no effect"
 
 
-def test_leader_with_a_full_disk_answers_507_to_puts_and_still_deletes_and_reads(
-    short_tmp_path: Path,
-) -> None:
-    with running_nodes(short_tmp_path, 1) as nodes:
-        before = nodes.pids()
-        assert nodes.put("early", large("early")).status == 200
-        nodes.leave_room(1, RESERVE_BYTES + MIB)
+def test_leader_with_a_full_disk_answers_507_to_puts_and_still_deletes_and_reads() -> None:
+    with cluster_with_things(1) as cluster:
+        n1 = cluster.node("n1")
+        before = n1.pids()
+        assert put(n1, "early", large("early")).status == 200
+        cluster.control.limit_disk("n1", RESERVE_BYTES + MIB)
         acked = {"early": large("early")}
         for value_of in (large, small):  # small values may still fit when a large one does not
-            more, answer = fill(nodes, value_of)
+            more, answer = fill(n1, value_of)
             assert (answer.status, answer.code, answer.document["error"]["applied"]) == (
                 507,
                 "disk_full",
@@ -59,50 +62,49 @@ def test_leader_with_a_full_disk_answers_507_to_puts_and_still_deletes_and_reads
             assert "the file size limit" in answer.document["error"]["message"]
             acked |= more
         assert len(acked) > 3, "almost no value was stored"
-        assert nodes.ask("GET", "/readyz").status == 200, "a full leader is ready: it lacks no data"
-        assert nodes.ask("GET", "/readyz?for=writes").status == 503
-        assert "RLIMIT_FSIZE" in nodes.status()["disk_full"]
+        assert n1.ask("GET", "/readyz").status == 200, "a full leader is ready: it lacks no data"
+        assert n1.ask("GET", "/readyz?for=writes").status == 503
+        assert "RLIMIT_FSIZE" in n1.status()["disk_full"]
         deleted, _ = acked.popitem()
-        assert nodes.ask("DELETE", f"/v1/things/{deleted}").status == 204, "it can use the reserve"
+        assert n1.ask("DELETE", f"/v1/things/{deleted}").status == 204, "it can use the reserve"
 
-        nodes.lift_limit(1)
-        assert nodes.put("late", large("late")).status == 200, "it needs no restart"
-        assert nodes.pids() == before
-        assert all(nodes.get(key).body == value for key, value in acked.items())
-        assert nodes.get(deleted).status == 404
-        assert nodes.status()["disk_full"] == ""
-        assert 1 <= nodes.log().count("disk_full") == nodes.log().count("disk_has_room")
-        assert nodes.damage() == []
+        cluster.control.limit_disk("n1", None)
+        assert put(n1, "late", large("late")).status == 200, "it needs no restart"
+        assert n1.pids() == before
+        assert all(get(n1, key).body == value for key, value in acked.items())
+        assert get(n1, deleted).status == 404
+        assert n1.status()["disk_full"] == ""
+        assert (
+            1 <= n1.log.read_text().count("disk_full") == n1.log.read_text().count("disk_has_room")
+        )
+        assert damage_of(n1) == []
 
 
 @pytest.mark.long
-def test_replica_with_a_full_disk_serves_reads_and_is_unready_until_it_has_caught_up(
-    short_tmp_path: Path,
-) -> None:
-    with running_nodes(short_tmp_path, 2) as nodes:
-        assert nodes.put("early", large("early")).status == 200
-        wait_until(lambda: nodes.get("early", node=2).body == large("early"))
-        before = nodes.pids(2)
-        nodes.leave_room(2, RESERVE_BYTES + MIB)
+def test_replica_with_a_full_disk_serves_reads_and_is_unready_until_it_has_caught_up() -> None:
+    with cluster_with_things(2) as cluster:
+        n1, n2 = cluster.members
+        assert put(n1, "early", large("early")).status == 200
+        wait_until(lambda: get(n2, "early").body == large("early"))
+        before = n2.pids()
+        cluster.control.limit_disk("n2", RESERVE_BYTES + MIB)
         keys = [f"key-{number}" for number in range(12)]
-        assert {nodes.put(key, large(key)).status for key in keys} == {200}
-        wait_until(lambda: nodes.ask("GET", "/readyz", node=2).status == 503)
-        reason = nodes.ask("GET", "/readyz", node=2).document["reason"]
+        assert {put(n1, key, large(key)).status for key in keys} == {200}
+        wait_until(lambda: n2.ask("GET", "/readyz").status == 503)
+        reason = n2.ask("GET", "/readyz").document["reason"]
         assert "disk is full" in reason
-        assert str(nodes.directory) not in reason
-        assert nodes.get("early", node=2).body == large("early")
-        assert nodes.get(keys[-1], node=2).status == 404
-        assert nodes.ask("GET", "/readyz", node=1).status == 200
-        assert nodes.put("through", b"the replica", node=2).status == 200, (
-            "it still forwards writes"
-        )
-        nodes.lift_limit(2)
-        wait_until(lambda: nodes.ask("GET", "/readyz", node=2).status == 200)
-        assert all(nodes.get(key, node=2).body == large(key) for key in keys)
-        assert nodes.get("through", node=2).body == b"the replica"
-        wait_until(lambda: nodes.status(1)["state_hash"] == nodes.status(2)["state_hash"])
-        assert nodes.pids(2) == before, "a process was restarted"
-        assert nodes.damage(1) == nodes.damage(2) == []
+        assert str(cluster.directory) not in reason
+        assert get(n2, "early").body == large("early")
+        assert get(n2, keys[-1]).status == 404
+        assert n1.ask("GET", "/readyz").status == 200
+        assert put(n2, "through", b"the replica").status == 200, "it still forwards writes"
+        cluster.control.limit_disk("n2", None)
+        wait_until(lambda: n2.ask("GET", "/readyz").status == 200)
+        assert all(get(n2, key).body == large(key) for key in keys)
+        assert get(n2, "through").body == b"the replica"
+        wait_until(lambda: n1.status()["state_hash"] == n2.status()["state_hash"])
+        assert n2.pids() == before, "a process was restarted"
+        assert damage_of(n1) == damage_of(n2) == []
 
 
 # --- a disk without a free byte
@@ -117,20 +119,23 @@ class FillingDisk(NamedTuple):
     empty: Callable[[], None]
     log: Callable[[], str]
 
-    def ask(self, method: str, path: str, body: bytes | None = None) -> Answer:
-        return request(method, f"{self.url}/v1/things{path}", self.token, body)
+    def ask(self, method: str, path: str, body: bytes | None = None) -> NodeResponse:
+        url, headers = f"{self.url}/v1/things{path}", {"Authorization": f"Bearer {self.token}"}
+        answer = httpx.request(method, url, content=body, headers=headers, timeout=WAIT_S)
+        return NodeResponse(answer.status_code, answer.content)
 
 
 @contextmanager
-def limited(directory: Path, _ports: list[int]) -> Iterator[FillingDisk]:
+def limited(_directory: Path, _ports: list[int]) -> Iterator[FillingDisk]:
     """Run a node. A limit on its data file simulates a full disk."""
-    with running_nodes(directory, 1) as nodes:
+    with cluster_with_things(1) as cluster:
+        n1 = cluster.node("n1")
         yield FillingDisk(
-            nodes.urls[0],
-            nodes.token,
-            lambda: nodes.leave_room(1, 0),
-            lambda: nodes.lift_limit(1),
-            nodes.log,
+            n1.url,
+            n1.token,
+            lambda: cluster.control.limit_disk("n1", 0),
+            lambda: cluster.control.limit_disk("n1", None),
+            n1.log.read_text,
         )
 
 
@@ -200,7 +205,7 @@ def mounted(directory: Path, ports: list[int]) -> Iterator[FillingDisk]:
 def is_serving(disk: FillingDisk) -> bool:
     try:
         return disk.ask("PUT", "").status in {200, 201}
-    except OSError:
+    except httpx.TransportError:
         return False
 
 

@@ -3,7 +3,6 @@
 A container is a set of Linux namespaces. These tests make them with `unshare`.
 """
 
-import json
 import os
 import re
 import shlex
@@ -14,17 +13,19 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+import httpx
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import NamespaceId
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs import ROOT
 from tests.documents.test_documents import code_blocks, is_ready
 from tests.store.batches import write
-from tests.system.disks.nodes import ROOT, request
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long
@@ -67,6 +68,12 @@ class Node:
 
     def open(self) -> LmdbStore:
         return LmdbStore.open(self.directory / "store")
+
+    def accepts_put(self, path: str, **body: Any) -> bool:
+        headers = {"Authorization": f"Bearer {self.token}"}
+        return (
+            httpx.put(self.url + path, headers=headers, timeout=WAIT_S, **body).status_code == 200
+        )
 
 
 def rewrite(store: LmdbStore, letters: bytes) -> None:
@@ -196,8 +203,7 @@ def test_node_starts_although_a_reader_has_the_id_of_its_first_child(node: Node)
     with reader(second_process, node.directory) as (process, line):
         assert line == "reading as 2"
         with serving_in_a_container(node):
-            url = f"{node.url}/v1/things/0"
-            wait_until(lambda: request("PUT", url, node.token, b"z").status == 200)
+            wait_until(lambda: node.accepts_put("/v1/things/0", content=b"z"))
         assert last_line(process) == "b'a' b'z'"
 
 
@@ -220,10 +226,7 @@ def test_sidecars_of_the_document_read_while_the_node_rewrites_their_keys(node: 
         for letter in "bcdef":
             entries = [{"key": key.decode(), "value": letter * 500} for key in KEYS]
             path = f"accounts/{node.account}/storage/kv/namespaces/{THINGS.hex()}/bulk"
-            url = f"{node.url}/client/v4/{path}"
-            body = json.dumps(entries).encode()
-            put = partial(request, "PUT", url, node.token, body, Content_Type="application/json")
-            wait_until(lambda: put().status == 200)  # noqa: B023
+            wait_until(partial(node.accepts_put, f"/client/v4/{path}", json=entries))
         for arguments in (
             ("scrub", "--dir", seen / "node"),
             ("backup", seen / "node", volume / "backup"),

@@ -17,8 +17,8 @@ from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
+from kvp2p.testing.ports import choose_ports
 from kvp2p.version import CLUSTER_VERSIONS, __version__
-from scripts.programs.cluster.ports import choose_ports
 from tests.store.disk_shim import shim_environment
 
 pytestmark = pytest.mark.slow

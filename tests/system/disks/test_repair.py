@@ -1,11 +1,9 @@
 """`kvp2p scrub` finds damage in the file of a running node, which repairs it from its peers."""
 
-import os
-
 import pytest
 
-from tests.node_logs import folder_for_nodes
-from tests.system.disks.nodes import Nodes, running_nodes
+from scripts.programs.cluster.node import Node
+from tests.system.disks.nodes import cluster_with_things, damage_of, get, overwrite, put
 from tests.system.disks.test_scrub_of_a_running_node import scrub
 from tests.waiting import wait_until
 
@@ -18,42 +16,30 @@ VALUES = {
 }
 
 
-def overwrite(nodes: Nodes, old: bytes, new: bytes) -> None:
-    """Change some bytes wherever the leader's file has them. Free pages may have copies."""
-    stored = nodes.data_file().read_bytes()
-    with nodes.data_file().open("r+b") as file:
-        place = stored.index(old)
-        while place >= 0:
-            os.pwrite(file.fileno(), new, place)
-            place = stored.find(old, place + 1)
-
-
-def values_at(nodes: Nodes, node: int) -> dict[str, bytes]:
-    return {key: nodes.get(key, node).body for key in VALUES}
+def values_at(node: Node) -> dict[str, bytes]:
+    return {key: get(node, key).body for key in VALUES}
 
 
 def test_leader_repairs_rows_and_a_chunk_that_scrub_has_found() -> None:
-    with (
-        folder_for_nodes() as folder,
-        running_nodes(folder, 3) as nodes,
-    ):
+    with cluster_with_things(3) as cluster:
+        n1, n2, n3 = cluster.members
         for key, value in VALUES.items():
-            assert nodes.put(key, value).status == 200
-        wait_until(lambda: values_at(nodes, 2) == values_at(nodes, 3) == VALUES)
-        overwrite(nodes, VALUES["small"], b"A")
-        overwrite(nodes, b"the end of the second chunk", b"T")
+            assert put(n1, key, value).status == 200
+        wait_until(lambda: values_at(n2) == values_at(n3) == VALUES)
+        overwrite(n1, VALUES["small"], b"A")
+        overwrite(n1, b"the end of the second chunk", b"T")
         # Only in the table of rows, the key is followed by the head of a value.
-        overwrite(nodes, b"the-disk\x01\0\0\0", b"the-desk")
+        overwrite(n1, b"the-disk\x01\0\0\0", b"the-desk")
 
-        status, document = scrub(nodes.directory / "n1")
+        status, document = scrub(n1)
 
         assert status == 1
         assert sorted(found["what"] for found in document["damage"]) == ["record", "record", "row"]
         assert document["repair"]["is_repaired"]
-        assert values_at(nodes, 1) == VALUES
-        assert nodes.get("renamed-by-the-desk").status == 404
-        assert [nodes.damage(node) for node in (1, 2, 3)] == [[], [], []]
-        assert [nodes.status(node)["repaired_rows"] for node in (1, 2, 3)] == [2, 0, 0]
-        assert "repair_started" in nodes.log()
-        assert b"\nkvp2p_node_repairs_total 1.0\n" in nodes.ask("GET", "/metrics").body
-        wait_until(lambda: not any(nodes.status(node)["diverged"] for node in (1, 2, 3)))
+        assert values_at(n1) == VALUES
+        assert get(n1, "renamed-by-the-desk").status == 404
+        assert [damage_of(node) for node in (n1, n2, n3)] == [[], [], []]
+        assert [node.status()["repaired_rows"] for node in (n1, n2, n3)] == [2, 0, 0]
+        assert "repair_started" in n1.log.read_text()
+        assert b"\nkvp2p_node_repairs_total 1.0\n" in n1.ask("GET", "/metrics").body
+        wait_until(lambda: not any(node.status()["diverged"] for node in (n1, n2, n3)))

@@ -1,39 +1,35 @@
 """`kvp2p scrub` checks the store of a running node without false alarms, and finds damage."""
 
 import json
-import os
-import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from tests.shared_cluster import SharedCluster
-from tests.system.disks.nodes import Nodes, running_nodes
+from tests.system.disks.nodes import cluster_with_things, get, overwrite, put
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-PROGRAM = "from kvp2p.cli.main import main; main()"
 KEYS = 60
 
 
-def scrub(directory: Path, *options: str) -> tuple[int, dict[str, Any]]:
-    command = [sys.executable, "-c", PROGRAM, "scrub", "--dir", str(directory), "--json", *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+def scrub(node: Node, *options: str) -> tuple[int, dict[str, Any]]:
+    done = node.command("scrub", "--dir", node.directory, "--json", *options)
     return done.returncode, json.loads(done.stdout)
 
 
 class Writer(threading.Thread):
     """Writes and deletes keys until it is stopped; `shown` maps each key to its value or None."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, node: Node) -> None:
         super().__init__()
-        self._nodes = nodes
+        self._node = node
         self._stop_it = threading.Event()
         self.shown: dict[str, bytes | None] = {}
         self.wrong: list[object] = []
@@ -44,9 +40,9 @@ class Writer(threading.Thread):
             key = f"key-{number % KEYS}" + "/long" * (90 if number % 3 else 0)
             value = None if number % 7 == 0 else b"%d " % number * 1_000
             answer = (
-                self._nodes.ask("DELETE", f"/v1/things/{key}")
+                self._node.ask("DELETE", f"/v1/things/{key}")
                 if value is None
-                else self._nodes.put(key, value)
+                else put(self._node, key, value)
             )
             if answer.status != (204 if value is None else 200):
                 self.wrong.append((key, answer))
@@ -59,22 +55,23 @@ class Writer(threading.Thread):
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[Nodes]]:
+def shared() -> Iterator[SharedCluster[Cluster]]:
     """Run one node."""
-    with closing(SharedCluster(lambda: running_nodes(tmp_path_factory.mktemp("s"), 1))) as shared:
+    with closing(SharedCluster(lambda: cluster_with_things(1))) as shared:
         yield shared
 
 
 @pytest.mark.long
-def test_scrub_reports_no_damage_while_the_node_is_written_to(shared: SharedCluster[Nodes]) -> None:
-    nodes = shared.get()
-    directory = nodes.directory / "n1"
-    writer = Writer(nodes)
+def test_scrub_reports_no_damage_while_the_node_is_written_to(
+    shared: SharedCluster[Cluster],
+) -> None:
+    node = shared.get().node("n1")
+    writer = Writer(node)
     writer.start()
     try:
         wait_until(lambda: len(writer.shown) == KEYS)
-        slow, fast = (scrub(directory, "--mib-per-second", str(rate)) for rate in (1, 0))
-        at_once = scrub(directory, "--consistent")
+        slow, fast = (scrub(node, "--mib-per-second", str(rate)) for rate in (1, 0))
+        at_once = scrub(node, "--consistent")
     finally:
         writer.stop()
     assert writer.wrong == []
@@ -84,7 +81,7 @@ def test_scrub_reports_no_damage_while_the_node_is_written_to(shared: SharedClus
     assert slow[1]["not_compared"], "no row was written during the scrub"
     assert at_once[1]["not_compared"] == []
     for key, value in writer.shown.items():
-        answer = nodes.get(key)
+        answer = get(node, key)
         assert (answer.status, answer.body if value is not None else b"") == (
             404 if value is None else 200,
             value or b"",
@@ -92,19 +89,14 @@ def test_scrub_reports_no_damage_while_the_node_is_written_to(shared: SharedClus
 
 
 @pytest.mark.long
-def test_scrub_finds_damage_in_the_file_of_a_running_node(shared: SharedCluster[Nodes]) -> None:
-    nodes = shared.use_up()
+def test_scrub_finds_damage_in_the_file_of_a_running_node(shared: SharedCluster[Cluster]) -> None:
+    node = shared.use_up().node("n1")
     value = b"a value whose bytes occur nowhere else in the file"
-    assert nodes.put("sound", b"good").status == 200
-    assert nodes.put("spoilt", value).status == 200
-    stored = nodes.data_file().read_bytes()
-    with nodes.data_file().open("r+b") as file:
-        place = stored.find(value)
-        while place >= 0:  # free pages may contain copies of the value
-            os.pwrite(file.fileno(), b"A", place)
-            place = stored.find(value, place + 1)
+    assert put(node, "sound", b"good").status == 200
+    assert put(node, "spoilt", value).status == 200
+    overwrite(node, value, b"A")
     for options in ((), ("--consistent",)):
-        status, document = scrub(nodes.directory / "n1", *options)
+        status, document = scrub(node, *options)
         assert (status, [damage["key"] for damage in document["damage"]]) == (1, ["spoilt"])
         assert "no other member to repair from" in document["repair"]["message"]
-    assert nodes.get("sound").body == b"good"
+    assert get(node, "sound").body == b"good"

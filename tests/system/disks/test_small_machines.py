@@ -17,11 +17,12 @@ from kvp2p.runtime.config import MAP_BYTES_MAX
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.node import Node
 from tests.documents.test_documents import is_ready, run_shell, shell_environment
 from tests.store.batches import IDENTITY, NAMESPACES, write
 from tests.store.test_lmdb_store import READER, line_of, start_process
-from tests.system.disks.nodes import request
+from tests.system.edges.rig import empty_cluster
 from tests.waiting import WAIT_S, wait_until
 
 GIBIBYTE = 1 << 30
@@ -29,15 +30,15 @@ SPACE = NAMESPACES[0]
 
 
 @contextmanager
-def serving(limit: str, directory: Path, port: int) -> Iterator[None]:
-    script = f"{limit}; exec kvp2p serve --dir {directory}"
-    with subprocess.Popen(["bash", "-c", script], env=shell_environment()) as node:
+def serving(limit: str, node: Node) -> Iterator[None]:
+    script = f"{limit}; exec kvp2p serve --dir {node.directory}"
+    with subprocess.Popen(["bash", "-c", script], env=shell_environment()) as process:
         try:
-            wait_until(lambda: node.poll() is not None or is_ready(f"http://127.0.0.1:{port}"))
+            wait_until(lambda: process.poll() is not None or is_ready(node.url))
             yield
         finally:
-            node.terminate()
-    assert node.returncode == 0
+            process.terminate()
+    assert process.returncode == 0
 
 
 @pytest.mark.exhaustive
@@ -49,14 +50,14 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
         return run_shell(f"{limit}\n{commands}", short_tmp_path, shell_environment())
 
     created = run(f"kvp2p init --dir n1 --data-port {port} --mesh-port {mesh_port} --json")
-    url = f"http://127.0.0.1:{port}"
-    token = json.loads(created)["admin_token"]
+    with empty_cluster(short_tmp_path, json.loads(created)["admin_token"]) as cluster:
+        node = cluster.adopt("n1")  # only for requests
     large = bytes(25 << 20)
-    with serving(limit, short_tmp_path / "n1", port):
-        wait_until(lambda: request("PUT", f"{url}/v1/things", token).status in {200, 201})
-        assert request("PUT", f"{url}/v1/things/a", token, b"small").status == 200
-        assert request("PUT", f"{url}/v1/things/large", token, large).status == 200
-        status = request("GET", f"{url}/admin/v1/status", token).document
+    with serving(limit, node):
+        wait_until(lambda: node.ask("PUT", "/v1/things").status in {200, 201})
+        assert node.ask("PUT", "/v1/things/a", b"small").status == 200
+        assert node.ask("PUT", "/v1/things/large", large).status == 200
+        status = node.ask("GET", "/admin/v1/status").document
         assert status["store_bytes"] + status["disk_free_bytes"] <= GIBIBYTE
         printed = run(
             """python -c 'import kvp2p; print(kvp2p.Replica("n1").get("things", "a"))'
@@ -68,9 +69,9 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
         assert printed.count("small") == 2
         assert "is running; nothing was changed" in run("! kvp2p compact --dir n1 2>&1")
     assert "Compacted n1 from" in run("kvp2p compact --dir n1 --drop-history --yes 2>&1")
-    with serving(limit, short_tmp_path / "n1", port):
-        wait_until(lambda: request("PUT", f"{url}/v1/things/a", token, b"new").status == 200)
-        assert request("GET", f"{url}/v1/things/large", token).body == large
+    with serving(limit, node):
+        wait_until(lambda: node.ask("PUT", "/v1/things/a", b"new").status == 200)
+        assert node.ask("GET", "/v1/things/large").body == large
 
 
 @pytest.mark.long

@@ -1,6 +1,5 @@
 """Edges as caches, with real processes and a bucket in a directory."""
 
-import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -19,9 +18,11 @@ from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
-from scripts.programs.cluster.ports import choose_ports
-from tests.system.disks.nodes import ROOT
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from kvp2p.testing.ports import choose_ports
+from scripts.programs import ROOT
+from scripts.programs.cluster.node import Node
+from tests.system.disks.nodes import new_key
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.slow
@@ -32,28 +33,28 @@ class Site(NamedTuple):
     """`menu` is in the bucket. `menu-local` is not, and only `first` has it in its store."""
 
     cluster: EdgeCluster
-    first: Served
-    second: Served
+    first: Node
+    second: Node
     bucket: Path
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     bucket = tmp_path_factory.mktemp("bucket")
-    with edge_cluster(tmp_path_factory.mktemp("caches")) as cluster:
+    with edge_cluster() as cluster:
         cluster.admin.admin("PUT", "/bucket", {"url": bucket.as_uri()})
         cluster.admin.admin("PUT", f"/namespaces/{cluster.menu}/storage", {"storage": "bucket"})
         cluster.admin.create_namespace("menu-local")
         settings: dict[str, object] = {"host": "127.0.0.1", "store.cache_bytes_max": CACHE_BYTES}
-        first = cluster.add_edge("e1", settings, site="shop", is_writable=True)
+        first = cluster.join_edge("e1", settings, site="shop", is_writable=True)
         wait_until(lambda: cluster.admin.admin("GET", "/edges")["edges"][0]["url"])
         settings["store.cached_namespaces"] = ["*-local"]
-        second = cluster.add_edge("e2", settings, site="shop")
+        second = cluster.join_edge("e2", settings, site="shop")
         wait_until(lambda: second.status()["neighbours"] == ["e1"])
         yield Site(cluster, first, second, bucket)
 
 
-def put(site: Site, path: str, size: int, through: Served | None = None) -> bytes:
+def put(site: Site, path: str, size: int, through: Node | None = None) -> bytes:
     """Write a value, and wait until both edges show its row."""
     value = Random(f"{path} {size}").randbytes(size)
     version = ask(through or site.cluster.member, "PUT", path, value).headers["KV-Version"]
@@ -62,21 +63,16 @@ def put(site: Site, path: str, size: int, through: Served | None = None) -> byte
     return value
 
 
-def ask(node: Served, method: str, path: str, body: bytes | None = None) -> httpx.Response:
+def ask(node: Node, method: str, path: str, body: bytes | None = None) -> httpx.Response:
     url = f"{node.url}/v1/{path}"
     headers = {"Authorization": f"Bearer {node.token}"}
     return httpx.request(method, url, content=body, headers=headers, timeout=WAIT_S, verify=False)  # noqa: S501  no TLS
 
 
-def get(node: Served, path: str) -> tuple[bytes, str | None]:
+def get(node: Node, path: str) -> tuple[bytes, str | None]:
     answer = ask(node, "GET", path)
     assert answer.status_code == 200, answer.text
     return answer.content, answer.headers.get("CF-Cache-Status")
-
-
-def metric(node: Served, name: str) -> float:
-    lines = node.ask("GET", "/metrics").body.decode().splitlines()
-    return next(float(line.split()[-1]) for line in lines if line.startswith(f"kvp2p_{name} "))
 
 
 def test_value_that_an_edge_writes_is_an_object_and_misses_once(site: Site) -> None:
@@ -85,7 +81,7 @@ def test_value_that_an_edge_writes_is_an_object_and_misses_once(site: Site) -> N
     assert len(set(site.bucket.rglob("objects/*/*")) - objects) == 1
     assert get(site.second, "menu/written") == (value, "MISS")
     assert get(site.second, "menu/written") == (value, "HIT")
-    assert metric(site.second, "cache_bytes") >= 600_000
+    assert site.second.metric("kvp2p_cache_bytes") >= 600_000
 
 
 @pytest.mark.long
@@ -93,16 +89,16 @@ def test_value_larger_than_the_cache_reaches_a_replica(site: Site) -> None:
     value = put(site, "menu/huge", 2 * CACHE_BYTES)
     with Replica(site.second.directory) as replica:
         assert replica.get("menu", "huge") == value
-    assert metric(site.second, "cache_bytes") <= CACHE_BYTES
+    assert site.second.metric("kvp2p_cache_bytes") <= CACHE_BYTES
 
 
 @pytest.mark.long
 def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
     put(site, "menu/changed", 20_000)
     get(site.second, "menu/changed")
-    fetched = metric(site.second, "cache_fetched_bytes_total")
+    fetched = site.second.metric("kvp2p_cache_fetched_bytes_total")
     value = put(site, "menu/changed", 30_000)
-    wait_until(lambda: metric(site.second, "cache_fetched_bytes_total") == fetched + 30_000)
+    wait_until(lambda: site.second.metric("kvp2p_cache_fetched_bytes_total") == fetched + 30_000)
     assert get(site.second, "menu/changed") == (value, "HIT")
 
 
@@ -119,8 +115,8 @@ def test_export_from_the_backup_of_an_edge_refuses_a_cached_value(
     assert b"Use the backup of a member" in done.stderr
 
 
-def set_cached(edge: Served, old: str, new: str) -> None:
-    edge.stop()
+def set_cached(edge: Node, old: str, new: str) -> None:
+    assert edge.stop() == 0
     settings = edge.directory / CONFIG_FILE
     settings.write_text(settings.read_text().replace(old, new))
     edge.start()
@@ -147,9 +143,9 @@ def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(s
     value = put(site, "menu/read", 100_000)
     put(site, "menu/unread", 100_000)
     get(site.first, "menu/read")
-    site.cluster.member.stop()
+    assert site.cluster.member.stop() == 0
     try:
-        site.first.stop()
+        assert site.first.stop() == 0
         site.first.start()
         assert get(site.first, "menu/read") == (value, "HIT")
         wait_until(lambda: site.second.ask("GET", "/v1/menu/read").body == value)
@@ -165,11 +161,9 @@ def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(s
 def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> None:
     """The thief knows the row of the value, and derives the key as a plain edge does."""
     value = Random(1).randbytes(CHUNK_BYTES + 1)
-    key_file = tmp_path / "master.key"
-    key_file.touch(mode=0o600)
-    key_file.write_text(secrets.token_hex(32))
+    key_file = new_key(tmp_path / "master.key")
 
-    def stolen(edge: Served) -> list[bytes | None]:
+    def stolen(edge: Node) -> list[bytes | None]:
         with LmdbStore.open(edge.directory / "store", readonly=True) as store, store.read() as txn:
             row = txn.row(NamespaceId(bytes.fromhex(cluster.menu)), b"picture")
         assert row is not None
@@ -177,17 +171,16 @@ def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> 
         files = (edge.directory / "cache").iterdir()
         return [cipher.decrypt(0, file.read_bytes()[: CHUNK_BYTES + 16]) for file in files]
 
-    with edge_cluster(tmp_path) as cluster:
+    with edge_cluster() as cluster:
         cluster.admin.put("menu", "picture", value)
-        edge = cluster.add_edge("till", {"store.cached_namespaces": ["menu"]})
+        edge = cluster.join_edge("till", {"store.cached_namespaces": ["menu"]})
         assert get(edge, "menu/picture") == (value, "MISS")
         wait_until(lambda: stolen(edge) == [value[:CHUNK_BYTES]])
-        edge.stop()
+        assert edge.stop() == 0
         encrypt = ("encrypt", "--dir", str(edge.directory), "--master-key", f"file:{key_file}")
         assert edge.command(*encrypt).returncode == 0
         assert stolen(edge) == []
         edge.start()
-        edge.wait_until_ready()
         assert get(edge, "menu/picture") == (value, "MISS")
         wait_until(lambda: get(edge, "menu/picture") == (value, "HIT"))
         assert stolen(edge) == [None]
@@ -201,7 +194,7 @@ def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> 
             assert replica.get("menu", "picture") == value
         wait_until(lambda: get(edge, "menu/picture") == (value, "HIT"))
         assert stolen(edge) == [None]
-        edge.stop()
+        assert edge.stop() == 0
         with Replica(edge.directory) as replica:
             assert replica.get("menu", "picture") == value
 

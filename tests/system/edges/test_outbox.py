@@ -16,20 +16,23 @@ from kvp2p.core.data.row import is_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX
 from kvp2p.store.reads.replica import Replica
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from scripts.programs.cluster.node import Node
+from tests.system.cluster.rig import kvp2p_at
+from tests.system.disks.nodes import new_key
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
-ASYNC = {"Prefer": "respond-async"}
+ASYNC: dict[str, Any] = {"Prefer": "respond-async"}
 RIGHTS = {"read": ["secrets"], "queue": ["menu*", "sales"], "write_only": ["sales"]}
 LIMIT = 500_000
 
 
 class QueuingShop(NamedTuple):
     cluster: EdgeCluster
-    till: Served
+    till: Node
 
-    def queue(self, method: str, path: str, body: object = None, **headers: str) -> str:
+    def queue(self, method: str, path: str, body: object = None, **headers: Any) -> str:
         """Queue a write, and return the address of its state."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         answer = self.till.ask(method, path, data, **ASYNC, **headers)
@@ -48,27 +51,27 @@ class QueuingShop(NamedTuple):
         return self.cluster.member.ask("GET", f"/v1/{path}").body
 
     def with_token(self, *permissions: str, **fields: object) -> "QueuingShop":
-        till = Served(self.till.directory, self.cluster.new_token(*permissions, **fields))
+        till = self.till.with_token(self.cluster.new_token(*permissions, **fields))
         wait_until(lambda: till.ask("GET", "/outbox").status != 401)
         return QueuingShop(self.cluster, till)
 
 
 @pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueuingShop]:
+def shop() -> Iterator[QueuingShop]:
     audit = {"audit.keys": "writes"}
-    with edge_cluster(tmp_path_factory.mktemp("outbox"), audit) as cluster:
+    with edge_cluster(audit) as cluster:
         cluster.admin.create_namespace("sales")
         cluster.admin.admin("PUT", "/sites/till", RIGHTS)
         settings = {"store.outbox_bytes_max": LIMIT, **audit}
-        yield QueuingShop(cluster, cluster.add_edge("till", settings))
+        yield QueuingShop(cluster, cluster.join_edge("till", settings))
 
 
-def logged(node: Served, key: str = "audited-") -> list[Any]:
+def logged(node: Node, key: str = "audited-") -> list[Any]:
     lines = (node.directory / "audit.log").read_text().splitlines()
     return [json.loads(line) for line in lines if f'"key":"{key}' in line]
 
 
-def code_of(node: Served, method: str, path: str, body: bytes | None = None, **more: str) -> str:
+def code_of(node: Node, method: str, path: str, body: bytes | None = None, **more: Any) -> str:
     return node.ask(method, path, body, **ASYNC, **more).code
 
 
@@ -76,10 +79,10 @@ def test_offline_writes_survive_a_kill_and_count_once_after_a_copy_is_put_back(
     shop: QueuingShop, tmp_path: Path
 ) -> None:
     till, member = shop.till, shop.cluster.member
-    member.stop()
+    assert member.stop() == 0
     first = shop.increment("sold")
     os.kill(till.pids()["node"], signal.SIGKILL)
-    till.stop()
+    assert till.stop() == 0
     shutil.copytree(till.directory / "store", tmp_path / "store")
     till.start()
     second = shop.increment("sold")
@@ -92,7 +95,7 @@ def test_offline_writes_survive_a_kill_and_count_once_after_a_copy_is_put_back(
     member.start()
     shown = {"KV-Min-Version": shop.settled(second)["min_version"]}
     assert till.ask("GET", "/v1/menu/sold", **shown).body == b"2"
-    till.stop()
+    assert till.stop() == 0
     shutil.copytree(tmp_path / "store", till.directory / "store", dirs_exist_ok=True)
     till.start()
     assert (
@@ -203,12 +206,12 @@ def test_refusal_names_a_version_only_to_a_token_that_may_read(shop: QueuingShop
     member = shop.cluster.member
     version = member.ask("PUT", "/v1/menu/taken", b"1").document["version"]
     operations = json.dumps([{"op": "put", "key": "taken", "value": "", "if_exists": False}])
-    absent = {"If-None-Match": "*"}
+    absent: dict[str, Any] = {"If-None-Match": "*"}
     for rights in (["write"], ["read", "write"]):
         caller = shop.with_token(*rights)
         told = [caller.settled(caller.queue("PUT", "/v1/menu/taken", b"", **absent))["message"]]
         told.append(caller.till.ask("GET", "/outbox?state=rejected").body.decode())
-        for node in (Served(member.directory, caller.till.token), caller.till):
+        for node in (member.with_token(caller.till.token), caller.till):
             for method, path, body in (
                 ("PUT", "/taken", b""),
                 ("PUT", "/taken", bytes(2 * ATOMIC_BYTES_MAX)),
@@ -228,10 +231,10 @@ def test_revoked_token_loses_no_write_and_the_audit_log_has_it_as_a_claim(
     shop: QueuingShop,
 ) -> None:
     member, seller = shop.cluster.member, shop.with_token("write")
-    member.stop()
+    assert member.stop() == 0
     sales = [seller.queue("PUT", f"/v1/sales/audited-{number}", b"1") for number in range(2)]
     token_id = shop.till.ask("GET", sales[0]).document["token_id"]
-    shop.till.stop()
+    assert shop.till.stop() == 0
     member.start()
     wait_until(lambda: member.ask("DELETE", f"/admin/v1/tokens/{token_id}").status == 204)
     shop.till.start()
@@ -252,12 +255,12 @@ def test_retry_after_a_swap_goes_to_the_namespace_that_has_the_title_now(shop: Q
     admin, member = shop.cluster.admin, shop.cluster.member
     old = admin.create_namespace("menu-day").id
     wait_until(lambda: shop.till.ask("GET", "/v1/menu-day").status == 200)
-    member.stop()
+    assert member.stop() == 0
     address = shop.queue("PUT", "/v1/menu-day/soup", b"4")
-    shop.till.stop()
+    assert shop.till.stop() == 0
     member.start()
     wait_until(lambda: member.ask("GET", "/readyz?for=writes").status == 200)
-    path = f"/client/v4/accounts/{shop.cluster.account}/storage/kv/namespaces/{old}"
+    path = f"/client/v4/accounts/{shop.cluster.state.account_id}/storage/kv/namespaces/{old}"
     renamed = member.ask("PUT", path, b'{"title":"menu-old"}', Content_Type="application/json")
     assert renamed.status == 200
     admin.create_namespace("menu-day")
@@ -275,18 +278,17 @@ def test_undone_write_is_not_applied_again_from_a_copy_that_is_put_back(
 ) -> None:
     till, member = shop.till, shop.cluster.member
     before = str(shop.cluster.admin.put("menu", "undone", b"10"))
-    member.stop()
+    assert member.stop() == 0
     undone = shop.increment("undone")
-    till.stop()
+    assert till.stop() == 0
     shutil.copytree(till.directory / "store", tmp_path / "store")
     member.start()
     till.start()
     shop.settled(undone)
     assert shop.value("menu/undone") == b"11"
-    till.stop()
+    assert till.stop() == 0
 
-    done = member.command("undo", "menu", "--prefix", "undone", "--to", before, "--yes")
-    assert done.returncode == 0, done.stderr
+    kvp2p_at(member, "undo", "menu", "--prefix", "undone", "--to", before, "--yes")
     shutil.copytree(tmp_path / "store", till.directory / "store", dirs_exist_ok=True)
     till.start()
     shop.settled(shop.queue("POST", "/v1/menu", [{"op": "increment", "key": "undone", "by": 5}]))
@@ -301,10 +303,10 @@ def test_cluster_drops_the_sessions_of_a_removed_edge(shop: QueuingShop) -> None
             row = txn.row(SYSTEM_NAMESPACE, sessions_key("kiosk"))
             return row is not None and is_value(row)
 
-    kiosk = shop.cluster.add_edge("kiosk", site="till")
+    kiosk = shop.cluster.join_edge("kiosk", site="till")
     assert kiosk.ask("PUT", "/v1/menu/kiosk", b"open", **ASYNC).status == 202
     wait_until(has_sessions)
-    kiosk.stop()
+    assert kiosk.stop() == 0
     shop.cluster.admin.admin("DELETE", "/edges/kiosk")
     assert not has_sessions()
 
@@ -330,10 +332,8 @@ def test_encryption_covers_earlier_and_later_queued_writes(
     shop: QueuingShop, tmp_path: Path
 ) -> None:
     till, earlier, later = shop.till, b"the card of a customer", b"the card of the next one"
-    file, key = till.directory / "store/data.mdb", tmp_path / "key"
-    key.touch(0o600)
-    key.write_text("5e" * 32)
-    shop.cluster.member.stop()
+    file, key = till.data_file, new_key(tmp_path / "key")
+    assert shop.cluster.member.stop() == 0
     shop.queue("PUT", "/v1/sales/earlier", earlier)
     assert earlier in file.read_bytes()
     command = "encrypt", "--dir", str(till.directory), "--master-key", f"file:{key}"
@@ -341,7 +341,7 @@ def test_encryption_covers_earlier_and_later_queued_writes(
     assert (done.returncode, "Restart the node" in done.stderr) == (9, True), done.stderr
     address = shop.queue("PUT", "/v1/sales/later", later)
     assert later not in file.read_bytes()
-    till.stop()  # its memory has the earlier value, and LMDB may write that to the file
+    assert till.stop() == 0  # its memory has the earlier value, and LMDB may write that to the file
     assert till.command(*command).returncode == 0
     till.start()
     assert earlier not in file.read_bytes()

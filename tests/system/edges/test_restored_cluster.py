@@ -9,66 +9,65 @@ import pytest
 from kvp2p import Client
 from kvp2p.core.errors import ConfigError
 from kvp2p.server.offline.data_directory import create_member
-from scripts.programs.cluster.ports import choose_ports
-from tests.system.edges.rig import Served, edge_cluster
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.node import Node
+from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
-def member_names(node: Served) -> list[str]:
+def member_names(node: Node) -> list[str]:
     return sorted(member["name"] for member in node.status()["members"])
 
 
-def has_restored_data(edge: Served) -> bool:
+def has_restored_data(edge: Node) -> bool:
     return edge.ask("GET", "/v1/menu/soup").body == b"restored"
 
 
 @pytest.mark.exhaustive
 def test_restored_node_at_the_address_of_a_lost_member_stays_apart(tmp_path: Path) -> None:
-    with edge_cluster(tmp_path) as cluster:
+    with edge_cluster() as cluster:
         original = cluster.member
-        lost = cluster.add_member("n2", cluster.member)
+        lost = cluster.join_member("n2", cluster.member)
         cluster.admin.put("menu", "soup", "old")
         with lost.client() as lost_admin:  # the token names the address of this member
             join_token = lost_admin.admin("POST", "/join-tokens", {})["join_token"]
         epoch = cluster.admin.edges().epoch
-        restored = cluster.restore("r1", lost.config.mesh_port)
-        lost.stop()
+        restored = cluster.restore_copy("r1", lost.record.mesh_port)
+        assert lost.stop() == 0
         restored.start()
-        restored.wait_until_ready()
-        wait_until(lambda: "not_admitted" in original.log())
+        wait_until(lambda: "not_admitted" in original.log.read_text())
         with pytest.raises(ConfigError, match="Create a new token on a member"):
             create_member(tmp_path / "late", "late", join_token)
 
         old_ca = str(original.directory / "ca.pem")
         https = restored.url.replace("http:", "https:")
-        with Client(https, cluster.token, ca_file=old_ca) as client:
+        with Client(https, cluster.limited_token, ca_file=old_ca) as client:
             client.put("menu", "soup", "restored")
-        new = cluster.add_member("n2", restored)
+        new = cluster.join_member("n2", restored)
         assert new.ask("GET", "/v1/menu/soup").body == b"restored"
         assert member_names(restored) == ["n2", "r1"]
 
         cluster.admin.put("menu", "bread", "new")
         assert original.ask("GET", "/v1/menu/soup").body == b"old"
         assert (member_names(original), cluster.admin.edges().epoch) == (["n1", "n2"], epoch)
-        assert "other_epoch" not in original.log() + restored.log()
+        assert "other_epoch" not in original.log.read_text() + restored.log.read_text()
         assert restored.ask("GET", "/v1/menu/bread").status == 404
 
 
-def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Path) -> None:
-    with edge_cluster(tmp_path) as cluster:
+def test_edges_follow_a_restored_cluster_only_after_their_adoption() -> None:
+    with edge_cluster() as cluster:
         (port,) = choose_ports(1)
         cluster.admin.put("menu", "soup", "old")
-        relay = cluster.add_edge("relay", {"join": [f"wss://127.0.0.1:{port}"]}, site="shop")
-        till = cluster.add_edge("till", site="shop")  # it will need a tunnel through the relay
-        restored = cluster.restore("r1", port)
+        relay = cluster.join_edge("relay", {"join": [f"wss://127.0.0.1:{port}"]}, site="shop")
+        till = cluster.join_edge("till", site="shop")  # it will need a tunnel through the relay
+        restored = cluster.restore_copy("r1", port)
         lost = cluster.admin.put("menu", "later", "only the edges will have this")
         restored.start()
-        restored.wait_until_ready()
         with till.client() as reader, restored.client() as admin:
             admin.put("menu", "soup", "restored")
-            new = cluster.add_edge("new", admin=admin)
+            new = cluster.join_edge("new", admin=admin)
             assert new.ask("GET", "/v1/menu/soup").body == b"restored"
             assert "Waiting for adoption: 2 edges" in restored.command("status").stderr
             assert "use --yes" in restored.command("edge", "adopt").stderr
@@ -76,7 +75,7 @@ def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Pat
             watch = reader.watch("menu")
             assert [event.key for event in islice(watch, 3)] == ["later", "soup", ""]
 
-            cluster.member.stop()
+            assert cluster.member.stop() == 0
             wait_until(lambda: "`kvp2p edge adopt`" in str(relay.status()))
             for edge in (relay, till):
                 assert edge.ask("GET", "/readyz").status == 200
@@ -90,4 +89,4 @@ def test_edges_follow_a_restored_cluster_only_after_their_adoption(tmp_path: Pat
                 assert node.ask("GET", "/v1/menu/soup", KV_Min_Version=lost).code == "version_lost"
             changes = [(event.event, event.key) for event in islice(watch, 3)]
             assert changes == [("reset", ""), ("put", "soup"), ("ready", "")]
-        assert "`kvp2p edge adopt`" in relay.log()
+        assert "`kvp2p edge adopt`" in relay.log.read_text()

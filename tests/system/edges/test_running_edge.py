@@ -15,48 +15,53 @@ from kvp2p.client import BatchIncomplete, KeyDelete, KeyPut, RequestError, Reque
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.http.api.metrics import METRIC_HELP
+from kvp2p.runtime.config import CONFIG_FILE, load_config
 from kvp2p.store.lmdb_store import LmdbStore
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.node import Node
 from tests.http.api.metric_rules import described_metrics, faults
 from tests.store.whole_check import check_store
-from tests.system.disks.nodes import request
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("edges")) as running:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as running:
         running.admin.put("secrets", "the-secret-key", "the secret value")
         running.admin.put("menu", "early", "before the edge")
         yield running
 
 
 @pytest.fixture(scope="module")
-def edge(cluster: EdgeCluster) -> Served:
+def edge(cluster: EdgeCluster) -> Node:
     """A writable edge, with a port that needs no token."""
     settings = {"bind_namespaces": [f"{choose_ports(1)[0]}=menu"]}
-    return cluster.add_edge("till-1", settings, is_writable=True, site="berlin")
+    return cluster.join_edge("till-1", settings, is_writable=True, site="berlin")
 
 
 @pytest.fixture(scope="module")
-def neighbour(cluster: EdgeCluster, edge: Served) -> Served:
-    return cluster.add_edge("till-2", site="berlin")
+def neighbour(cluster: EdgeCluster, edge: Node) -> Node:
+    return cluster.join_edge("till-2", site="berlin")
 
 
 @pytest.fixture(scope="module")
-def reader(cluster: EdgeCluster) -> Served:
+def reader(cluster: EdgeCluster) -> Node:
     """An edge of a site that may not write."""
-    return cluster.add_edge("kiosk")
+    return cluster.join_edge("kiosk")
 
 
 def rest(cluster: EdgeCluster, namespace: str) -> str:
-    return f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{namespace}".rstrip("/")
+    return (
+        f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{namespace}".rstrip(
+            "/"
+        )
+    )
 
 
-def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served) -> None:
+def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Node) -> None:
     cluster.admin.put("menu", "tea", "2.00")
     version = cluster.admin.put("menu", "tea", "2.50", metadata={"unit": "EUR"})
     assert edge.ask("GET", "/v1/menu/tea", KV_Min_Version=version).body == b"2.50"
@@ -75,7 +80,7 @@ def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served)
         namespace["title"] for namespace in edge.ask("GET", rest(cluster, "")).document["result"]
     ] == ["menu"]
     accounts = edge.ask("GET", "/client/v4/accounts").document["result"]
-    assert [account["id"] for account in accounts] == [cluster.account]
+    assert [account["id"] for account in accounts] == [cluster.state.account_id]
     with Replica(edge.directory) as replica:
         tea = replica.find("menu", "tea")
         assert tea is not None
@@ -83,7 +88,7 @@ def test_edge_answers_reads_on_all_protocols(cluster: EdgeCluster, edge: Served)
 
 
 def test_edge_waits_for_a_version_of_another_namespace_and_for_the_leader(
-    cluster: EdgeCluster, neighbour: Served
+    cluster: EdgeCluster, neighbour: Node
 ) -> None:
     version = cluster.admin.put("secrets", "other", "x")
     assert neighbour.ask("GET", "/v1/menu/early", KV_Min_Version=version).status == 200
@@ -92,7 +97,7 @@ def test_edge_waits_for_a_version_of_another_namespace_and_for_the_leader(
 
 
 def test_namespace_that_the_edge_does_not_hold_is_never_a_missing_key(
-    cluster: EdgeCluster, edge: Served
+    cluster: EdgeCluster, edge: Node
 ) -> None:
     secrets = rest(cluster, cluster.secrets)
     for answer in (
@@ -111,17 +116,17 @@ def test_namespace_that_the_edge_does_not_hold_is_never_a_missing_key(
     with Replica(edge.directory) as replica, pytest.raises(RequestError) as raised:
         replica.get("secrets", "the-secret-key")
     assert failed.value.code == raised.value.code == "namespace_not_held"
-    unknown = request("GET", f"{edge.url}/v1/menu/early", "kv_unknown")
+    unknown = edge.with_token("kv_unknown").ask("GET", "/v1/menu/early")
     assert (unknown.status, b"only the tokens for its own" in unknown.body) == (401, True)
 
 
 @pytest.mark.long
 def test_client_asks_the_next_node_for_what_an_edge_cannot_do(
-    cluster: EdgeCluster, reader: Served
+    cluster: EdgeCluster, reader: Node
 ) -> None:
     assert reader.ask("PUT", "/v1/menu/refused", b"x").code == "member_required"
     assert reader.ask("GET", "/readyz?for=writes").status == 503
-    with Client([reader.url, cluster.member.url], cluster.token) as client:
+    with Client([reader.url, cluster.member.url], cluster.limited_token) as client:
         assert client.get("secrets", "the-secret-key") == b"the secret value"
         assert next(client.watch("secrets", "the-")).key == "the-secret-key"
         client.put("menu", "through the member", "x")
@@ -130,7 +135,7 @@ def test_client_asks_the_next_node_for_what_an_edge_cannot_do(
 
 
 def test_watch_continues_at_an_edge_from_the_position_of_a_member_and_back(
-    cluster: EdgeCluster, edge: Served
+    cluster: EdgeCluster, edge: Node
 ) -> None:
     admin = cluster.admin
     admin.put("secrets", "other", "the log of the edge lacks this position")
@@ -146,7 +151,7 @@ def test_watch_continues_at_an_edge_from_the_position_of_a_member_and_back(
 
 
 def test_writes_through_an_edge_are_visible_there_at_once(
-    cluster: EdgeCluster, edge: Served, neighbour: Served
+    cluster: EdgeCluster, edge: Node, neighbour: Node
 ) -> None:
     large = random.Random(1).randbytes(700_000)
     menu = rest(cluster, cluster.menu)
@@ -169,11 +174,11 @@ def test_writes_through_an_edge_are_visible_there_at_once(
 
 @pytest.mark.long
 def test_batch_through_an_edge_has_the_outcome_of_each_key(
-    cluster: EdgeCluster, edge: Served, reader: Served
+    cluster: EdgeCluster, edge: Node, reader: Node
 ) -> None:
     keys = ["early", *(f"batch/{number:04}" for number in range(1_500))]
     # The first edge is not writable.
-    with Client([reader.url, edge.url], cluster.token) as client:
+    with Client([reader.url, edge.url], cluster.limited_token) as client:
         with pytest.raises(BatchIncomplete) as raised:
             client.put_many("menu", [KeyPut(key, "b", if_exists=False) for key in keys])
         listed = {key.name: key.version for key in client.list("menu", "batch/")}
@@ -182,21 +187,20 @@ def test_batch_through_an_edge_has_the_outcome_of_each_key(
         assert (list(client.list("menu", "batch/")), client.url) == ([], reader.url)
 
 
-def test_write_needs_a_token_that_may_write(cluster: EdgeCluster, edge: Served) -> None:
-    url = f"http://127.0.0.1:{edge.config.namespace_ports[0].port}/early"
+def test_write_needs_a_token_that_may_write(cluster: EdgeCluster, edge: Node) -> None:
+    (public,) = load_config(edge.directory / CONFIG_FILE).namespace_ports
+    url = f"http://127.0.0.1:{public.port}/early"
     assert httpx.get(url).content == b"before the edge"
     assert httpx.put(url, content=b"x").status_code == 401
     may_read = cluster.new_token("read")
-    wait_until(lambda: request("GET", f"{edge.url}/v1/menu/early", may_read).status == 200)
-    assert request("PUT", f"{edge.url}/v1/menu/early", may_read, b"x").code == "forbidden"
+    wait_until(lambda: edge.with_token(may_read).ask("GET", "/v1/menu/early").status == 200)
+    assert edge.with_token(may_read).ask("PUT", "/v1/menu/early", b"x").code == "forbidden"
     cluster.admin.admin("DELETE", f"/tokens/{hash_token(may_read).hex()[:16]}")
-    wait_until(lambda: request("GET", f"{edge.url}/v1/menu/early", may_read).status == 401)
+    wait_until(lambda: edge.with_token(may_read).ask("GET", "/v1/menu/early").status == 401)
     assert cluster.admin.get("menu", "early") == b"before the edge"
 
 
-def test_administration_gets_an_error_that_names_a_member(
-    cluster: EdgeCluster, edge: Served
-) -> None:
+def test_administration_gets_an_error_that_names_a_member(cluster: EdgeCluster, edge: Node) -> None:
     for method, path in (
         ("GET", "/admin/v1/tokens"),
         ("GET", "/admin/v1/members"),
@@ -207,13 +211,13 @@ def test_administration_gets_an_error_that_names_a_member(
         ("DELETE", rest(cluster, cluster.menu)),
         ("GET", "/client/v4/user/tokens"),
     ):
-        answer = request(method, edge.url + path, cluster.member.token)
+        answer = edge.with_token(cluster.member.token).ask(method, path)
         assert (answer.status, b"a member, such as n1" in answer.body) == (421, True), path
     recovery = edge.command("token", "recover", "--dir", str(edge.directory))
     assert (recovery.returncode, "this is an edge" in recovery.stderr) == (3, True)
 
 
-def test_status_and_metrics_show_the_edge(edge: Served, neighbour: Served) -> None:
+def test_status_and_metrics_show_the_edge(edge: Node, neighbour: Node) -> None:
     wait_until(lambda: neighbour.status()["upstream"] == "till-1")
     status = edge.status()
     assert (status["role"], status["site"], status["patterns"]) == ("edge", "berlin", ["menu*"])
@@ -230,13 +234,13 @@ def test_status_and_metrics_show_the_edge(edge: Served, neighbour: Served) -> No
 
 
 def test_tokens_for_a_prefix_and_for_metrics_have_their_limits_at_an_edge(
-    cluster: EdgeCluster, edge: Served
+    cluster: EdgeCluster, edge: Node
 ) -> None:
     options = ("-p", "read", "-p", "write", "--prefix", "own/")
     limited = cluster.member.command("token", "create", "till", *options).stdout.strip()
     assert "prefix 'own/'" in cluster.member.command("token", "list").stdout
     metrics = cluster.new_token("metrics")
-    wait_until(lambda: request("GET", edge.url + "/metrics", metrics).status == 200)
+    wait_until(lambda: edge.with_token(metrics).ask("GET", "/metrics").status == 200)
     for method, path, statuses in (
         ("PUT", "/v1/menu/own/k", [200, 403]),
         ("GET", "/v1/menu?prefix=own/", [200, 403]),
@@ -245,14 +249,14 @@ def test_tokens_for_a_prefix_and_for_metrics_have_their_limits_at_an_edge(
         ("GET", "/admin/v1/status", [403, 403]),
         ("GET", "/metrics", [403, 200]),
     ):
-        found = [request(method, edge.url + path, token).status for token in (limited, metrics)]
+        found = [edge.with_token(token).ask(method, path).status for token in (limited, metrics)]
         assert found == statuses, path
     with Client(edge.url, limited) as client:
         assert next(iter(client.watch("menu", "own/"))).key == "own/k"
 
 
 def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
-    cluster: EdgeCluster, edge: Served
+    cluster: EdgeCluster, edge: Node
 ) -> None:
     foreign = cluster.new_token("read", namespaces=["secrets"])
     with edge.client() as client:
@@ -287,7 +291,7 @@ def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
         return [secret for secret in wanted if any(form in disk for form in forms_of(secret))]
 
     assert found_in(cluster.member.directory, of_the_member) == of_the_member
-    tokens = [token.encode() for token in (cluster.token, cluster.member.token)]
+    tokens = [token.encode() for token in (cluster.limited_token, cluster.member.token)]
     assert found_in(edge.directory, of_the_member + tokens) == []
 
 
@@ -296,7 +300,7 @@ def forms_of(secret: bytes) -> list[bytes]:
 
 
 def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_undelete(
-    cluster: EdgeCluster, edge: Served
+    cluster: EdgeCluster, edge: Node
 ) -> None:
     namespace = cluster.admin.create_namespace("menu-old").id
     cluster.admin.put(namespace, "tea", "2.00")
@@ -304,7 +308,7 @@ def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_und
     with Client(edge.url, own) as limited, edge.client() as client:
 
         def is_served() -> bool:
-            return request("GET", f"{edge.url}/v1/menu-old/tea", own).status == 200
+            return edge.with_token(own).ask("GET", "/v1/menu-old/tea").status == 200
 
         wait_until(is_served)
         watch = client.watch(namespace)
@@ -325,7 +329,7 @@ def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_und
     wait_until(lambda: not is_served())
 
 
-def test_watcher_at_an_edge_follows_an_undo(cluster: EdgeCluster, edge: Served) -> None:
+def test_watcher_at_an_edge_follows_an_undo(cluster: EdgeCluster, edge: Node) -> None:
     good = cluster.admin.put("menu", "undo/changed", "good")
     cluster.admin.put("menu", "undo/changed", "wrong")
     last = cluster.admin.put("menu", "undo/created", "wrong")
@@ -339,7 +343,7 @@ def test_watcher_at_an_edge_follows_an_undo(cluster: EdgeCluster, edge: Served) 
         assert client.get("menu", "undo/changed") == b"good"
 
 
-def test_edge_feeds_a_mirror_and_lists_a_deleted_key(cluster: EdgeCluster, edge: Served) -> None:
+def test_edge_feeds_a_mirror_and_lists_a_deleted_key(cluster: EdgeCluster, edge: Node) -> None:
     with edge.client() as client, client.mirror("menu", "copy/") as mirror:
         version = cluster.admin.put("menu", "copy/k", bytes(40_000))
         wait_until(lambda: mirror == {"copy/k": bytes(40_000)})

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from string import ascii_letters
@@ -13,41 +12,39 @@ import pytest
 from kvp2p import Client, Replica
 from kvp2p.client import KeyDelete, KeyPut, RequestFailed
 from kvp2p.core.errors import RequestError
-from scripts.programs.cluster.ports import choose_ports
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.node import Node
+from tests.system.cluster.rig import kvp2p_at
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("sites")) as cluster:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def till(cluster: EdgeCluster) -> Served:
+def till(cluster: EdgeCluster) -> Node:
     """An edge whose site has only a write-only namespace."""
     cluster.admin.put("secrets", "paris/1", "theirs")
     cluster.admin.set_site("berlin", write_only=["secrets"])
-    return cluster.add_edge("till", site="berlin")
+    return cluster.join_edge("till", site="berlin")
 
 
 def run_import(cluster: EdgeCluster, file: Path, *options: str) -> CompletedProcess[str]:
     return cluster.member.command("site", "import", str(file), *options)
 
 
-def test_till_writes_to_a_namespace_that_it_does_not_hold(
-    cluster: EdgeCluster, till: Served
-) -> None:
+def test_till_writes_to_a_namespace_that_it_does_not_hold(cluster: EdgeCluster, till: Node) -> None:
     token = cluster.new_token("write", namespaces=["secrets"], prefixes=["berlin/"])
     large = os.urandom(600_000)
     with Client(till.url, token) as client:
         wait_until(
-            lambda: (
-                Served(till.directory, token).ask("PUT", "/v1/secrets/berlin/0", b"").status < 300
-            )
+            lambda: till.with_token(token).ask("PUT", "/v1/secrets/berlin/0", b"").status < 300
         )
         assert client.namespace_id("secrets") == cluster.secrets
         assert not client.put(cluster.secrets, "berlin/large", large).is_visible
@@ -58,14 +55,14 @@ def test_till_writes_to_a_namespace_that_it_does_not_hold(
     assert cluster.admin.get("secrets", "berlin/large") == large
     names = [key.name for key in cluster.admin.list("secrets")]
     assert names == ["berlin/1", "berlin/2", "berlin/large", "paris/1"]
-    rest = f"/client/v4/accounts/{cluster.account}/storage/kv/namespaces/{cluster.secrets}"
+    rest = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{cluster.secrets}"
     assert till.ask("PUT", f"{rest}/values/rest", b"c").status == 200
     assert till.ask("PUT", f"{rest}/bulk", b'[{"key": "bulk", "value": "d"}]').status == 200
     assert till.ask("GET", f"{rest}/values/rest").status == 421
     assert b"theirs" not in (till.directory / "store/data.mdb").read_bytes()
 
 
-def test_no_request_reveals_a_key_of_a_write_only_namespace(till: Served) -> None:
+def test_no_request_reveals_a_key_of_a_write_only_namespace(till: Node) -> None:
     increment = json.dumps([{"op": "increment", "key": "paris/1"}]).encode()
     for key in ("paris/1", "missing"):
         reads = (f"/{key}", f"/{key}?history", f"?key={key}", "", "?watch", "?deleted")
@@ -85,7 +82,7 @@ def test_no_request_reveals_a_key_of_a_write_only_namespace(till: Served) -> Non
 
 
 def test_import_shows_and_writes_only_the_difference(
-    cluster: EdgeCluster, till: Served, tmp_path: Path
+    cluster: EdgeCluster, till: Node, tmp_path: Path
 ) -> None:
     file = tmp_path / "sites.toml"
     shops = "".join(f'[sites.s{n}]\nread = ["menu"]\nwrite = ["s{n}"]\n' for n in range(1_000))
@@ -111,7 +108,7 @@ def test_import_shows_and_writes_only_the_difference(
         "remove\ts999\t-read menu, -write s999",
     ]
     assert json.loads(run_import(cluster, file, "--prune", "--json").stdout)["changes"] == []
-    assert till.log().count("upstream_changed") == 1
+    assert till.log.read_text().count("upstream_changed") == 1
 
 
 def test_import_that_fails_says_which_sites_it_has_written(
@@ -126,27 +123,22 @@ def test_import_that_fails_says_which_sites_it_has_written(
     cluster.admin.remove_site("a")  # another test counts the sites
 
 
-def test_replaced_till_gets_the_large_values_from_its_neighbour(
-    cluster: EdgeCluster, tmp_path: Path
-) -> None:
+def test_replaced_till_gets_the_large_values_from_its_neighbour(cluster: EdgeCluster) -> None:
     large, later = os.urandom(2_000_000), os.urandom(30_000)
     cluster.admin.put("menu", "large", large)
-    old, _ = (cluster.add_edge(name, site="rome") for name in ("rome-1", "rome-2"))
+    old, _ = (cluster.join_edge(name, site="rome") for name in ("rome-1", "rome-2"))
     join_token = cluster.admin.admin("POST", "/join-tokens", {"site": "rome"})["join_token"]
     wait_until(lambda: sent_bytes(cluster.member) > len(large))  # for the first two tills
     before = sent_bytes(cluster.member)
     ports = "--data-port {} --mesh-port {}".format(*choose_ports(2)).split()
-    directory = tmp_path / "rome-1"
-    done = old.command("init", "--dir", str(directory), "--join", join_token, "--replace", *ports)
-    assert done.returncode == 0, done.stderr
-    new = Served(directory, cluster.token)
-    try:
-        new.start()
-        wait_until(lambda: new.ask("GET", "/v1/menu/large").body == large)
-        version = cluster.admin.put("menu", "later", later)
-        wait_until(lambda: new.ask("GET", "/v1/menu/later", KV_Min_Version=version).status == 200)
-    finally:
-        new.stop()
+    place = ("--dir", cluster.directory / "new", "--name", "rome-1")
+    kvp2p_at(old, "init", *place, "--join", join_token, "--replace", *ports)
+    new = cluster.adopt("new", is_edge=True).with_token(old.token)
+    new.start()
+    wait_until(lambda: new.ask("GET", "/v1/menu/large").body == large)
+    version = cluster.admin.put("menu", "later", later)
+    wait_until(lambda: new.ask("GET", "/v1/menu/later", KV_Min_Version=version).status == 200)
+    assert new.stop() == 0
     wait_until(lambda: sent_bytes(cluster.member) > before + len(later))
     assert sent_bytes(cluster.member) < before + len(large) // 10
     wait_until(lambda: b"replaced" in old.ask("GET", "/readyz").body)
@@ -156,12 +148,6 @@ def test_replaced_till_gets_the_large_values_from_its_neighbour(
     cluster.admin.remove_site("rome")  # another test counts the sites
 
 
-def sent_bytes(member: Served) -> float:
+def sent_bytes(member: Node) -> int:
     """Return what a member has sent to edges. The publisher reports it only once a second."""
-    found = re.search(
-        rb"^kvp2p_publisher_sent_bytes_total (\S+)",
-        member.ask("GET", "/metrics").body,
-        re.MULTILINE,
-    )
-    assert found
-    return float(found[1])
+    return member.metric("kvp2p_publisher_sent_bytes_total")

@@ -9,9 +9,11 @@ import pytest
 
 from kvp2p.core.data.admission import decode_authority
 from kvp2p.net.tls.authority import unseal
+from kvp2p.runtime.config import CONFIG_FILE, load_config
 from kvp2p.server.node import certificates
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
+from scripts.programs.cluster.node import Node
 from tests.net.tls.verifiers import (
     Verifier,
     credentials_in,
@@ -22,7 +24,7 @@ from tests.net.tls.verifiers import (
     python,
     showing,
 )
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -31,16 +33,16 @@ EACH_CLIENT = pytest.mark.parametrize("accepts", [own_client, python, curl, node
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("keys")) as running:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def edge(cluster: EdgeCluster) -> Served:
-    stolen = cluster.add_edge("till", {"certificate_names": ["till.example"]})
-    assert python(stolen.directory / "ca.pem", stolen.config.data_port, "till.example")
-    stolen.stop()
+def edge(cluster: EdgeCluster) -> Node:
+    stolen = cluster.join_edge("till", {"certificate_names": ["till.example"]})
+    assert python(stolen.directory / "ca.pem", stolen.data_port, "till.example")
+    assert stolen.stop() == 0
     return stolen
 
 
@@ -53,7 +55,7 @@ def stolen_keys(directory: Path) -> Iterator[tuple[str, str]]:
 
 
 @EACH_CLIENT
-def test_stolen_edge_can_pose_only_as_itself(edge: Served, accepts: Verifier) -> None:
+def test_stolen_edge_can_pose_only_as_itself(edge: Node, accepts: Verifier) -> None:
     ca_file = edge.directory / "ca.pem"
     keys = list(stolen_keys(edge.directory))
     with showing(*keys[0]) as port:
@@ -83,12 +85,12 @@ def test_stolen_member_certifies_no_foreign_name(tmp_path: Path, accepts: Verifi
 
 
 def test_edge_gets_a_new_ca_file_only_for_a_new_name_in_its_settings(
-    edge: Served, monkeypatch: pytest.MonkeyPatch
+    edge: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(edge.directory)
     monkeypatch.setattr("socket.gethostname", lambda: "another-container")
     ca_file = edge.directory / "ca.pem"
-    moved = replace(edge.config, host="10.9.9.9")
+    moved = replace(load_config(edge.directory / CONFIG_FILE), host="10.9.9.9")
     before = ca_file.read_text()
     ca_file.unlink()
     with LmdbStore.open(edge.directory / "store") as store:
@@ -104,12 +106,11 @@ def test_edge_gets_a_new_ca_file_only_for_a_new_name_in_its_settings(
 def test_status_has_the_command_that_adds_a_name(cluster: EdgeCluster, tmp_path: Path) -> None:
     member = cluster.member
     settings, ca_file = member.directory / "kvp2p.toml", member.directory / "ca.pem"
-    port = member.config.data_port
+    port = member.data_port
     old = Path(shutil.copy(ca_file, tmp_path))
-    member.stop()
+    assert member.stop() == 0
     settings.write_text('certificate_names = ["kv.example", "10.1.1.1"]\n' + settings.read_text())
     member.start()
-    member.wait_until_ready()
     wait_until(lambda: python(old, port, "10.1.1.1"))
     assert not python(old, port, "kv.example")
     (problem,) = member.status()["problems"]

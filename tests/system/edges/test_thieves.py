@@ -16,9 +16,12 @@ from kvp2p import Client, Replica
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.server.offline.data_directory import create_edge, create_member
-from scripts.programs.cluster.ports import choose_ports
-from tests.system.disks.nodes import ROOT, request
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from kvp2p.testing.ports import choose_ports
+from scripts.programs import ROOT
+from scripts.programs.cluster.node import Node
+from tests.system.cluster.rig import kvp2p_at
+from tests.system.disks.nodes import new_key
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -28,8 +31,8 @@ ASKS_FIRST = ("member remove", "edge remove", "site remove", "archive stop")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("thieves")) as cluster:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as cluster:
         cluster.admin.set_site("shop", read=["menu*"])
         yield cluster
 
@@ -43,8 +46,7 @@ def no_access_is_left(cluster: EdgeCluster) -> Iterator[None]:
 
 def run(cluster: EdgeCluster, command: str) -> str:
     consent = ["--yes"] if command.startswith(ASKS_FIRST) else []
-    done = cluster.member.command(*shlex.split(command), *consent)
-    assert done.returncode == 0, done.stderr
+    done = kvp2p_at(cluster.member, *shlex.split(command), *consent)
     return done.stdout + done.stderr
 
 
@@ -64,25 +66,25 @@ def id_of(token: str) -> str:
 
 
 def is_refused(cluster: EdgeCluster, token: str) -> bool:
-    return request("GET", cluster.member.url + "/v1/menu", token).status == 401
+    return cluster.member.with_token(token).ask("GET", "/v1/menu").status == 401
 
 
-def assert_cut_off(cluster: EdgeCluster, *stolen: Served) -> None:
+def assert_cut_off(cluster: EdgeCluster, *stolen: Node) -> None:
     key = secrets.token_hex(8)
     cluster.admin.put("menu", key, "later")
     for node in stolen:
         wait_until(lambda: b"removed" in node.ask("GET", "/readyz").body)  # noqa: B023
-        node.stop()
+        assert node.stop() == 0
         with Replica(node.directory) as replica:
             assert replica.get("menu", key) is None
 
 
-def assert_not_trusted(cluster: EdgeCluster, impostor: Served) -> None:
+def assert_not_trusted(cluster: EdgeCluster, impostor: Node) -> None:
     """Check that a client with the present `ca.pem` accepts the cluster, and not the impostor."""
     context = ssl.create_default_context(cadata=run(cluster, "cluster ca"))
 
-    def is_trusted(node: Served) -> bool:
-        with socket.create_connection(("127.0.0.1", node.config.data_port)) as connected:
+    def is_trusted(node: Node) -> bool:
+        with socket.create_connection(("127.0.0.1", node.data_port)) as connected:
             try:
                 context.wrap_socket(connected, server_hostname="127.0.0.1").close()
             except ssl.SSLCertVerificationError:
@@ -96,20 +98,18 @@ def assert_not_trusted(cluster: EdgeCluster, impostor: Served) -> None:
 def assert_archive_is_useless(cluster: EdgeCluster, place: Path) -> None:
     """Restore the archive as its thief: it has no later write, and cannot pose as the cluster."""
     cluster.admin.put("menu", place.name, "later")
+    copied = cluster.directory / f"copy-{secrets.token_hex(4)}"
     ports = "--data-port {} --mesh-port {}".format(*choose_ports(2))
-    run(cluster, f"restore file://{place}/archive {place}/copy --key file:{place}/key {ports}")
-    copy = Served(place / "copy", cluster.token)
-    try:
-        copy.start()
-        assert copy.ask("GET", f"/v1/menu/{place.name}").code == "key_not_found"
-        assert_not_trusted(cluster, copy)
-    finally:
-        copy.stop()
+    run(cluster, f"restore file://{place}/archive {copied} --key file:{place}/key {ports}")
+    copy = cluster.adopt(copied.name).with_token(cluster.limited_token)
+    copy.start()
+    assert copy.ask("GET", f"/v1/menu/{place.name}").code == "key_not_found"
+    assert_not_trusted(cluster, copy)
+    assert copy.stop() == 0
 
 
-def start_archive(caller: Served, place: Path) -> None:
-    done = caller.command("archive", "start", f"file://{place}/archive", f"--key=file:{place}/key")
-    assert done.returncode == 0, done.stderr
+def start_archive(caller: Node, place: Path) -> None:
+    kvp2p_at(caller, "archive", "start", f"file://{place}/archive", f"--key=file:{place}/key")
 
 
 def test_each_row_of_the_table_is_played() -> None:
@@ -131,15 +131,15 @@ def test_thief_of_an_admin_token_loses_all_that_it_has_added(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
     stolen = cluster.new_token("admin")
-    widened = cluster.add_edge("widened")
+    widened = cluster.join_edge("widened")
     with Client(cluster.member.url, stolen) as thief:
         fields = {"name": "backup", "permissions": ["admin"]}
         kept, used = (thief.admin("POST", "/tokens", fields) for _ in range(2))
-        as_child = Served(cluster.member.directory, used["token"])
+        as_child = cluster.member.with_token(used["token"])
         with as_child.client() as child:
-            edge = cluster.add_edge("planted", admin=child)
+            edge = cluster.join_edge("planted", admin=child)
             child.admin("PUT", "/sites/widened", {"read": ["*"]})
-        member = cluster.add_member("planted", as_child)
+        member = cluster.join_member("planted", as_child)
         start_archive(as_child, tmp_path)
         thief.admin("DELETE", f"/tokens/{used['id']}")  # to hide who has done all this
         unused = thief.admin("POST", "/join-tokens", {})["join_token"]
@@ -167,7 +167,7 @@ def test_thief_of_a_join_token_loses_its_machines(cluster: EdgeCluster, tmp_path
 
 
 def test_thief_of_an_edge_gets_no_more_data(cluster: EdgeCluster) -> None:
-    edge = cluster.add_edge("till", site="shop")
+    edge = cluster.join_edge("till", site="shop")
     seen = cluster.new_token("read")
     follow(cluster, "the disk of an edge", NAME="till", ID=id_of(seen))
     assert is_refused(cluster, seen)
@@ -179,7 +179,7 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
     start_archive(cluster.member, tmp_path)
-    member = cluster.add_member("n2", cluster.member)
+    member = cluster.join_member("n2", cluster.member)
     follow(cluster, "the disk or a backup of a member, not encrypted", NODE="n2")
     follow(cluster, "the key of the archive")
     assert_not_trusted(cluster, member)
@@ -188,40 +188,38 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
 
 
 @pytest.mark.exhaustive
-def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter(tmp_path: Path) -> None:
-    with edge_cluster(tmp_path) as cluster:
-        second, lost = (cluster.add_member(name, cluster.member) for name in ("n2", "n3"))
+def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter() -> None:
+    with edge_cluster() as cluster:
+        second, lost = (cluster.join_member(name, cluster.member) for name in ("n2", "n3"))
         join_token = json.loads(run(cluster, "join-token create --json"))
         url = f"{cluster.member.url}/v1/menu?token={cluster.admin.url_token('menu').token}"
         stolen = cluster.member.token
         run(cluster, "leader voters n1 n2 n3")
         run(cluster, "leader acknowledge all")
-        lost.stop()
-        recovered = json.loads(run(cluster, f"token recover --json --dir {tmp_path / 'n1'}"))
-        cluster.member.token = recovered["token"]
+        assert lost.stop() == 0
+        recovered = json.loads(
+            run(cluster, f"token recover --json --dir {cluster.member.directory}")
+        )
+        cluster.member = cluster.member.with_token(recovered["token"])
         follow(cluster, "a join token", ID=join_token["id"])
         run(cluster, "cluster rotate-ca")
         wait_until(lambda: httpx.get(url, trust_env=False).status_code == 401)  # a new signing key
         assert "member remove" in run(cluster, f"token revoke {id_of(stolen)} --with-children")
-        second.stop()  # without a majority, the list could lack a grant
+        assert second.stop() == 0  # without a majority, the list could lack a grant
         assert cluster.member.ask("GET", "/admin/v1/access").status == 503
 
 
 def test_thief_of_a_master_key_cannot_open_the_disk(cluster: EdgeCluster, tmp_path: Path) -> None:
     directory = cluster.member.directory
-    stolen = tmp_path / "stolen"
-    new = tmp_path / "new"
-    for path in (stolen, new):
-        path.touch(0o600)
-        path.write_text(secrets.token_hex(32))
-    cluster.member.stop()
+    stolen, new = new_key(tmp_path / "stolen"), new_key(tmp_path / "new")
+    assert cluster.member.stop() == 0
     run(cluster, f"encrypt --dir {directory} --master-key file:{stolen}")
     cluster.member.start()
-    cluster.member.wait_until_ready()
     follow(cluster, "a master key", DIR=directory, NEW=f"file:{new}")
-    cluster.member.stop()  # until a restart, its processes may read the new file at any time
+    assert (
+        cluster.member.stop() == 0
+    )  # until a restart, its processes may read the new file at any time
     cluster.member.start()
-    cluster.member.wait_until_ready()
     own = new.read_text()
     new.write_text(stolen.read_text())
     with pytest.raises(KvError, match="master key"), Replica(directory) as replica:

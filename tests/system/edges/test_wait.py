@@ -11,34 +11,37 @@ import trio
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Arrival, NotArrived
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster
+from scripts.programs.cluster.node import Node
+from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeCluster]:
-    with edge_cluster(tmp_path_factory.mktemp("wait")) as cluster:
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster() as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def tills(cluster: EdgeCluster) -> list[Served]:
-    return [cluster.add_edge(f"{site}-1", site=site, is_writable=True) for site in ("oslo", "rome")]
+def tills(cluster: EdgeCluster) -> list[Node]:
+    return [
+        cluster.join_edge(f"{site}-1", site=site, is_writable=True) for site in ("oslo", "rome")
+    ]
 
 
 @pytest.fixture(scope="module")
-def office(cluster: EdgeCluster, tills: list[Served]) -> Served:
+def office(cluster: EdgeCluster, tills: list[Node]) -> Node:
     """The member that feeds no edge, with a token that is only for the menu."""
-    member = cluster.add_member("n2", cluster.member)
-    member.token = cluster.new_token("read", "write", namespaces=["menu"])
+    member = cluster.join_member("n2", cluster.member)
+    token = cluster.new_token("read", "write", namespaces=["menu"])
     cluster.admin.wait("menu")
-    return member
+    return member.with_token(token)
 
 
 def test_each_edge_shows_the_change_when_the_command_has_ended(
-    office: Served, tills: list[Served], tmp_path: Path
+    office: Node, tills: list[Node], tmp_path: Path
 ) -> None:
     def shown(key: str) -> list[bytes | None]:
         answers = [till.ask("GET", f"/v1/menu/{key}") for till in tills]
@@ -57,7 +60,7 @@ def test_each_edge_shows_the_change_when_the_command_has_ended(
 
 
 def test_wait_that_cannot_work_is_refused_before_the_write(
-    cluster: EdgeCluster, office: Served, tills: list[Served]
+    cluster: EdgeCluster, office: Node, tills: list[Node]
 ) -> None:
     at_till = tills[0].command("put", "menu", "k", "v", "--wait")
     assert (at_till.returncode, "Nothing was written" in at_till.stderr) == (3, True)
@@ -70,7 +73,7 @@ def test_wait_that_cannot_work_is_refused_before_the_write(
 
 
 def test_shop_that_hangs_is_named_and_is_not_listed_as_current(
-    cluster: EdgeCluster, office: Served, tills: list[Served]
+    cluster: EdgeCluster, office: Node, tills: list[Node]
 ) -> None:
     os.kill(rome := tills[1].pids()["node"], signal.SIGSTOP)
     try:
@@ -93,8 +96,8 @@ def test_shop_that_hangs_is_named_and_is_not_listed_as_current(
     assert tills[1].ask("GET", "/v1/menu/milk").body == b"1.09"
 
 
-def test_member_that_is_down_is_named(cluster: EdgeCluster, office: Served) -> None:
-    office.stop()
+def test_member_that_is_down_is_named(cluster: EdgeCluster, office: Node) -> None:
+    assert office.stop() == 0
     try:
         done = cluster.member.command("wait", "menu", "--timeout", "0", "--json")
     finally:

@@ -31,8 +31,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from scripts.programs.cluster.ports import choose_ports
-from scripts.programs.cluster.state_file import HOST
+from kvp2p.testing.ports import choose_ports
+from kvp2p.testing.state_file import HOST
 from scripts.programs.third_party.installing import AZURITE, S3_SERVERS, installed
 from tests.waiting import WAIT_S, wait_until
 

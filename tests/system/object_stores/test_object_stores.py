@@ -23,12 +23,12 @@ from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.system_state import bucket_of
 from kvp2p.runtime.objects import folder_listing
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
-from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result, run_command
-from tests.system.bucket.test_housekeeping import keep_in_haste, progress_in, submit
-from tests.system.edges.rig import Served
+from tests.system.bucket.test_housekeeping import keep_in_haste, progress_in
+from tests.system.cluster.rig import running_cluster
 from tests.system.object_stores import servers
 from tests.system.object_stores.servers import Store
 from tests.waiting import wait_until
@@ -40,22 +40,13 @@ LARGE = os.urandom(2 * CHUNK_BYTES + 5)
 Run = Callable[..., Result]
 
 
-def new_node(folder: Path) -> Served:
-    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-    created = create_cluster(folder / "n1", "n1", {**ports, "gateways": 1})
-    return Served(created.directory, created.admin_token)
-
-
 @contextmanager
-def running(node: Served) -> Iterator[Served]:
-    """Run a node, which the commands of this process then ask."""
-    try:
-        node.start()
-        node.wait_until_ready()
-        with patch.dict(os.environ, KVP2P_URL=node.url, KVP2P_TOKEN=node.token):
-            yield node
-    finally:
-        node.stop()
+def running(node: Node) -> Iterator[Node]:
+    """Run a node, which the commands of this process then ask. It must stop cleanly."""
+    node.start()
+    with patch.dict(os.environ, node.environment):
+        yield node
+    assert node.stop() == 0
 
 
 def succeeded(result: Result) -> Result:
@@ -63,11 +54,12 @@ def succeeded(result: Result) -> Result:
     return result
 
 
-def sweep_until_one_object_is_left(node: Served) -> None:
+def sweep_until_one_object_is_left(node: Node) -> None:
     with Replica(node.directory) as replica, replica.store.read() as txn:
         row = bucket_of(txn)
     assert row is not None
-    submit(node.directory, Put(SYSTEM_NAMESPACE, BUCKET_KEY, encode_value(replace(row, keep_s=1))))
+    put = Put(SYSTEM_NAMESPACE, BUCKET_KEY, encode_value(replace(row, keep_s=1)))
+    assert not node.submit(put).code
 
     def is_swept() -> bool:
         progress = progress_in(node.directory)
@@ -90,8 +82,8 @@ def test_values_are_swept_archived_and_restored_amid_foreign_objects(
 ) -> None:
     kvp2p = run_command
     key = ("--key", f"file:{short_tmp_path}/key")
-    with server(short_tmp_path) as store:
-        with running(new_node(short_tmp_path)) as node, node.client() as client:
+    with server(short_tmp_path) as store, running_cluster(1) as cluster:
+        with running(cluster.node("n1")) as node, node.client() as client:
             epoch = "{cluster_id}-{epoch}".format_map(node.status())
             for folder in ("kv", f"values/{epoch}/objects", f"values/{epoch}/unused"):
                 store.put_foreign(f"{folder}/{note}")
@@ -112,7 +104,7 @@ def test_values_are_swept_archived_and_restored_amid_foreign_objects(
             assert succeeded(kvp2p("archive", "verify", "--all", "--json")).document["keys"] == 2
             data, mesh = map(str, choose_ports(2))
             restore = ("restore", *key, "--data-port", data, "--mesh-port", mesh, f"{store.url}/kv")
-            succeeded(kvp2p(*restore, f"{short_tmp_path}/n2"))
+            succeeded(kvp2p(*restore, f"{cluster.directory}/n2"))
 
             store.put_foreign("kv/my\tnote")  # no listing gets past this name
             for failed in (kvp2p("archive", "verify"), kvp2p(*restore, f"{short_tmp_path}/n3")):
@@ -120,7 +112,7 @@ def test_values_are_swept_archived_and_restored_amid_foreign_objects(
                 assert re.search(r'the name "kv/my\\+tnote".* Delete or rename', failed.err)
             succeeded(kvp2p(*restore, f"{short_tmp_path}/n3", "--epoch", epoch))
 
-        with running(Served(short_tmp_path / "n2", node.token)) as copy, copy.client() as client:
+        with running(cluster.adopt("n2")) as copy, copy.client() as client:
             wait_until(lambda: progress_in(copy.directory).is_copied)
             wait_until(lambda: not copy.status()["archive"]["age_ms"])
             values = ObjectStoreBucket(f"{store.url}/values")
@@ -168,7 +160,8 @@ def test_append_only_archive_works_under_object_lock_without_the_right_to_delete
         limited = servers.credentials_with(["s3:ListBucket", "s3:GetObject", "s3:PutObject"])
         with (
             patch.dict(os.environ, limited, ARCHIVE_KEY="1" * 64, AWS_CHECKSUM_ALGORITHM="SHA256"),
-            running(new_node(short_tmp_path)) as node,
+            running_cluster(1) as cluster,
+            running(cluster.node("n1")) as node,
         ):
             for refused in (kvp2p("archive", "start", url, *key), kvp2p("bucket", "set", url)):
                 assert re.search(r'"Access Denied". Allow .* --append-only', refused.err)

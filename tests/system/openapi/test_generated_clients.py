@@ -17,8 +17,9 @@ from typing import Any
 import pytest
 
 from kvp2p.http.api.openapi.document import openapi_json, request_forms
+from scripts.programs.cluster.node import Node
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed
-from tests.system.edges.rig import EdgeCluster, Served, edge_cluster, rejected_write
+from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
 from tests.system.openapi.test_schemathesis import NEVER_SERVED, real_things
 from tests.tiers import sample
 
@@ -106,7 +107,7 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
     }
 
 
-def every_call(cluster: EdgeCluster, edge: Served) -> list[tuple[str, dict[str, Any]]]:
+def every_call(cluster: EdgeCluster, edge: Node) -> list[tuple[str, dict[str, Any]]]:
     """Return each form with its call. The reads come after the writes, and before the deletes."""
     real: Any = real_things(cluster)
     paths = json.loads(openapi_json())["paths"]
@@ -159,13 +160,13 @@ def without_nulls(value: object) -> object:
 
 @pytest.mark.parametrize("build", sample([build_go, build_typescript], in_ci=[build_typescript]))
 def test_generated_client_makes_every_call(
-    build: Callable[[Path], list[str]], tmp_path: Path, short_tmp_path: Path
+    build: Callable[[Path], list[str]], tmp_path: Path
 ) -> None:
     command = build(tmp_path)
-    with edge_cluster(short_tmp_path) as cluster:
+    with edge_cluster() as cluster:
         member, client = cluster.member, cluster.admin
         client.set_site("till", queue=["menu*"])
-        edge = cluster.add_edge("till")
+        edge = cluster.join_edge("till")
         every = every_call(cluster, edge)
         answers: dict[str, Any] = {}
         for node in (edge, member):

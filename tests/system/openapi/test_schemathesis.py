@@ -82,11 +82,11 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
 def test_schemathesis_has_no_finding(tmp_path: Path) -> None:
     program = installed(SCHEMATHESIS) / "bin/st"
     options = os.environ.get("SCHEMATHESIS_OPTIONS")
-    with edge_cluster(tmp_path, {"http.min_version_wait_ms": 1}) as cluster:
+    with edge_cluster({"http.min_version_wait_ms": 1}) as cluster:
         member = cluster.member
-        edge = cluster.add_edge("till")
+        edge = cluster.join_edge("till")
         assert httpx.get(f"{edge.url}/openapi.json", trust_env=False).content == openapi_json()
-        edge.stop()
+        assert edge.stop() == 0
         (tmp_path / "real.json").write_text(json.dumps(real_things(cluster)))
         done = subprocess.run(
             [
@@ -99,7 +99,7 @@ def test_schemathesis_has_no_finding(tmp_path: Path) -> None:
             check=False,
         )
         assert done.returncode == 0, "the output has the findings"
-        assert "Traceback" not in member.log()
+        assert "Traceback" not in member.log.read_text()
     wanted = {
         line for line, _ in request_forms() if not re.search(f"{LEFT_OUT}|{NEVER_SERVED}", line)
     }

@@ -10,7 +10,6 @@ import json
 import os
 import random
 import re
-import signal
 import ssl
 import subprocess
 import sys
@@ -32,13 +31,14 @@ from kvp2p import AsyncClient, Client
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.steps import Response, large_s
 from kvp2p.core import limits
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
 from tests.documents.test_documents import ROOT, code_blocks
 from tests.runtime.audit.logs import lines_of
-from tests.system.cluster.rig import Cluster, running_cluster
+from tests.system.cluster.rig import kvp2p_at, running_cluster
 from tests.system.conformance.running import running
 from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy, write_certificate
 from tests.waiting import WAIT_S, wait_until
@@ -113,10 +113,9 @@ def site(
     request: pytest.FixtureRequest, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
     folder = tmp_path_factory.mktemp(request.param)
-    state = cluster.state
-    ports = [node.data_port for node in state.nodes]
-    with running_proxy(request.param, folder, ports, state.nodes[0].ca_file) as url:
-        yield Site(request.param, url, str(folder / "proxy.crt"), state.admin_token)
+    ports = [node.data_port for node in cluster.members]
+    with running_proxy(request.param, folder, ports, cluster.members[0].ca_file) as url:
+        yield Site(request.param, url, str(folder / "proxy.crt"), cluster.token)
 
 
 @pytest.fixture
@@ -130,10 +129,6 @@ def kv(site: Site) -> Iterator[Client]:
 def space(kv: Client) -> str:
     """The id of a new namespace."""
     return kv.create_namespace(f"space{next(_numbers)}").id
-
-
-def until_nodes_agree(cluster: Cluster) -> None:
-    wait_until(lambda: len({cluster.status_of(name)["state_hash"] for name in ("n1", "n2")}) == 1)
 
 
 def test_keys_arrive_unchanged(site: Site, kv: Client, space: str) -> None:
@@ -234,7 +229,7 @@ def test_address_of_the_client_counts_and_cannot_be_forged(
 ) -> None:
     wish = {"name": space, "permissions": ["read", "write"], "addresses": ["127.0.0.7"]}
     token = kv.admin("POST", "/tokens", wish)["token"]
-    until_nodes_agree(cluster)
+    cluster.wait_until_current()
     forgeries: list[dict[str, str]] = [
         {},
         {"X-Forwarded-For": "127.0.0.7"},
@@ -256,7 +251,7 @@ def test_address_of_the_client_counts_and_cannot_be_forged(
             ):
                 assert refused.status_code == 403
                 assert "127.0.0.8" in refused.text
-    logs = [node.directory / "audit.log" for node in cluster.state.nodes]
+    logs = [node.directory / "audit.log" for node in cluster.members]
     put = wait_until(
         lambda: [
             line["address"]
@@ -339,9 +334,8 @@ def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_pat
         first = tmp_path / "first-ca.pem"
         first.write_bytes(Path(node.ca_file).read_bytes())
         for _ in range(3):
-            alone.kvp2p("cluster", "rotate-ca")
-        alone.kill("n1", signal.SIGTERM)  # after a restart, the node surely has the longest chain
-        alone.restart("n1")
+            kvp2p_at(node, "cluster", "rotate-ca")
+        alone.restart(node)  # now the node surely has the longest chain
         with (
             running_proxy(name, tmp_path, [node.data_port] * 2, str(first)) as url,
             Client(url, ca_file=tmp_path / "proxy.crt", retry_s=WAIT_S) as client,
@@ -391,12 +385,12 @@ def test_command_line_needs_only_the_proxy(
     exported = json.loads(site.kvp2p("export", space))
     assert [{"key": pair["key"], "value": pair["value"]} for pair in exported] == entries
     assert site.kvp2p("token", "url", space, "--watch").startswith(f"{site.url}/v1/{space}?watch")
-    until_nodes_agree(cluster)
+    cluster.wait_until_current()
     members = json.loads(site.kvp2p("status", "--json"))["members"]
     assert [member["status"]["name"] for member in members] == ["n1", "n2"]
     follower = next(member["name"] for member in members if not member["status"]["leader"])
     site.kvp2p("leader", "move", follower)
-    assert cluster.status_of(follower)["leader"]
+    assert cluster.node(follower).status()["leader"]
     site.kvp2p("leader", "journal", follower)
 
 

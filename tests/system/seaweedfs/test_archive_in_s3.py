@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import os
-import signal
 import threading
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from typing import ClassVar
 
 import pytest
 
-from kvp2p import Client, Replica
+from kvp2p import Replica
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from scripts.programs.cluster import archive
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.seaweedfs import BUCKET
-from scripts.programs.cluster.signals import signal_node, stop_cluster
-from scripts.programs.cluster.start_nodes import restart_node
-from scripts.programs.cluster.state_file import CannotError, read_state
-from tests.system.cluster.rig import Cluster
+from scripts.programs.failures import CannotError
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -86,15 +83,11 @@ def faulty_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_cluster_is_restored_from_s3_after_faults_of_the_bucket_and_of_its_uploader(
-    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    directory = short_tmp_path / "c"
-    with faulty_s3(monkeypatch):
-        try:
-            Cluster(directory).run("start", "--gateways", "1", "--archive", URL)
-            lose_uploader_and_then_all(directory, monkeypatch)
-        finally:
-            stop_cluster(directory)
+    with faulty_s3(monkeypatch), running_cluster() as cluster:
+        archive.start_archive(cluster, URL)
+        lose_uploader_and_then_all(cluster, monkeypatch)
     assert max(FaultyProxy.puts.values()) == 1, "no name is written twice"
 
 
@@ -108,42 +101,41 @@ def test_folder_with_more_objects_than_one_page_is_listed_and_deleted() -> None:
     assert bucket.list("log/1/").sizes == {names[0]: 1}
 
 
-def lose_uploader_and_then_all(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    state = read_state(directory)
-    with Client([node.data_url for node in state.nodes], state.admin_token) as client:
+def lose_uploader_and_then_all(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster.client() as client:
         client.create_namespace("settings")
         FaultyProxy.faults += ("500", "503", "stored")
         client.put("settings", "logo", LARGE)
-        uploader = archive.wait_until_archived(directory)["uploader"]
+        uploader = archive.wait_until_archived(cluster)["uploader"]
         FaultyProxy.faults += ["hangs"] * HANGS  # the uploader repeats a PUT that has timed out
         client.put("settings", "logo", b"replaced")
         wait_until(lambda: len(FaultyProxy.faults) < HANGS)
         client.put("settings", "while a PUT hangs", b"1")
-    signal_node(state.node(uploader), signal.SIGKILL)
+    cluster.kill(uploader)
     FaultyProxy.faults.clear()
-    others = [node for node in state.nodes if node.name != uploader]
-    with Client([node.data_url for node in others], state.admin_token) as client:
+    others = [node for node in cluster.members if node.name != uploader]
+    with cluster.client(*others) as client:
         wait_until(lambda: (found := client.status().archive) and not found.age_ms)
-    restart_node(directory, uploader)
-    status = archive.wait_until_archived(directory)
+    cluster.restart(uploader)
+    status = archive.wait_until_archived(cluster)
     assert status["uploader"] != uploader
     assert status["gaps"] == []
-    with Client(state.nodes[0].data_url, state.admin_token) as client:
+    with cluster.client("n1") as client:
         wait_until(lambda: client.status().takes_writes)
-    assert archive.run_kvp2p(directory, "archive", "verify")["keys"] == 2
+    assert cluster.run_json("archive", "verify")["keys"] == 2
 
-    for node in read_state(directory).nodes:
-        signal_node(node, signal.SIGKILL)
-    archive.delete_members(directory)
+    for node in cluster.members:
+        cluster.kill(node)
+    archive.delete_members(cluster)
     with monkeypatch.context() as patch:
         patch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
         with pytest.raises(CannotError, match=r"403 Forbidden .* Check the credentials"):
-            archive.restore_first_member(directory, URL)
+            archive.restore_first_member(cluster, URL)
     with pytest.raises(CannotError, match="Create the bucket, or correct the URL"):
-        archive.restore_first_member(directory, "s3://another/kv")
-    archive.restore_first_member(directory, URL)
-    archive.start_restored(directory)
-    assert archive.wait_until_archived(directory)["epoch"] != status["epoch"]
-    with Replica(state.nodes[-1].directory) as replica:
+        archive.restore_first_member(cluster, "s3://another/kv")
+    archive.restore_first_member(cluster, URL)
+    archive.start_restored(cluster)
+    assert archive.wait_until_archived(cluster)["epoch"] != status["epoch"]
+    with Replica(cluster.members[-1].directory) as replica:
         found = [replica.get("settings", key) for key in ("logo", "while a PUT hangs")]
     assert found == [b"replaced", b"1"]

@@ -24,12 +24,11 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.bucket import object_rows, set_storage
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.seaweedfs import BUCKET, READER, SeaweedFs
-from scripts.programs.cluster.signals import stop_cluster
 from tests.core.harness import SPACE
-from tests.node_logs import folder_for_nodes
 from tests.store.batches import IDENTITY, write
-from tests.system.cluster.rig import Cluster
+from tests.system.cluster.rig import running_cluster
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -79,21 +78,17 @@ class Shop:
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Shop]:
-    with folder_for_nodes() as folder:
-        cluster = Cluster(folder / "c")
-        try:
-            cluster.run("start", "--nodes", "1", "--gateways", "1", "--bucket", URL)
-            with httpx.Client(
-                base_url=f"{cluster.node('n1').data_url}/v1/",
-                headers={"Authorization": f"Bearer {cluster.state.admin_token}"},
-                timeout=WAIT_S,
-                trust_env=False,
-            ) as http:
-                http.put("local").raise_for_status()
-                set_storage(cluster.directory, http.put("assets").json()["id"], "bucket")
-                yield Shop(cluster, http)
-        finally:
-            stop_cluster(cluster.directory)
+    with running_cluster(1) as cluster:
+        cluster.run_json("bucket", "set", URL)
+        with httpx.Client(
+            base_url=f"{cluster.urls[0]}/v1/",
+            headers={"Authorization": f"Bearer {cluster.token}"},
+            timeout=WAIT_S,
+            trust_env=False,
+        ) as http:
+            http.put("local").raise_for_status()
+            set_storage(cluster, http.put("assets").json()["id"], "bucket")
+            yield Shop(cluster, http)
 
 
 def assert_unavailable(response: httpx.Response) -> None:

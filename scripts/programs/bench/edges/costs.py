@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from itertools import islice
 from pathlib import Path
 from random import Random
 
-from kvp2p import Client
 from kvp2p.core.data.row import encode_plain_row
 from kvp2p.core.edges.messages import encode
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
-from scripts.programs.bench.results import CannotMeasure, Row, Spread, at_most
-from scripts.programs.cluster.node_status import http_request, read_pids
-from scripts.programs.cluster.start_nodes import add_edges
-from scripts.programs.cluster.state_file import Node
+from scripts.programs.bench.results import Row, Spread, at_most
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 
 PRICES = 20_000
 FIRST_COPY_RATIO_MAX = 0.3
@@ -31,7 +27,6 @@ METHOD = (
     "then one key a second to a namespace that the edge does not hold, and then one price a second."
 )
 
-_LINK_BYTES = re.compile(rb"\nkvp2p_edge_(?:sent|received)_bytes_total\S* (\S+)")
 _WORDS = """\
 Organic Fresh Smoked Dark Light Classic Mild Spicy Sweet Salted Roasted Frozen Dried Whole Greek
 apple almond basil beef cherry chicken coconut garlic ginger honey lemon mango mint oat olive rye
@@ -61,11 +56,11 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
     """Return the rows. Bytes hardly vary, so each is measured once."""
     effort.show("edges: the first copy")
     values = prices(effort.pick(2_000, PRICES))
-    with cluster(1) as running, Client(running.leader.data_url, running.token) as client:
+    with Cluster(1) as running, running.leader().client() as client:
         client.create_namespace("prices")
         client.put_many("prices", values)
-        (edge,) = add_edges(running.directory, 1, ["prices"])
-        first_copy = _first_copy(edge, running.token, values)
+        edge = running.add_edge(read=["prices"])
+        first_copy = _first_copy(edge, values)
         client.create_namespace("other")
         seconds = effort.pick(1, WEAR_SECONDS)
         wear = {}
@@ -83,19 +78,12 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
 
 
 def _written_bytes(edge: Node) -> int:
-    pids = read_pids(edge)
-    if pids is None:
-        raise CannotMeasure(f"{edge.name} does not run")
-    counts = Path(f"/proc/{pids['node']}/io").read_text()
+    counts = Path(f"/proc/{edge.pids()['node']}/io").read_text()
     return int(counts.partition("\nwrite_bytes:")[2].split()[0])
 
 
-def _first_copy(edge: Node, token: str, values: dict[str, bytes]) -> Row:
-    answer = http_request(edge, "/metrics", token)
-    totals = _LINK_BYTES.findall(answer[1] if answer else b"")
-    if len(totals) != 2:
-        raise CannotMeasure(f"{edge.name} does not report the bytes of its links")
-    line_bytes = sum(map(float, totals))
+def _first_copy(edge: Node, values: dict[str, bytes]) -> Row:
+    line_bytes = sum(edge.metric(f"kvp2p_edge_{way}_bytes_total") for way in ("sent", "received"))
     plain_bytes = sum(
         len(encode((SYSTEM_NAMESPACE, key.encode(), encode_plain_row(value, VERSION_ZERO))))
         for key, value in values.items()

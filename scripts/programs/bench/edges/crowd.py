@@ -1,18 +1,19 @@
-"""Admits and links the many bare edges that several parts need."""
+"""Admits and links the many bare edges that several parts need, and sends their writes."""
 
 from __future__ import annotations
 
+import http.client
+import json
 from collections.abc import Callable, Sequence
 
 import trio
 
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.testing.state_file import HOST
 from scripts.programs.bench.bare_edges import BareEdges, admission
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, node_client
 from scripts.programs.bench.results import CannotMeasure
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.node import Node
 
 WAIT_SECONDS = 60.0
 
@@ -22,25 +23,40 @@ _AT_ONCE = 100  # admissions in one write, and dials
 OwnPatterns = dict[str, Sequence[str]]
 
 
+class KeptConnection:
+    """A connection to a node that stays open."""
+
+    def __init__(self, node: Node) -> None:
+        self._connection = http.client.HTTPConnection(HOST, node.data_port, timeout=WAIT_SECONDS)
+        self._connection.connect()
+        self._headers = {"Authorization": f"Bearer {node.token}"}
+
+    def ask(self, method: str, path: str, body: bytes | dict[str, object] = b"") -> bytes:
+        content = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self._connection.request(method, path, content, self._headers)
+        response = self._connection.getresponse()
+        answer = response.read()
+        if response.status >= 300:
+            raise CannotMeasure(f"{method} {path} has failed: {answer!r}")
+        return answer
+
+    def close(self) -> None:
+        self._connection.close()
+
+
 def crowd_size(effort: Effort) -> int:
     """Return how many edges link to the member."""
     return effort.pick(20, 1_000)
 
 
-def mesh_url_of(running: Cluster) -> str:
-    """Return the URL at which edges reach the leader."""
-    return f"wss://127.0.0.1:{read_state(running.directory).node(running.leader.name).mesh_port}"
-
-
-async def admit_all(running: Cluster, common: str, edges: OwnPatterns) -> None:
+def admit_all(member: Node, common: str, edges: OwnPatterns) -> None:
     """Give each edge a site of its own."""
     names = list(edges)
-    async with node_client(running.leader) as node:
-        for at in range(0, len(names), _AT_ONCE):
-            some = names[at : at + _AT_ONCE]
-            puts = [put for name in some for put in admission(name, [common, *edges[name]])]
-            if (outcome := await node.submit(puts, WRITE_DEADLINE_MS)).ending is not Ending.ACKED:
-                raise CannotMeasure(f"the edges were not admitted: {outcome.message}")
+    for at in range(0, len(names), _AT_ONCE):
+        some = names[at : at + _AT_ONCE]
+        puts = [put for name in some for put in admission(name, [common, *edges[name]])]
+        if (outcome := member.submit(*puts)).ending is not Ending.ACKED:
+            raise CannotMeasure(f"the edges were not admitted: {outcome.message}")
 
 
 async def link_all(crowd: BareEdges, common: str, edges: OwnPatterns) -> None:

@@ -6,8 +6,6 @@ and at its member.
 
 from __future__ import annotations
 
-import http.client
-import json
 import random
 import statistics
 import time
@@ -15,27 +13,22 @@ from collections.abc import Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import closing
 from multiprocessing import get_context
-from pathlib import Path
-from typing import Any, NamedTuple
-from urllib.parse import urlsplit
+from typing import NamedTuple
 
 import trio
 
-from kvp2p.runtime.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.bare_edges import BareEdges
 from scripts.programs.bench.edges.crowd import (
-    WAIT_SECONDS,
+    KeptConnection,
     OwnPatterns,
     admit_all,
     crowd_size,
     link_all,
-    mesh_url_of,
     until,
 )
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE, fill
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.peers.templates import VALUE_BYTES
 from scripts.programs.bench.results import (
     CannotMeasure,
@@ -46,8 +39,8 @@ from scripts.programs.bench.results import (
     quantiles_ms,
     run_async,
 )
-from scripts.programs.cluster.signals import stop_node
-from scripts.programs.cluster.start_nodes import add_edges
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.load_generator import run_closed_loop
 from scripts.programs.outcome_client import ClientConfig, open_client
 from scripts.programs.process_usage import anonymous_mb, cpu_seconds, proportional_anonymous_mb
@@ -108,13 +101,14 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
     """Return the rows."""
     raise_open_files_limit()
     edges, writes, keys = crowd_size(effort), effort.pick(5, WRITES), effort.pick(100, KEYS)
-    with cluster(1) as running:
-        fill(running.leader.data_url, running.token, keys, b"v" * VALUE_BYTES)
-        (edge,) = add_edges(running.directory, 1, [NAMESPACE])
-        rows = run_async(_measure_real_edge, running, edge.data_url, edge.directory, keys, effort)
-        stop_node(edge)
+    with Cluster(1) as running:
+        member = running.leader()
+        fill(member, keys, b"v" * VALUE_BYTES)
+        edge = running.add_edge(read=[NAMESPACE])
+        rows = run_async(_measure_real_edge, member, edge, keys, effort)
+        edge.stop()
         with ProcessPoolExecutor(1, get_context("spawn")) as writer:
-            runs = run_async(_measure_fan_out, running, writer, edges, writes, effort)
+            runs = run_async(_measure_fan_out, member, writer, edges, writes, effort)
     return (*_fan_out_rows(runs, edges), *rows)
 
 
@@ -122,22 +116,20 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
 
 
 async def _measure_fan_out(
-    running: Cluster, writer: Executor, edges: int, writes: int, effort: Effort
+    member: Node, writer: Executor, edges: int, writes: int, effort: Effort
 ) -> list[FanOut]:
-    member = running.leader
     names: OwnPatterns = {f"bare-{number}": () for number in range(edges)}
-    mesh_url = mesh_url_of(running)
-    await admit_all(running, NAMESPACE, names)
-    publisher = _pids(member.directory)["publisher"]  # the real edge has started it
+    admit_all(member, NAMESPACE, names)
+    publisher = member.pids()["publisher"]  # the real edge has started it
 
     async def write(prefix: str) -> list[TimedPut]:
-        puts = writer.submit(_put_all, member.data_url, running.token, prefix, writes)
+        puts = writer.submit(_put_all, member, prefix, writes)
         return await trio.to_thread.run_sync(puts.result, abandon_on_cancel=True)
 
     async def measure_once(number: int) -> FanOut:
         alone = await write(f"alone/{number}")
         async with trio.open_nursery() as nursery:
-            crowd = BareEdges(nursery, member.directory, mesh_url, [NAMESPACE])
+            crowd = BareEdges(nursery, member.directory, member.mesh_url, [NAMESPACE])
             await link_all(crowd, NAMESPACE, names)
             nursery.start_soon(crowd.report_regularly)
             before = (cpu_seconds([publisher]), time.process_time(), crowd.deltas)
@@ -175,23 +167,17 @@ async def _until_idle(process_id: int) -> None:
         await trio.sleep(0.1)
 
 
-def _put_all(url: str, token: str, prefix: str, writes: int) -> list[TimedPut]:
+def _put_all(node: Node, prefix: str, writes: int) -> list[TimedPut]:
     """Send the writes. This runs in a process of its own, so the edges do not delay its clock."""
     puts = []
-    headers = {"Authorization": f"Bearer {token}"}
-    with closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=WAIT_SECONDS)) as member:
-        member.connect()
+    with closing(KeptConnection(node)) as member:
         start = time.monotonic()
         for number in range(writes):
             # Even intervals would keep each write away from the deltas of the one before it.
             time.sleep(max(0, start + (number + random.random()) / WRITES_PER_S - time.monotonic()))
             key = f"{prefix}/{number}"
             began = time.monotonic()
-            member.request("PUT", f"/v1/{NAMESPACE}/{key}", b"v" * VALUE_BYTES, headers)
-            response = member.getresponse()
-            body = response.read()
-            if response.status >= 300:
-                raise CannotMeasure(f"a write has failed: {body!r}")
+            member.ask("PUT", f"/v1/{NAMESPACE}/{key}", b"v" * VALUE_BYTES)
             puts.append(TimedPut(key, began, time.monotonic()))
     return puts
 
@@ -221,31 +207,18 @@ def _fan_out_rows(runs: Sequence[FanOut], edges: int) -> tuple[Row, ...]:
 # --- one real edge
 
 
-def _pids(directory: Path) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((directory / PIDS_FILE).read_text())
-    return found
-
-
 async def _measure_real_edge(
-    running: Cluster, url: str, directory: Path, keys: int, effort: Effort
+    member: Node, edge: Node, keys: int, effort: Effort
 ) -> tuple[Row, ...]:
-    pids = _pids(directory)
-    member = running.leader
+    pids = edge.pids()
     processes = [*filter(None, (pids["supervisor"], pids["node"], pids["api"], *pids["gateways"]))]
-    targets = ((member.data_url, member.gateway_processes), (url, tuple(pids["gateways"])))
     at_member: list[Reads] = []
     at_edge: list[Reads] = []
     memory = []
     turn_s = effort.seconds / TURNS
     for number in range(effort.repetitions):
         effort.show(f"edges: reads, repetition {number + 1} of {effort.repetitions}")
-        turns = [
-            [
-                await _read(url, gateways, token=running.token, keys=keys, seconds=turn_s)
-                for url, gateways in targets
-            ]
-            for _ in range(TURNS)
-        ]
+        turns = [[await _read(node, keys, turn_s) for node in (member, edge)] for _ in range(TURNS)]
         for found, own in zip((at_member, at_edge), zip(*turns, strict=True), strict=True):
             found.append(Reads(*map(statistics.median, zip(*own, strict=True))))
         memory.append([sum(map(of, processes)) for of in (proportional_anonymous_mb, anonymous_mb)])
@@ -269,8 +242,9 @@ async def _measure_real_edge(
     )
 
 
-async def _read(url: str, gateways: Sequence[int], token: str, keys: int, seconds: float) -> Reads:
-    async with open_client(url, token, config=ClientConfig(connections=CONNECTIONS)) as client:
+async def _read(node: Node, keys: int, seconds: float) -> Reads:
+    gateways, config = node.pids()["gateways"], ClientConfig(connections=CONNECTIONS)
+    async with open_client(node.url, node.token, config=config) as client:
 
         async def read(number: int) -> str:
             found = await client.get(NAMESPACE, f"key/{number % keys}")

@@ -5,47 +5,40 @@ Each site is then a stream.
 
 from __future__ import annotations
 
-import http.client
-import json
 import random
-import re
 import time
 from collections.abc import Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from multiprocessing import get_context
 from typing import NamedTuple
-from urllib.parse import urlsplit
 
 import trio
 
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
 from kvp2p.core.limits import NAMESPACES_PER_ACCOUNT_MAX
-from kvp2p.runtime.config import PIDS_FILE
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.bare_edges import BareEdges
 from scripts.programs.bench.edges.crowd import (
-    WAIT_SECONDS,
+    KeptConnection,
     OwnPatterns,
     admit_all,
     crowd_size,
     link_all,
-    mesh_url_of,
     until,
 )
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.peers.templates import VALUE_BYTES
 from scripts.programs.bench.results import (
-    CannotMeasure,
     Row,
     Spread,
     at_most,
     quantiles_ms,
     run_async,
 )
-from scripts.programs.cluster.start_nodes import add_edges
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.process_usage import cpu_seconds
 
 COMMON = "common"
@@ -84,26 +77,6 @@ class _Run(NamedTuple):
     publisher_percent: float
 
 
-class _Http:
-    """A connection to a node."""
-
-    def __init__(self, url: str, token: str) -> None:
-        self._connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=WAIT_SECONDS)
-        self._headers = {"Authorization": f"Bearer {token}"}
-
-    def ask(self, method: str, path: str, body: bytes | dict[str, object] = b"") -> bytes:
-        content = body if isinstance(body, bytes) else json.dumps(body).encode()
-        self._connection.request(method, path, content, self._headers)
-        response = self._connection.getresponse()
-        answer = response.read()
-        if response.status >= 300:
-            raise CannotMeasure(f"{method} {path} has failed: {answer!r}")
-        return answer
-
-    def close(self) -> None:
-        self._connection.close()
-
-
 def _shop(number: int) -> str:
     return f"shop-{number}"
 
@@ -112,15 +85,14 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
     """Return the rows. A repetition of each of the two cases takes ten times `effort.seconds`."""
     raise_open_files_limit()
     sites = crowd_size(effort)
-    with cluster(1) as running, ProcessPoolExecutor(1, get_context("spawn")) as writer:
-        with closing(_Http(running.leader.data_url, running.token)) as member:
-            account = read_state(running.directory).account_id
-            quota = {"namespaces": NAMESPACES_PER_ACCOUNT_MAX}
-            member.ask("PUT", f"/admin/v1/accounts/{account}/quota", {**quota})
+    with Cluster(1) as running, ProcessPoolExecutor(1, get_context("spawn")) as writer:
+        member, account = running.leader(), running.state.account_id
+        member.administer("PUT", f"accounts/{account}/quota", namespaces=NAMESPACES_PER_ACCOUNT_MAX)
+        with member.client() as client:
             for title in (COMMON, *map(_shop, range(sites + 1))):
-                member.ask("PUT", f"/v1/{title}")
-        (edge,) = add_edges(running.directory, 1, [COMMON, _shop(sites)])
-        calm, busy = run_async(_measure, running, edge.data_url, writer, sites, effort)
+                client.create_namespace(title)
+        edge = running.add_edge(read=[COMMON, _shop(sites)])
+        calm, busy = run_async(_measure, member, edge, writer, sites, effort)
     costs = ("upstream_changes", "longest_silence_ms", "publisher_percent")
     calm_costs, busy_costs = (
         {name: Spread.of([getattr(run, name) for run in runs]) for name in costs}
@@ -150,26 +122,20 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
 
 
 async def _measure(
-    running: Cluster, edge_url: str, writer: Executor, sites: int, effort: Effort
+    member: Node, real_edge: Node, writer: Executor, sites: int, effort: Effort
 ) -> tuple[list[_Run], list[_Run]]:
-    member = running.leader
     shops: OwnPatterns = {name: [name] for name in map(_shop, range(sites))}
-    await admit_all(running, COMMON, shops)
-    publisher = json.loads((member.directory / PIDS_FILE).read_text())["publisher"]
-    mesh_url = mesh_url_of(running)
+    admit_all(member, COMMON, shops)
+    publisher = member.pids()["publisher"]
     seconds = max(1, round(10 * effort.seconds))
-
-    def real_changes() -> int:
-        with closing(_Http(edge_url, running.token)) as edge:
-            metrics = edge.ask("GET", "/metrics")
-        return int(re.findall(rb"\nkvp2p_edge_upstream_changes_total\S* (\d+)", metrics)[0])
+    real_changes = partial(real_edge.metric, "kvp2p_edge_upstream_changes_total")
 
     async def measure_once(crowd: BareEdges, name: str, *, creates: bool) -> _Run:
         changes = await trio.to_thread.run_sync(real_changes)
         for edge in crowd.edges:
             edge.silence_s = 0
         began, used_s = time.monotonic(), cpu_seconds([publisher])
-        load = writer.submit(_load, member.data_url, running.token, name, sites, seconds, creates)
+        load = writer.submit(_load, member, name, sites, seconds, creates)
         puts = await trio.to_thread.run_sync(load.result, abandon_on_cancel=True)
         arrivals = crowd.arrivals
         await until(
@@ -190,7 +156,7 @@ async def _measure(
 
     calm, busy = [], []
     async with trio.open_nursery() as nursery:
-        crowd = BareEdges(nursery, member.directory, mesh_url, [COMMON])
+        crowd = BareEdges(nursery, member.directory, member.mesh_url, [COMMON])
         await link_all(crowd, COMMON, shops)
         nursery.start_soon(crowd.report_regularly)
         for number in range(effort.repetitions):
@@ -202,13 +168,13 @@ async def _measure(
     return calm, busy
 
 
-def _load(url: str, token: str, name: str, sites: int, seconds: int, creates: bool) -> list[_Put]:
+def _load(node: Node, name: str, sites: int, seconds: int, creates: bool) -> list[_Put]:
     """Send the requests. This runs in a process of its own, so the edges do not delay its clock."""
     start = time.monotonic()
 
     def write(numbers: Sequence[int]) -> list[_Put]:
         puts = []
-        with closing(_Http(url, token)) as member:
+        with closing(KeptConnection(node)) as member:
             for number in numbers:
                 _sleep_until(start + (number + random.random()) / WRITES_PER_S)
                 put = _Put(f"{name}/{number}".encode(), not number % WRITES_PER_S, time.monotonic())
@@ -218,7 +184,7 @@ def _load(url: str, token: str, name: str, sites: int, seconds: int, creates: bo
         return puts
 
     def create() -> None:
-        with closing(_Http(url, token)) as member:
+        with closing(KeptConnection(node)) as member:
             for number in range(seconds * CREATIONS_PER_S):
                 _sleep_until(start + (number + random.random()) / CREATIONS_PER_S)
                 title = f"{name}-{number}"

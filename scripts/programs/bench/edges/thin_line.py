@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 from typing import NamedTuple
 
 import trio
@@ -22,13 +21,12 @@ from kvp2p import Client
 from kvp2p.client.errors import Unavailable
 from kvp2p.core.errors import KvError
 from kvp2p.runtime.config import CONFIG_FILE
+from kvp2p.testing.faulty_links import PIECE_SECONDS, FaultLink, Faults, ProxiedConnection, tune
+from kvp2p.testing.state_file import HOST
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.results import CannotMeasure, Row, Spread, at_most
-from scripts.programs.cluster.faulty_links import PIECE_SECONDS, Connection, FaultLink, Faults, tune
-from scripts.programs.cluster.signals import stop_node
-from scripts.programs.cluster.start_nodes import add_edges, launch, wait_until_ready
-from scripts.programs.cluster.state_file import HOST, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 
 ROUND_TRIP_MS = 600
 EDGES = 3
@@ -94,7 +92,7 @@ class ThinLine:
         with suppress(OSError):
             far = tune(socket.create_connection((HOST, self.target_port)))
             near = tune(socket.socket(fileno=stream.socket.detach()))
-            await Connection(self._up, self._down, near, far).run()
+            await ProxiedConnection(self._up, self._down, near, far).run()
 
 
 class Shop(NamedTuple):
@@ -110,32 +108,29 @@ def shop(edges: int = EDGES) -> Iterator[Shop]:
     """Start a member and a site, and wait until the site has one upstream link."""
     with ExitStack() as stack:
         line = ThinLine(stack)
-        running = stack.enter_context(cluster(1))
-        _put_behind(line, running.directory)
-        member = stack.enter_context(Client(running.leader.data_url, running.token))
+        running = stack.enter_context(Cluster(1))
+        _put_behind(line, leader := running.leader())
+        member = running.client()
         member.create_namespace(NAMESPACE)
         wanted = {"name": "tills", "permissions": ["read", "write"]}
         token = member.admin("POST", "/tokens", wanted)["token"]
-        nodes = add_edges(running.directory, edges, [NAMESPACE], site="shop", is_writable=True)
+        nodes = [running.add_edge(write=[NAMESPACE], site="shop") for _ in range(edges)]
 
         def has_one_root() -> bool:
             upstreams = [edge["upstream"] for edge in member.admin("GET", "/edges")["edges"]]
-            return all(upstreams) and upstreams.count(running.leader.name) == 1
+            return all(upstreams) and upstreams.count(leader.name) == 1
 
         _wait_until(has_one_root, 60, "the site has no single root")
-        clients = [stack.enter_context(Client(node.data_url, token)) for node in nodes]
-        yield Shop(line, member, clients)
+        yield Shop(line, member, [running.client(node, token=token) for node in nodes])
 
 
-def _put_behind(line: ThinLine, directory: Path) -> None:
+def _put_behind(line: ThinLine, node: Node) -> None:
     """Restart the only member of a cluster, so that it names the port of the line to its edges."""
-    (node,) = read_state(directory).nodes
-    line.target_port = node.mesh_port
-    stop_node(node)
+    line.target_port = node.record.mesh_port
+    node.stop()
     settings = node.directory / CONFIG_FILE
     settings.write_text(f"advertise_mesh_port = {line.port}\n{settings.read_text()}")
-    launched = launch(directory, node.name)
-    wait_until_ready([launched.node], {node.name: launched})
+    node.start()
 
 
 def measure_rows(effort: Effort) -> tuple[Row, ...]:

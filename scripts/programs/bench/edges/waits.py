@@ -14,17 +14,11 @@ from kvp2p.core.edges.shown import Shown
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.bare_edges import BareEdge, BareEdges
-from scripts.programs.bench.edges.crowd import (
-    OwnPatterns,
-    admit_all,
-    crowd_size,
-    link_all,
-    mesh_url_of,
-)
+from scripts.programs.bench.edges.crowd import OwnPatterns, admit_all, crowd_size, link_all
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Row, at_most, quantiles_ms, run_async
-from scripts.programs.cluster.start_nodes import add_edges
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 
 NAMESPACE = "prices"
 WAIT_MS_MAX = 1_000  # the goal
@@ -70,23 +64,20 @@ def measure_rows(effort: Effort) -> tuple[Row, ...]:
     """Return the rows."""
     raise_open_files_limit()
     sites, waits = crowd_size(effort), effort.pick(2, 10)
-    with cluster(3) as running:
-        other = next(node for node in running.nodes if node is not running.leader)
-        with (
-            Client(running.leader.data_url, running.token) as writer,
-            Client(other.data_url, running.token) as waiter,
-        ):
-            writer.create_namespace(NAMESPACE)
-            add_edges(running.directory, 3, [NAMESPACE], site="real")
-            waiter.wait(NAMESPACE)
-            write = partial(_write_and_wait, writer, waiter)
-            effort.show("edges: waits for a real site")
-            real = [
-                [1e3 * (ended - began) for began, ended in map(write, ["real"] * waits)]
-                for _ in range(effort.repetitions)
-            ]
-            effort.show(f"edges: waits for {sites} sites")
-            many = run_async(_measure_many, running, write, sites, waits, effort)
+    with Cluster(3) as running:
+        writer, waiter = running.client(running.leader()), running.client(running.followers()[0])
+        writer.create_namespace(NAMESPACE)
+        for _ in range(3):
+            running.add_edge(read=[NAMESPACE], site="real")
+        waiter.wait(NAMESPACE)
+        write = partial(_write_and_wait, writer, waiter)
+        effort.show("edges: waits for a real site")
+        real = [
+            [1e3 * (ended - began) for began, ended in map(write, ["real"] * waits)]
+            for _ in range(effort.repetitions)
+        ]
+        effort.show(f"edges: waits for {sites} sites")
+        many = run_async(_measure_many, running.leader(), write, sites, waits, effort)
     goal = (at_most(WAIT_MS_MAX, "p99_ms"),)
     return (
         Row("a write and its wait, with three members and three edges", quantiles_ms(real), goal),
@@ -103,12 +94,10 @@ def _write_and_wait(writer: Client, waiter: Client, key: str) -> tuple[float, fl
 
 
 async def _measure_many(
-    running: Cluster, write: partial[tuple[float, float]], sites: int, waits: int, effort: Effort
+    member: Node, write: partial[tuple[float, float]], sites: int, waits: int, effort: Effort
 ) -> list[list[float]]:
-    member = running.leader
     shops: OwnPatterns = {f"shop-{number}": [f"shop-{number}"] for number in range(sites)}
-    await admit_all(running, NAMESPACE, shops)
-    mesh_url = mesh_url_of(running)
+    admit_all(member, NAMESPACE, shops)
 
     async def measure_one(crowd: BareEdges, key: str) -> float:
         _, ended = await trio.to_thread.run_sync(write, key)
@@ -118,7 +107,7 @@ async def _measure_many(
         return 1e3 * (ended - arrived)
 
     async with trio.open_nursery() as nursery:
-        crowd = _AnsweringEdges(nursery, member.directory, mesh_url, [NAMESPACE])
+        crowd = _AnsweringEdges(nursery, member.directory, member.mesh_url, [NAMESPACE])
         crowd.answered = {}
         await link_all(crowd, NAMESPACE, shops)
         await measure_one(crowd, "first")  # the api process reads the new sites

@@ -8,9 +8,9 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.load_generator import LatencySummary, Operation, run_closed_loop
 from scripts.programs.outcome_client import ClientConfig, OutcomeClient
@@ -23,8 +23,8 @@ VALUE = b"v" * 200
 
 
 def measure(effort: Effort) -> Figure:
-    with cluster(NODES) as running:
-        rows = run_async(_measure, running, effort)
+    with Cluster(NODES) as running:
+        rows = run_async(_measure, running.leader(), effort)
     method = (
         f"{NODES} nodes; one client writes {len(VALUE)} B values through the leader, with the "
         "header KV-Acknowledge. × N: N writes are under way at the same time. Each repetition "
@@ -34,16 +34,14 @@ def measure(effort: Effort) -> Figure:
     return Figure("acknowledge", method, effort.repetitions, rows)
 
 
-async def _measure(running: Cluster, effort: Effort) -> tuple[Row, ...]:
-    state = read_state(running.directory)
-    leader = [state.node(running.leader.name)]
+async def _measure(leader: Node, effort: Effort) -> tuple[Row, ...]:
     cases = [(policy, depth) for depth in DEPTHS for policy in POLICIES]
     runs: dict[tuple[str, int], list[LatencySummary]] = {case: [] for case in cases}
     async with AsyncExitStack() as stack:
         operations: dict[str, Operation] = {}
         for policy in POLICIES:
             config = ClientConfig(acknowledge=policy)
-            (client,) = (await open_clients(stack, state, leader, config)).values()
+            (client,) = (await open_clients(stack, [leader], config)).values()
             namespace = await create_namespace("bench", [client])
             operations[policy] = _writing(client, namespace)
         for number in range(effort.repetitions):

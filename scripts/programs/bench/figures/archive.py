@@ -9,22 +9,19 @@ from __future__ import annotations
 import itertools
 import multiprocessing
 import random
-import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Final
 
-from kvp2p import Client, Replica
+from kvp2p import Replica
 from kvp2p.core.archive.uploader import UploaderSettings
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.bootstrap import has_all
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.peers.load_client import Measured
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import (
@@ -37,17 +34,15 @@ from scripts.programs.bench.peers.templates import (
 )
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_least, at_most
 from scripts.programs.cluster.archive import (
-    KEY_FILE,
     delete_members,
+    key_of,
     restore_first_member,
     start_archive,
     wait_until_archived,
 )
-from scripts.programs.cluster.members import remove_node
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster.seaweedfs import BUCKET, seaweedfs
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import add_node
-from scripts.programs.cluster.state_file import read_state
 from scripts.programs.process_usage import anonymous_mb
 
 WRITERS, READERS = 128, 16
@@ -86,11 +81,11 @@ def measure(effort: Effort) -> Figure:
 
 
 def _write_steadily(
-    running: Cluster, namespace: str, per_s: float, seconds: float, keys: int = 0
+    node: Node, namespace: str, per_s: float, seconds: float, keys: int = 0
 ) -> list[float]:
     """Write new keys, or random ones of `keys`. Return when each write was acknowledged."""
     acked: list[float] = []
-    with Client(running.leader.data_url, running.token) as client:
+    with node.client() as client:
         began = time.monotonic()
         while (now := time.monotonic()) < began + seconds:
             time.sleep(max(0.0, began + len(acked) / per_s - now))
@@ -104,17 +99,18 @@ def _measure_loss(effort: Effort) -> Row:
     lost_s, lost_writes = [], []
     for _ in range(effort.repetitions):
         effort.show("archive: losing all machines")
-        with cluster(3) as running:
+        with Cluster(3) as running:
             url = next(_prefixes)
-            state = read_state(running.directory)
-            start_archive(running.directory, url)
+            start_archive(running, url)
             namespace = Namespace.create(status_of(running), "bench").address.namespace
-            acked = _write_steadily(running, namespace, WRITES_PER_S, random.uniform(2.0, 3.0))
-            for node in state.nodes:  # the uploader is the first
-                signal_node(node, signal.SIGKILL)
-            delete_members(running.directory)
-            restore_first_member(running.directory, url)
-            with Replica(state.nodes[0].directory) as replica:
+            acked = _write_steadily(
+                running.leader(), namespace, WRITES_PER_S, random.uniform(2.0, 3.0)
+            )
+            for node in running.members:  # the uploader is the first
+                running.kill(node)
+            delete_members(running)
+            restore_first_member(running, url)
+            with Replica(running.members[0].directory) as replica:
                 found = [replica.get(namespace, KEY % n) is not None for n in range(len(acked))]
         kept = sum(found)
         if not all(found[:kept]):
@@ -128,7 +124,7 @@ def _measure_loss(effort: Effort) -> Row:
 
 @contextmanager
 def _writes_beside(running: Cluster, namespace: str, keys: int, seconds: float) -> Iterator[None]:
-    arguments = (running, namespace, WRITES_PER_S, seconds, keys)
+    arguments = (running.leader(), namespace, WRITES_PER_S, seconds, keys)
     writer = multiprocessing.get_context("spawn").Process(target=_write_steadily, args=arguments)
     writer.start()
     try:
@@ -140,8 +136,8 @@ def _writes_beside(running: Cluster, namespace: str, keys: int, seconds: float) 
 
 
 def _measure_clients(effort: Effort, keys: int, seconds: float) -> Iterator[Row]:
-    with cluster(3) as off, cluster(3) as on:
-        start_archive(on.directory, next(_prefixes))
+    with Cluster(3) as off, Cluster(3) as on:
+        start_archive(on, next(_prefixes))
         namespaces = {
             measured: Namespace.create(status_of(measured), "bench") for measured in (off, on)
         }
@@ -150,7 +146,7 @@ def _measure_clients(effort: Effort, keys: int, seconds: float) -> Iterator[Row]
 
         def run(running: Cluster, *, reads: bool) -> Measured:
             namespace = namespaces[running]
-            wait_until_archived(on.directory)
+            wait_until_archived(on)
             if not reads:
                 return namespace.load(NATIVE_PUT, keys).measure(WRITERS, seconds)
             with _writes_beside(running, namespace.address.namespace, keys, seconds + 10):
@@ -174,21 +170,22 @@ def _measure_clients(effort: Effort, keys: int, seconds: float) -> Iterator[Row]
 
 
 def _measure_restore(effort: Effort, keys: int) -> Row:
-    with cluster(1) as running:
+    with Cluster(1) as running:
         effort.show(f"archive: writing {keys} keys")
         directory = running.directory
         url = next(_prefixes)
         Namespace.create(status_of(running), "bench").fill(keys)
-        start_archive(directory, url)
+        start_archive(running, url)
         runs = []
         for number in range(2, effort.repetitions + 2):
             effort.show("archive: a restore, and a new member")
             command = [sys.executable, "-m", "kvp2p", "restore", url, f"{directory}/r{number}"]
-            restore_s, peak_mb = _timed([*command, "--key", f"file:{directory / KEY_FILE}"])
+            restore_s, peak_mb = _timed([*command, "--key", key_of(running)])
             name = f"n{number}"
-            join = partial(add_node, directory)
-            copy_s = measure_arrival(join, directory / name, "snapshot_started", has_all)
-            remove_node(directory, name)
+            copy_s = measure_arrival(
+                running.add_member, directory / name, "snapshot_started", has_all
+            )
+            running.remove(name)
             runs.append((restore_s / copy_s, restore_s, copy_s, peak_mb))
     columns = ("ratio", "restore_s", "copy_s", "peak_mb")
     cells = dict(zip(columns, map(Spread.of, zip(*runs, strict=True)), strict=True))
@@ -213,9 +210,9 @@ def _timed(command: list[str]) -> tuple[float, float]:
 def _measure_requests(effort: Effort, seconds: float) -> Iterator[Row]:
     lists = _LISTS_PER_CHECK * MONTH_S / (UploaderSettings().check_ms / 1_000)
     lists += _LISTS_PER_LOG_CHECK * MONTH_S / 86_400
-    with cluster(3) as running:
+    with Cluster(3) as running:
         bucket = ObjectStoreBucket(next(_prefixes))
-        start_archive(running.directory, bucket.url)
+        start_archive(running, bucket.url)
         namespace = Namespace.create(status_of(running), "bench").address.namespace
 
         def count(folder: str = "") -> int:
@@ -224,10 +221,10 @@ def _measure_requests(effort: Effort, seconds: float) -> Iterator[Row]:
 
         for per_s in (0, 10):
             effort.show(f"archive: requests at {per_s} writes a second")
-            wait_until_archived(running.directory)
+            wait_until_archived(running)
             before = count()
             if per_s:
-                _write_steadily(running, namespace, per_s, seconds)
+                _write_steadily(running.leader(), namespace, per_s, seconds)
             else:
                 time.sleep(seconds)
             requests = (count() - before) / seconds * MONTH_S + lists

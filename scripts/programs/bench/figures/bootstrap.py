@@ -5,19 +5,13 @@ The speed is compared with the speed of a plain websocket on this machine, measu
 
 from __future__ import annotations
 
-import signal
-from functools import partial
-
 from kvp2p.core.state.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.bare_websocket import mb_per_s, other_end
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE, write_keys
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import Figure, Row, Spread, at_least, run_async
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import add_node
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.outcome_client import open_client
 
@@ -55,18 +49,16 @@ def measure(effort: Effort) -> Figure:
 def _measure_joining(
     value_bytes: int, keys: int, port: int, websocket: list[tuple[float, float]], effort: Effort
 ) -> Row:
-    with cluster(1) as running:
+    with Cluster(1) as running:
         effort.show(f"bootstrap: writing {keys} keys of {value_bytes} B")
         megabytes = run_async(_fill, running, value_bytes, keys) / 1e6
         effort.show(f"bootstrap: {effort.repetitions} nodes join and get {megabytes:.0f} MB each")
         rates, ratios = [], []
         for number in range(2, effort.repetitions + 2):
             websocket.append(mb_per_s(port, effort.pick(30, 200)))
-            name = f"n{number}"
-            join = partial(add_node, running.directory)
-            seconds = measure_arrival(join, running.directory / name, "snapshot_started", has_all)
-            # End this node, so that it takes no processor time from the next node.
-            signal_node(read_state(running.directory).node(name), signal.SIGKILL)
+            directory = running.directory / f"n{number}"
+            seconds = measure_arrival(running.add_member, directory, "snapshot_started", has_all)
+            running.kill(directory.name)  # so that it takes no processor time from the next node
             rates.append(megabytes / seconds)
             ratios.append(rates[-1] / max(websocket[-1]))
     cells = {"mb_per_s": Spread.of(rates), "ratio_to_websocket": Spread.of(ratios)}
@@ -85,7 +77,7 @@ def has_all(transaction: ReadTransaction) -> bool:
 async def _fill(running: Cluster, value_bytes: int, keys: int) -> int:
     """Write distinct values, and return the bytes of keys and values."""
     rest = bytes(value_bytes - 8)
-    async with open_client(running.leader.data_url, running.token) as client:
+    async with open_client(running.leader().url, running.token) as client:
         namespace = await create_namespace(NAMESPACE, [client])
         depth = max(8, min(512, 4_000_000 // value_bytes))
         await write_keys(

@@ -8,7 +8,6 @@ import itertools
 import os
 import random
 import shutil
-import signal
 import statistics
 import tempfile
 import time
@@ -46,18 +45,13 @@ from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.bootstrap import has_all
 from scripts.programs.bench.figures.memory import NODE_MB_MAX
 from scripts.programs.bench.figures.start import KEYS_PER_WRITE
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import VALUE_BYTES, WORKER_GET
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_least, at_most
 from scripts.programs.bench.value_client import ValueClient, value_of
-from scripts.programs.cluster.bucket import disk_bytes, set_bucket, set_storage
-from scripts.programs.cluster.members import remove_node
-from scripts.programs.cluster.node_status import read_pids, wait_until_equal
+from scripts.programs.cluster.bucket import disk_bytes, set_storage
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.seaweedfs import BUCKET, seaweedfs
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import add_node, restart_node
-from scripts.programs.cluster.state_file import read_state
 from scripts.programs.process_usage import anonymous_mb, cpu_seconds
 
 MB: Final = 1_000_000
@@ -93,21 +87,21 @@ def measure(effort: Effort, parts: Collection[str] = ()) -> Figure:
 
 @contextmanager
 def _cluster_with_bucket(nodes: int, cache_bytes: int = CACHE_BYTES_DEFAULT) -> Iterator[Cluster]:
-    with cluster(nodes, settings={"store.cache_bytes_max": cache_bytes}) as running:
-        set_bucket(running.directory, next(_prefixes))
+    with Cluster(nodes, settings={"store.cache_bytes_max": cache_bytes}) as running:
+        running.run_json("bucket", "set", next(_prefixes))
         yield running
 
 
 def _namespace(running: Cluster, title: str, storage: str = "bucket") -> Namespace:
     made = Namespace.create(status_of(running), title)
     if storage != "local":
-        set_storage(running.directory, made.address.namespace, storage)
+        set_storage(running, made.address.namespace, storage)
     _wait_until_equal(running)
     return made
 
 
 def _wait_until_equal(running: Cluster) -> None:
-    if wait_until_equal(running.directory, _EQUAL_SECONDS_MAX) is None:
+    if running.wait_until_equal(_EQUAL_SECONDS_MAX) is None:
         raise CannotMeasure(f"the members differ after {_EQUAL_SECONDS_MAX:g} s")
 
 
@@ -126,7 +120,7 @@ def _for_each_key(
             for number in waiting:
                 act(client, number)
 
-    hosts = itertools.cycle(urlsplit(node.data_url).netloc for node in running.nodes)
+    hosts = itertools.cycle(urlsplit(node.url).netloc for node in running.members)
     with ThreadPoolExecutor(CLIENTS) as pool:
         try:
             clients = [pool.submit(work, next(hosts)) for _ in range(CLIENTS)]
@@ -190,13 +184,13 @@ def _measure_capacity(effort: Effort) -> Part:
 
 
 def _sample(running: Cluster, peaks: dict[str, float]) -> None:
-    for node in read_state(running.directory).nodes:
+    for node in running.members:
         now: dict[str, float] = {
             "cache_mb": disk_bytes(node.directory / CACHE_DIRECTORY) / MB,
             "store_mb": disk_bytes(node.directory / STORE_DIRECTORY) / MB,
         }
         with suppress(OSError, TypeError):  # the bucket process may not run yet
-            pids = read_pids(node) or {}
+            pids = node.pids()
             now["node_mb"] = anonymous_mb(pids["node"])
             now["gateway_mb"] = anonymous_mb(pids["gateways"][0])
             now["bucket_mb"] = anonymous_mb(pids.get("bucket", 0))
@@ -206,8 +200,8 @@ def _sample(running: Cluster, peaks: dict[str, float]) -> None:
 def _measure_new_member(effort: Effort, with_bucket: Cluster, keys: int) -> Row:
     effort.show("bucket: new members")
     runs = []
-    members = len(with_bucket.nodes)
-    with cluster(members) as local:
+    members = len(with_bucket.members)
+    with Cluster(members) as local:
         _namespace(local, "bench", "local").fill(keys)
         for number in range(members + 1, members + 1 + effort.repetitions):
             ours, theirs = (_join(running, f"n{number}") for running in (with_bucket, local))
@@ -218,11 +212,11 @@ def _measure_new_member(effort: Effort, with_bucket: Cluster, keys: int) -> Row:
 
 def _join(running: Cluster, name: str) -> tuple[float, float]:
     began = time.monotonic()
-    directory = running.directory
-    join = partial(add_node, directory)
-    copy_s = measure_arrival(join, directory / name, "snapshot_started", has_all)
+    copy_s = measure_arrival(
+        running.add_member, running.directory / name, "snapshot_started", has_all
+    )
     ready_s = time.monotonic() - began
-    remove_node(directory, name)
+    running.remove(name)
     return ready_s, copy_s
 
 
@@ -333,13 +327,13 @@ def _measure_hit_ratio(effort: Effort) -> Part:
     weights = [1 / rank**0.99 for rank in range(1, keys + 1)]
     with _cluster_with_bucket(1, cache_bytes) as running:
         namespace = _namespace(running, "bench")
-        node = running.leader
+        node = running.leader()
         _for_each_key(running, namespace, range(keys), lambda c, n: _write(sizes[n], c, n))
         for repetition in range(effort.repetitions):
             effort.show(f"bucket: hit ratio, {repetition + 1} of {effort.repetitions}")
             if repetition:
                 shutil.rmtree(node.directory / CACHE_DIRECTORY)
-                restart_node(running.directory, node.name)
+                running.restart(node)
             ranked = random.sample(range(keys), keys)
             before, after = (random.choices(ranked, weights, k=reads) for _ in range(2))
             trace = [*before, *range(keys), *after]
@@ -367,8 +361,8 @@ def _measure_keys(effort: Effort) -> Part:
     keys = effort.pick(5_000, 10_000_000)
     with _cluster_with_bucket(1) as running:
         namespace = NamespaceId(bytes.fromhex(_namespace(running, "bench").address.namespace))
-        node = read_state(running.directory).nodes[0]
-        signal_node(node, signal.SIGTERM)
+        node = running.leader()
+        node.stop()
         effort.show(f"bucket: writing {keys} rows into a store")
         with LmdbStore.open(node.directory / STORE_DIRECTORY) as store:
             _fill_store(store, namespace, keys)
@@ -395,18 +389,18 @@ def _measure_keys(effort: Effort) -> Part:
 
 
 def _measure_sweep(running: Cluster) -> dict[str, Spread]:
-    restart_node(running.directory, running.leader.name)
+    (node,) = running.members
+    node.start()
     began = time.monotonic()
     peaks = dict[str, float]()
-    with Replica(running.leader.directory) as replica:
+    with Replica(node.directory) as replica:
         while time.monotonic() < began + _SWEEP_SECONDS_MAX:
             with replica.store.read() as txn:
                 is_swept = (bucket := bucket_of(txn)) is not None and bucket.progress.swept_ms
             took_s = time.monotonic() - began
             _sample(running, peaks)
             if is_swept:
-                pids = read_pids(read_state(running.directory).nodes[0]) or {}
-                found = (took_s, cpu_seconds([pids["bucket"]]), peaks["bucket_mb"])
+                found = (took_s, cpu_seconds([node.pids()["bucket"]]), peaks["bucket_mb"])
                 return _cells(("sweep_s", "bucket_processor_s", "bucket_mb"), [found])
             time.sleep(_SAMPLE_SECONDS)
     raise CannotMeasure(f"no sweep has ended within {_SWEEP_SECONDS_MAX:g} s")

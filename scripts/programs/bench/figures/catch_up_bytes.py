@@ -14,19 +14,15 @@ after the cut, that can exceed the budget.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from functools import partial
-from typing import Any
 
 import trio
 
 from kvp2p.core.data.row import ROW_HEAD_BYTES
 from kvp2p.core.ids import ID_BYTES
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import (
     Budget,
     CannotMeasure,
@@ -37,9 +33,8 @@ from scripts.programs.bench.results import (
     at_most,
     run_async,
 )
-from scripts.programs.cluster.node_status import ask_status, http_request, wait_until_equal
-from scripts.programs.cluster.partition import heal, partition
-from scripts.programs.cluster.state_file import Node, State, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.load_generator import run_open_loop
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient
@@ -127,7 +122,7 @@ def measure(
     """
     rate = effort.pick(300, 1_000)
     cut_s = cut_s or effort.pick(6, 30)
-    with cluster(nodes, has_faults=True, settings=settings) as running:
+    with Cluster(nodes, has_faults=True, settings=settings) as running:
         found = run_async(_measure, running, rate, cut_s, after_s, effort)
     cells = [cost.cells() for cost in found]
     spreads = {name: Spread.of([run_cells[name] for run_cells in cells]) for name in cells[0]}
@@ -152,11 +147,10 @@ def measure(
 async def _measure(
     running: Cluster, rate: int, cut_s: float, after_s: float, effort: Effort
 ) -> list[CatchUp]:
-    state = read_state(running.directory)
     async with AsyncExitStack() as stack:
-        clients = await open_clients(stack, state, state.nodes, CLIENT)
+        clients = await open_clients(stack, running.members, CLIENT)
         namespace = await create_namespace("catch-up", list(clients.values()))
-        cuts = _Cuts(running, state, clients, namespace, rate)
+        cuts = _Cuts(running, clients, namespace, rate)
         await cuts.write("before", 1.0)
         found = []
         for number in range(effort.repetitions):
@@ -171,19 +165,13 @@ class _Cuts:
     """Cuts the last node of a cluster off, again and again."""
 
     def __init__(
-        self,
-        running: Cluster,
-        state: State,
-        clients: dict[str, OutcomeClient],
-        namespace: str,
-        rate: int,
+        self, running: Cluster, clients: dict[str, OutcomeClient], namespace: str, rate: int
     ) -> None:
-        self._directory = running.directory
-        self._state = state
+        self._running = running
         self._namespace = namespace
         self._rate = rate
-        self._leader = state.node(running.leader.name)
-        self._cut_off = state.nodes[-1]
+        self._leader = running.leader()
+        self._cut_off = running.members[-1]
         self._reader = clients[self._cut_off.name]
         others = (self._leader.name, self._cut_off.name)
         self._writers = [client for name, client in clients.items() if name not in others]
@@ -211,16 +199,16 @@ class _Cuts:
         """Cut the node off while writes go on, connect it again, and return what it received."""
         await self._wait_until_equal()
         self._acked.clear()
-        await trio.to_thread.run_sync(partition, self._directory, [self._cut_off.name])
+        await trio.to_thread.run_sync(self._running.partition, self._cut_off)
         await self.write(prefix, cut_s)  # to its end, even if the machine stalls
-        had = (await self._status(self._cut_off))["position"]
+        had = await self._position(self._cut_off)
         received = await self._received()
         snapshots = self._count_snapshots()
-        wanted = (await self._status(self._leader))["position"]
+        wanted = await self._position(self._leader)
         async with trio.open_nursery() as nursery:
             if after_s:
                 nursery.start_soon(self.write, f"{prefix}, healed", after_s)
-            await trio.to_thread.run_sync(heal, self._directory)
+            await trio.to_thread.run_sync(self._running.mend_links)
             healed_at = trio.current_time()
             caught_up_s = await self._wait_until_covered(wanted, healed_at)
         equal_s = await self._wait_until_equal()
@@ -247,24 +235,16 @@ class _Cuts:
             equal_s=equal_s,
         )
 
-    async def _status(self, node: Node) -> dict[str, Any]:
-        status = await trio.to_thread.run_sync(ask_status, self._state, node)
-        if status is None:
-            raise CannotMeasure(f"{node.name} does not report its status")
-        return status
+    async def _position(self, node: Node) -> str:
+        return str((await trio.to_thread.run_sync(node.administer, "GET", "status"))["position"])
 
     async def _received(self) -> dict[str, int]:
         """Return the bytes that the node has received on its mesh links, by lane."""
-        ask = partial(http_request, self._cut_off, "/metrics", self._state.admin_token)
-        answer = await trio.to_thread.run_sync(ask)
-        found = re.findall(
-            r'^kvp2p_node_mesh_received_bytes_total{lane="(\w+)"} (\S+)$',
-            answer[1].decode() if answer is not None else "",
-            re.MULTILINE,
-        )
-        if not found:
-            raise CannotMeasure(f"{self._cut_off.name} does not report what it has received")
-        return {lane: int(float(count)) for lane, count in found}
+        sample = 'kvp2p_node_mesh_received_bytes_total{lane="%s"}'
+        return {
+            lane: await trio.to_thread.run_sync(self._cut_off.metric, sample % lane)
+            for lane in ("data", "snapshots", "control")
+        }
 
     def _count_snapshots(self) -> int:
         log = self._cut_off.log.read_text(encoding="utf-8", errors="replace")
@@ -273,14 +253,13 @@ class _Cuts:
     async def _wait_until_covered(self, wanted: str, since: float) -> float:
         """Wait until the node has reached a position. Return the seconds since `since`."""
         while trio.current_time() < since + CAUGHT_UP_SECONDS_MAX:
-            if (await self._status(self._cut_off))["position"] >= wanted:
+            if await self._position(self._cut_off) >= wanted:
                 return trio.current_time() - since
             await trio.sleep(POLL_SECONDS)
         raise CannotMeasure(f"the node has not caught up after {CAUGHT_UP_SECONDS_MAX:g} s")
 
     async def _wait_until_equal(self) -> float:
-        wait = partial(wait_until_equal, self._directory, EQUAL_SECONDS_MAX)
-        seconds = await trio.to_thread.run_sync(wait)
+        seconds = await trio.to_thread.run_sync(self._running.wait_until_equal, EQUAL_SECONDS_MAX)
         if seconds is None:
             raise CannotMeasure(f"the nodes are not equal after {EQUAL_SECONDS_MAX:g} s")
         return seconds

@@ -31,13 +31,13 @@ from kvp2p.core.limits import (
 )
 from scripts.programs import ROOT
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.peers import protocols, servers, templates
 from scripts.programs.bench.peers.load_client import Load
 from scripts.programs.bench.peers.namespaces import Namespace, bulk_body, status_of
 from scripts.programs.bench.peers.templates import KEY, PLAIN_KEY, Template, random_numbers
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most
 from scripts.programs.bench.timed_gets import Job
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import REDIS, REDIS_PY, installed
 
 PREFIX: Final = "user"  # of all keys
@@ -152,7 +152,7 @@ def _measure_gets(effort: Effort) -> list[Row]:
     with (
         tempfile.TemporaryDirectory(prefix="kvp2p-bench-") as directory,
         servers.redis(Path(directory), keys, _redis_server()) as (redis,),
-        cluster(1) as running,
+        Cluster(1) as running,
     ):
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(keys)
@@ -189,7 +189,7 @@ def _get_us(job: Job, at: Namespace | None = None, python: str | Path = sys.exec
 
 def _measure_command(effort: Effort) -> list[Row]:
     keys = _keys(effort)
-    with cluster(1) as running:
+    with Cluster(1) as running:
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(keys)
         reader = with_token(namespace, "read", prefixes=[PREFIX])
@@ -223,7 +223,7 @@ _BULK, _LIST = Work("the bulk route"), Work("Client.list with values")
 
 def _measure_batches(effort: Effort) -> list[Row]:
     writes, reads = [], []
-    with tempfile.TemporaryDirectory(prefix="kvp2p-bench-") as directory, cluster(3) as running:
+    with Cluster(3) as running:
         for number in range(effort.repetitions):
             effort.show(f"clients: batches, repetition {number + 1}")
             status = status_of(running)
@@ -232,7 +232,7 @@ def _measure_batches(effort: Effort) -> list[Row]:
                 for title in (f"bulk-{number}", f"commands-{number}")
             )
             numbers = random.sample(range(1_000_000_000), _keys(effort))
-            times = _time_commands(for_commands, numbers, Path(directory) / "keys.json")
+            times = _time_commands(for_commands, numbers, running.directory / "keys.json")
             writes.append({_BULK: _time_bulk(for_bulk, numbers), **times[0]})
             reads.append(times[1])
     return rows_of(writes, "wall_s", "to_bulk_route") + rows_of(reads, "wall_s", "to_list")
@@ -296,7 +296,8 @@ _PREPARED: Final = 50_000  # requests of a load. They are built before it is tim
 
 def _measure_gateway(effort: Effort) -> list[Row]:
     keys, seconds = _keys(effort), effort.seconds * SHARE_OF_SECONDS
-    with cluster(1) as running:
+    with Cluster(1) as running:
+        node = running.leader()
         first, second = (Namespace.create(status_of(running), title) for title in "ab")
         first.fill(keys, PLAIN_KEY)
         earlier = _versions(first)
@@ -324,8 +325,7 @@ def _measure_gateway(effort: Effort) -> list[Row]:
             conversation = protocols.kvp2p_gets(
                 lambda number: cycle(prepared[number * share : (number + 1) * share]), status
             )
-            port = int(first.address.host.rpartition(":")[2])
-            load = Load(port, running.leader.gateway_processes, conversation)
+            load = Load(node.data_port, node.pids()["gateways"], conversation)
             return lambda: load.measure(CONNECTIONS, seconds / _TURNS).server_us
 
         condition = b'If-None-Match: "%b"'

@@ -13,8 +13,9 @@ from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT
 from kvp2p.cli.delivery.reports import parse_report
 from kvp2p.cli.failures import UNDONE
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most, quantiles_ms
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.commands import running_kvp2p
 from scripts.programs.process_usage import peak_mb
 
@@ -27,7 +28,7 @@ _WAIT_S = 120
 
 def measure(effort: Effort) -> Figure:
     machines, writes = effort.pick(6, 200), effort.pick(2, 20)
-    with cluster(3) as running, Client(running.leader.data_url, running.token) as kv:
+    with Cluster(3) as running, running.leader().client() as kv:
         kv.create_namespace("health")
         bench = _DeliveryBench(running, kv, effort)
         rows = (
@@ -61,20 +62,20 @@ class _DeliveryBench:
         self._kv = kv
         self._effort = effort
 
-    def _namespace(self, title: str, values: dict[str, bytes]) -> dict[str, str]:
-        """Make a namespace, and return the variables for a machine that reads it."""
+    def _namespace(self, title: str, values: dict[str, bytes]) -> Node:
+        """Make a namespace, and return the node and the token of a machine that reads it."""
         self._kv.create_namespace(title)
         self._kv.put_many(title, values)
         rights = {"namespaces": [title, "health"], "only_in": {"write": ["health"]}}
         wanted = {"name": "bench", "permissions": ["read", "write"], **rights}
         token = self._kv.admin("POST", "/tokens", wanted)["token"]
         self._kv.wait(title)
-        return {"KVP2P_URL": self._running.followers[0].data_url, "KVP2P_TOKEN": token}
+        return self._running.followers()[0].with_token(token)
 
     def switch(self, title: str, name_of: Callable[[int], str], writes: int) -> Row:
         self._effort.show(f"delivery: {FILES} files {title}")
         names = list(map(name_of, range(FILES)))
-        variables = self._namespace(title, {name: random.randbytes(1_000) for name in names})
+        node = self._namespace(title, {name: random.randbytes(1_000) for name in names})
         folder = self._running.directory / title
 
         def delay_ms() -> float:
@@ -84,7 +85,7 @@ class _DeliveryBench:
             _wait_until(lambda: (folder / name).read_bytes() == value)
             return (time.monotonic() - began) * 1_000 - QUIET_MS_DEFAULT
 
-        with running_kvp2p(variables, "sync", title, "--to", folder):
+        with running_kvp2p(node, "sync", title, "--to", folder):
             _wait_until((folder / names[0]).exists)
             runs = [[delay_ms() for _ in range(writes)] for _ in range(self._effort.repetitions)]
         budget = at_most(SWITCH_MS_MAX, "p99_ms")
@@ -94,14 +95,14 @@ class _DeliveryBench:
         count = self._effort.pick(1, 10)
         title = f"{count} files of {size} B"
         self._effort.show(f"delivery: {title}")
-        variables = self._namespace(title, {str(at): random.randbytes(size) for at in range(count)})
+        node = self._namespace(title, {str(at): random.randbytes(size) for at in range(count)})
         folder = self._running.directory / title
-        with running_kvp2p(variables, "sync", title, "--to", folder) as process:
+        with running_kvp2p(node, "sync", title, "--to", folder) as process:
             _wait_until((folder / "0").exists)
             return Row(f"memory, {title}", {"peak_mb": Spread.of([peak_mb(process.pid)])})
 
     def undo(self, machines: int) -> Row:
-        variables = {stage: self._namespace(stage, {"app.conf": b"good"}) for stage in STAGES}
+        nodes = {stage: self._namespace(stage, {"app.conf": b"good"}) for stage in STAGES}
         (source := self._running.directory / "config").mkdir()
         (source / "app.conf").write_text("bad")
         options = ("--reports", "health", "--check", "grep -q good {}/app.conf")
@@ -112,7 +113,7 @@ class _DeliveryBench:
                     self._effort.show(f"delivery: {number} of {machines} machines run")
                 stage, folder = STAGES[number % 3], self._running.directory / f"machine-{number}"
                 command = ("sync", stage, "--to", folder, *options)
-                stack.enter_context(running_kvp2p(variables[stage], *command))
+                stack.enter_context(running_kvp2p(nodes[stage], *command))
                 _wait_until((folder / "app.conf").exists)
             _wait_until(lambda: len(reports) == machines)
             runs = [self._undo_once(source) for _ in range(self._effort.repetitions)]
@@ -132,12 +133,11 @@ class _DeliveryBench:
                 times.setdefault("refused", time.monotonic())
 
         before = [list(kv.list(stage)) for stage in STAGES[1:]]
-        variables = {"KVP2P_URL": kv.url, "KVP2P_TOKEN": self._running.token}
         options = [*(f"--stage={stage}" for stage in STAGES), "--reports", "health"]
         with kv.mirror("health") as health, kv.mirror(STAGES[0], "app.conf") as keys:
             health.on_change(note_refusal)
             keys.on_change(lambda _: times.update(written=time.monotonic()))
-            with running_kvp2p(variables, "rollout", source, *options) as rollout:
+            with running_kvp2p(self._running.leader(), "rollout", source, *options) as rollout:
                 status, ended = rollout.wait(), time.monotonic()
         if status != UNDONE or before != [list(kv.list(stage)) for stage in STAGES[1:]]:
             raise CannotMeasure(f"the bad change did not stop at the first stage: status {status}")

@@ -14,10 +14,10 @@ from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.replica import rate_of, replica_getter
 from scripts.programs.bench.fill_keys import fill
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import NATIVE_GET, NATIVE_PUT
 from scripts.programs.bench.results import Figure, Row, Spread
+from scripts.programs.cluster.cluster import Cluster
 
 KEYS = 10_000
 VALUE_BYTES = 200
@@ -27,14 +27,11 @@ CASES = (("GET", NATIVE_GET, 32), ("PUT", NATIVE_PUT, 128))
 def measure(effort: Effort) -> Figure:
     seconds = effort.seconds / 4
     with ExitStack() as stack:
-        plain, encrypted = (stack.enter_context(cluster(1)) for _ in range(2))
+        plain, encrypted = (stack.enter_context(Cluster(1)) for _ in range(2))
         _encrypt(encrypted)
         pair = plain, encrypted
-        namespaces = [
-            fill(running.leader.data_url, running.token, KEYS, b"v" * VALUE_BYTES)
-            for running in pair
-        ]
-        replicas = [stack.enter_context(Replica(running.leader.directory)) for running in pair]
+        namespaces = [fill(running.leader(), KEYS, b"v" * VALUE_BYTES) for running in pair]
+        replicas = [stack.enter_context(Replica(running.leader().directory)) for running in pair]
         opened = list(zip(replicas, namespaces, strict=True))
         effort.show("Replica.get and Replica.list")
         gets = [replica_getter(replica, namespace, KEYS) for replica, namespace in opened]
@@ -85,7 +82,7 @@ def _encrypt(running: Cluster) -> None:
     key_file = running.directory / "master.key"
     key_file.touch(mode=0o600)
     key_file.write_text(secrets.token_hex(32))
-    encrypt_node(running.leader.directory, f"file:{key_file}")
+    encrypt_node(running.leader().directory, f"file:{key_file}")
 
 
 def _lister(replica: Replica, namespace: str) -> Callable[[], None]:

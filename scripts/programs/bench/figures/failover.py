@@ -6,26 +6,20 @@ client cannot connect to its node, or a write fails, it goes on at the next node
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import pairwise
-from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
-from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
-from scripts.programs.cluster.members import move_leader
-from scripts.programs.cluster.node_status import find_leader
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import restart_node, wait_for_leader
-from scripts.programs.cluster.state_file import CannotError, read_state
+from scripts.programs.bench.results import Figure, Row, Spread, run_async
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster_clients import create_namespace, open_clients
+from scripts.programs.failures import CannotError
 from scripts.programs.load_generator import percentile
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, Refused
 
@@ -80,8 +74,8 @@ def measure(effort: Effort, times: int | None = None) -> Figure:
     """Measure 30 kills, 30 moves and 3 restarts of all nodes."""
     times = times or effort.pick(3, 30)
     rounds = effort.pick(1, 3)
-    with cluster(NODES) as running:
-        rows = run_async(_measure, running.directory, times, rounds, effort)
+    with Cluster(NODES) as running:
+        rows = run_async(_measure, running, times, rounds, effort)
     method = (
         f"{NODES} nodes; {CLIENTS} clients write through all of them. They repeat no write, but "
         "when a node accepts no connection, they go on at the next one. The "
@@ -93,11 +87,10 @@ def measure(effort: Effort, times: int | None = None) -> Figure:
     return Figure("failover", method, times, rows)
 
 
-async def _measure(directory: Path, times: int, rounds: int, effort: Effort) -> tuple[Row, ...]:
-    state = read_state(directory)
+async def _measure(running: Cluster, times: int, rounds: int, effort: Effort) -> tuple[Row, ...]:
     async with AsyncExitStack() as stack:
         clients = [
-            list((await open_clients(stack, state, state.nodes, CLIENT)).values())
+            list((await open_clients(stack, running.members, CLIENT)).values())
             for _ in range(CLIENTS)
         ]
         writers = Writers(await create_namespace("bench", clients[0]))
@@ -111,7 +104,7 @@ async def _measure(directory: Path, times: int, rounds: int, effort: Effort) -> 
                 ("all nodes restarted", restart_all, rounds),
             ):
                 effort.show(f"{what}: {count} times")
-                gaps = [await writers.watch(partial(event, directory)) for _ in range(count)]
+                gaps = [await writers.watch(partial(event, running)) for _ in range(count)]
                 rows.append(_row(what, gaps))
             nursery.cancel_scope.cancel()
     return tuple(rows)
@@ -127,41 +120,30 @@ def _row(what: str, gaps: Sequence[Gap]) -> Row:
     return Row(what, cells)
 
 
-def kill_leader(directory: Path) -> None:
+def kill_leader(running: Cluster) -> None:
     """Kill the leader. When another node leads, start the killed one again."""
-    leader = _leader(directory)
-    signal_node(read_state(directory).node(leader), signal.SIGKILL)
-    wait_for_leader(read_state(directory))
-    restart_node(directory, leader)
-    wait_for_leader(read_state(directory), spare_voters=1)
+    with running.kill(running.leader()):
+        running.control.wait_for_leader()
+    running.control.wait_for_leader(spare_voters=1)
 
 
-def move_to_next(directory: Path) -> None:
+def move_to_next(running: Cluster) -> None:
     """Let the leader hand over to the next node.
 
     On a busy machine, another voter may be faster than the next node. That is a move, too.
     """
-    names = [node.name for node in read_state(directory).nodes]
-    leader = _leader(directory)
+    members, leader = running.members, running.leader()
     try:
-        move_leader(directory, names[(names.index(leader) + 1) % len(names)])
+        running.move_leader(members[(members.index(leader) + 1) % len(members)].name)
     except CannotError:
-        wait_for_leader(read_state(directory))
-        if _leader(directory) == leader:
+        if running.leader() == leader:
             raise
-    wait_for_leader(read_state(directory), spare_voters=1)
+    running.control.wait_for_leader(spare_voters=1)
     time.sleep(0.2)  # so that the writes that waited can end
 
 
-def restart_all(directory: Path) -> None:
+def restart_all(running: Cluster) -> None:
     """Restart all nodes, one after the other."""
-    for node in read_state(directory).nodes:
-        restart_node(directory, node.name)
-        wait_for_leader(read_state(directory), spare_voters=1)
-
-
-def _leader(directory: Path) -> str:
-    found = find_leader(read_state(directory))
-    if found is None:
-        raise CannotMeasure("no node leads")
-    return found[0].name
+    for node in running.members:
+        running.restart(node)
+        running.control.wait_for_leader(spare_voters=1)

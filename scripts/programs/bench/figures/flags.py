@@ -21,7 +21,6 @@ from random import Random
 
 from scripts.programs import ROOT
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.peers import protocols, templates
 from scripts.programs.bench.peers.load_client import cells_of
 from scripts.programs.bench.peers.namespaces import Namespace, ask, status_of
@@ -34,6 +33,7 @@ from scripts.programs.bench.results import (
     at_most,
     quantiles_ms,
 )
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import OPENFEATURE_NPM, has_node, installed
 
 EXAMPLE = ROOT / "scripts/examples/flags"
@@ -82,7 +82,7 @@ def example_page() -> Iterator[str]:
 
 def measure(effort: Effort) -> Figure:
     changes = effort.pick(20, 100)
-    with example_page() as origin, cluster(1, settings={"http.cors_origins": [origin]}) as running:
+    with example_page() as origin, Cluster(1, settings={"http.cors_origins": [origin]}) as running:
         plain, flags = (
             Namespace.create(status_of(running), title) for title in ("plain", "features")
         )

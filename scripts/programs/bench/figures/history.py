@@ -13,16 +13,14 @@ from contextlib import ExitStack
 
 from kvp2p.core.data.row import ROW_HEAD_BYTES
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
-from kvp2p.runtime.config import STORE_DIRECTORY
-from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.peers.load_client import Measured
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import NATIVE_PUT, VALUE_BYTES
 from scripts.programs.bench.results import Figure, Row, Spread
+from scripts.programs.cluster.cluster import Cluster
 
 CONNECTIONS = 128
 HOT_KEYS = 10
@@ -34,18 +32,18 @@ class _Writer:
 
     def __init__(self, stack: ExitStack, history_bytes_max: int, keys: int) -> None:
         settings = {"store.history_bytes_max": history_bytes_max}
-        running = stack.enter_context(cluster(1, settings=settings))
-        self._node = running.leader
+        running = stack.enter_context(Cluster(1, settings=settings))
+        self._node = running.leader()
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(keys)
         puts = namespace.load(NATIVE_PUT, keys)
-        self._puts = puts._replace(processes=[self._node.node_process])
+        self._puts = puts._replace(processes=[self._node.pids()["node"]])
 
     def run(self, connections: int, seconds: float, count_max: int = sys.maxsize) -> Measured:
         return self._puts.measure(connections, seconds, count_max)
 
     def file_bytes(self) -> int:
-        return (self._node.directory / STORE_DIRECTORY / DATA_FILE).stat().st_size
+        return self._node.data_file.stat().st_size
 
     def kept_versions(self) -> int:
         with Replica(self._node.directory) as replica, replica.store.read() as txn:

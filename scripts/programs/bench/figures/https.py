@@ -12,11 +12,12 @@ import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from urllib.parse import urlsplit
 
+from kvp2p.testing.state_file import HOST
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, run_async
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.load_generator import Operation, run_closed_loop
 from scripts.programs.outcome_client import ClientConfig, OutcomeClient, open_client
@@ -29,8 +30,9 @@ SCHEMES = ("http", "https")
 
 
 def measure(effort: Effort) -> Figure:
-    with cluster(1) as running:
-        rows = run_async(_measure_requests, running, effort) + _measure_connections(running, effort)
+    with Cluster(1) as running:
+        node = running.leader()
+        rows = run_async(_measure_requests, node, effort) + _measure_connections(node, effort)
     method = (
         f"one node with one gateway. GET: {CONNECTIONS} connections, with one request at a time on "
         f"each of them. The cases take turns, for {effort.seconds:g} s each. µs: processor time of "
@@ -40,18 +42,18 @@ def measure(effort: Effort) -> Figure:
     return Figure("https", method, effort.repetitions, rows)
 
 
-async def _measure_requests(running: Cluster, effort: Effort) -> tuple[Row, ...]:
+async def _measure_requests(node: Node, effort: Effort) -> tuple[Row, ...]:
+    gateways = node.pids()["gateways"]
     cases = [(size, scheme) for size in SIZES for scheme in SCHEMES]
     found: dict[tuple[int, str], list[tuple[float, float]]] = {case: [] for case in cases}
     async with AsyncExitStack() as stack:
         clients = {}
         for scheme in SCHEMES:
-            ca_file = str(running.leader.directory / "ca.pem")
-            connection = PipelineConfig(ca_file=ca_file)
+            connection = PipelineConfig(ca_file=node.ca_file)
             clients[scheme] = await stack.enter_async_context(
                 open_client(
-                    running.leader.data_url.replace("http:", f"{scheme}:"),
-                    running.token,
+                    node.url.replace("http:", f"{scheme}:"),
+                    node.token,
                     config=ClientConfig(connections=CONNECTIONS, connection=connection),
                 )
             )
@@ -62,11 +64,11 @@ async def _measure_requests(running: Cluster, effort: Effort) -> tuple[Row, ...]
             effort.show(f"https: repetition {number + 1} of {effort.repetitions}")
             for size, scheme in cases:
                 read = _reading(clients[scheme], namespace, str(size))
-                began = cpu_seconds(running.leader.gateway_processes)
+                began = cpu_seconds(gateways)
                 summary = await run_closed_loop(
                     [read], depth=CONNECTIONS, duration_s=effort.seconds
                 )
-                used = cpu_seconds(running.leader.gateway_processes) - began
+                used = cpu_seconds(gateways) - began
                 count = summary.outcomes.get("found", 0)
                 if not count or summary.outcomes.keys() - {"found", "unfinished"}:
                     raise CannotMeasure(f"not all reads succeeded: {summary.outcomes}")
@@ -98,11 +100,10 @@ def _costs(costs: list[float], plain: list[float]) -> dict[str, Spread]:
     return {"gateway_us": Spread.of(costs), "ratio": Spread.of(ratios)}
 
 
-def _measure_connections(running: Cluster, effort: Effort) -> tuple[Row, ...]:
+def _measure_connections(node: Node, effort: Effort) -> tuple[Row, ...]:
     """Measure connections that send one request each."""
-    parts = urlsplit(running.leader.data_url)
-    address = (parts.hostname or "", parts.port or 0)
-    context = ssl.create_default_context(cafile=str(running.leader.directory / "ca.pem"))
+    address, gateways = (HOST, node.data_port), node.pids()["gateways"]
+    context = ssl.create_default_context(cafile=node.ca_file)
     session = _connect(address, context, None)
     assert session is not None
     cases: dict[str, Callable[[], object]] = {
@@ -114,13 +115,13 @@ def _measure_connections(running: Cluster, effort: Effort) -> tuple[Row, ...]:
     for number in range(effort.repetitions):
         effort.show(f"https: connections {number + 1} of {effort.repetitions}")
         for name, connect in cases.items():
-            began = cpu_seconds(running.leader.gateway_processes)
+            began = cpu_seconds(gateways)
             count = 0
             ends_at = time.monotonic() + effort.seconds
             while time.monotonic() < ends_at:
                 connect()
                 count += 1
-            used = cpu_seconds(running.leader.gateway_processes) - began
+            used = cpu_seconds(gateways) - began
             costs[name].append(used * 1e6 / count)
     return tuple(
         Row(f"new connection, {name}", _costs(found, costs["plain"]))

@@ -15,8 +15,8 @@ from scripts.programs.bench.figures.large_values import VALUE_BYTES
 from scripts.programs.bench.figures.memory import NODE_BUDGETS, Memory, MemoryWatch, spreads
 from scripts.programs.bench.fill_keys import NAMESPACE
 from scripts.programs.bench.large_value_transfers import Transfer, Transfers
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.results import Figure, Row, Spread, run_async
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.outcome_client import open_client
 
@@ -26,7 +26,7 @@ SETTLE_SECONDS = 0.5
 
 def measure(effort: Effort, value_bytes: int = VALUE_BYTES, at_once: int = 0) -> Figure:
     at_once = at_once or effort.pick(8, AT_ONCE)
-    with cluster(2) as running:
+    with Cluster(2) as running:
         rows = run_async(_measure, running, at_once, value_bytes, effort)
     method = (
         f"two nodes, one gateway each; {at_once} clients write {value_bytes} B each at the same "
@@ -39,17 +39,17 @@ def measure(effort: Effort, value_bytes: int = VALUE_BYTES, at_once: int = 0) ->
 
 
 async def _measure(running: Cluster, at_once: int, value_bytes: int, effort: Effort) -> list[Row]:
-    follower = running.followers[0]
-    watch = MemoryWatch(running.leader, follower)
+    leader, (follower,) = running.leader(), running.followers()
+    watch = MemoryWatch(leader, follower)
     at_rest: list[Memory] = []
     memory: dict[str, list[Memory]] = {}
     moved: dict[str, list[list[Transfer]]] = {}
     async with (
-        open_client(follower.data_url, running.token) as client,
-        open_client(running.leader.data_url, running.token) as leader,
+        open_client(follower.url, running.token) as client,
+        open_client(leader.url, running.token) as at_leader,
     ):
-        namespace = await create_namespace(NAMESPACE, [client, leader])
-        transfers = Transfers(running, follower, namespace, value_bytes, keys=1)
+        namespace = await create_namespace(NAMESPACE, [client, at_leader])
+        transfers = Transfers(follower, namespace, value_bytes, keys=1)
         for number in range(effort.repetitions):
             effort.show(
                 f"large-memory: {at_once} requests at once, {number + 1} of {effort.repetitions}"

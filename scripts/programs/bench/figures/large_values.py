@@ -30,9 +30,10 @@ from scripts.programs.bench.figures.propagation import (
     NodeClients,
     Writers,
     connect_all,
+    mark_recorder,
 )
 from scripts.programs.bench.large_value_transfers import Transfer, Transfers
-from scripts.programs.bench.measured_cluster import Cluster, cluster, node_client
+from scripts.programs.bench.peers.namespaces import working_processes
 from scripts.programs.bench.results import (
     CannotMeasure,
     Figure,
@@ -44,6 +45,7 @@ from scripts.programs.bench.results import (
     run_async,
 )
 from scripts.programs.bench.write_hops import MS, NodeMarks, digest_gaps_ms, stored_everywhere_ms
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.load_generator import percentile
 from scripts.programs.process_usage import busy_seconds, cpu_seconds
 
@@ -97,7 +99,7 @@ def measure(
     seconds_min: float = PHASE_SECONDS_MIN,
 ) -> Figure:
     seconds = max(2 * effort.seconds, seconds_min)
-    with cluster(nodes) as running:
+    with Cluster(nodes) as running:
         found = run_async(_measure, running, effort, value_bytes, seconds)
     size = f"{value_bytes / 2**20:.3g} MiB"
     method = (
@@ -116,14 +118,9 @@ async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: 
     found = Found()
     async with AsyncExitStack() as stack:
         clients, namespace = await connect_all(stack, running)
-        through = running.followers
-        transfers = Transfers(running, through[0], namespace, value_bytes, KEYS)
-        marks = MarkRecorder(
-            {
-                node.name: await stack.enter_async_context(node_client(node))
-                for node in running.nodes
-            }
-        )
+        through = running.followers()
+        transfers = Transfers(through[0], namespace, value_bytes, KEYS)
+        marks = await stack.enter_async_context(mark_recorder(running))
         writers = Writers(clients, [node.name for node in through], namespace)
         await writers.run(RATE_PER_S, WARM_SECONDS)
         await _wait_until_everywhere(clients, namespace, (await transfers.run("put", count=1))[-1])
@@ -156,7 +153,7 @@ async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: 
 async def _run_phase(
     running: Cluster, writers: Writers, marks: MarkRecorder, seconds: float
 ) -> Phase:
-    processes = [process for node in running.nodes for process in node.processes]
+    processes = [pid for node in running.members for pid in working_processes(node.pids())]
     await marks.start()
     began_ns = time.monotonic_ns()
     busy = busy_seconds()

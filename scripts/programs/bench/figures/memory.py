@@ -10,8 +10,9 @@ import trio
 
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE, write_keys
-from scripts.programs.bench.measured_cluster import Cluster, Node, cluster
 from scripts.programs.bench.results import Figure, Row, Spread, at_most, run_async
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.outcome_client import OutcomeClient, open_client
 from scripts.programs.process_usage import anonymous_mb
@@ -30,10 +31,10 @@ class MemoryWatch:
 
     def __init__(self, leader: Node, peer: Node) -> None:
         self._processes = {
-            "leader_node_mb": (leader.node_process,),
-            "peer_node_mb": (peer.node_process,),
-            "gateway_mb": peer.gateway_processes,
-            "api_mb": (peer.api_process,),
+            "leader_node_mb": [leader.pids()["node"]],
+            "peer_node_mb": [peer.pids()["node"]],
+            "gateway_mb": peer.pids()["gateways"],
+            "api_mb": [peer.pids()["api"]],
         }
         self._greatest: Memory = {}
 
@@ -68,7 +69,7 @@ def measure(effort: Effort) -> Figure:
     found: dict[str, list[Memory]] = {}
     for number in range(effort.repetitions):
         effort.show(f"memory: {sizes[-1]} keys, {number + 1} of {effort.repetitions}")
-        with cluster(2) as running:
+        with Cluster(2) as running:
             for what, memory in run_async(_measure_once, running, sizes).items():
                 found.setdefault(what, []).append(memory)
     method = (
@@ -89,11 +90,12 @@ def spreads(found: Sequence[Memory]) -> dict[str, Spread]:
 
 
 async def _measure_once(running: Cluster, sizes: tuple[int, int]) -> dict[str, Memory]:
-    watch = MemoryWatch(running.leader, running.followers[0])
+    leader, (follower,) = running.leader(), running.followers()
+    watch = MemoryWatch(leader, follower)
     found = {"0 keys, at rest": watch.sample()}
     async with (
-        open_client(running.followers[0].data_url, running.token) as writer,
-        open_client(running.leader.data_url, running.token) as reader,
+        open_client(follower.url, running.token) as writer,
+        open_client(leader.url, running.token) as reader,
     ):
         namespace = await create_namespace(NAMESPACE, [writer, reader])
         written = 0

@@ -15,18 +15,19 @@ change the other figures.
 
 from __future__ import annotations
 
+import json
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
 import trio
 
 from kvp2p.client import Unavailable
+from kvp2p.runtime.config import SOCKET_FILE
 from kvp2p.runtime.ipc.node_client import NodeClient
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import NAMESPACE
-from scripts.programs.bench.measured_cluster import Cluster, Node, cluster, node_client, query
 from scripts.programs.bench.results import (
     CannotMeasure,
     Figure,
@@ -43,6 +44,8 @@ from scripts.programs.bench.write_hops import (
     Trace,
     hops_ms,
 )
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace
 from scripts.programs.load_generator import run_open_loop
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient, open_client
@@ -53,6 +56,7 @@ VALUE = b"v" * 200
 KEYS = 10_000
 PROBE_EVERY = 10
 FETCH_SECONDS = 0.25
+CONNECT_SECONDS = 10.0
 WARM_SECONDS = 0.5
 CLIENT = ClientConfig(connections=4)  # each connection can have 64 writes under way
 VISIBLE_P50_MS_MAX, VISIBLE_P99_MS_MAX = 3, 15  # budgets
@@ -161,7 +165,7 @@ class MarkRecorder:
     async def start(self) -> None:
         """Make the nodes record marks from now on, and drop earlier marks."""
         for name, client in self._clients.items():
-            await query(client, "spans")
+            await client.query("spans")
             self.found[name] = []
 
     async def run(self) -> None:
@@ -175,7 +179,7 @@ class MarkRecorder:
     async def fetch(self) -> None:
         """Fetch the present marks. Raises CannotMeasure when a node has dropped some."""
         for name, client in self._clients.items():
-            document = await query(client, "spans")
+            document = json.loads(await client.query("spans"))
             if document["lost"]:
                 raise CannotMeasure(
                     f"{name} has dropped {document['lost']} marks: they were fetched too seldom"
@@ -183,14 +187,28 @@ class MarkRecorder:
             self.found[name] += document["marks"]
 
 
+@asynccontextmanager
+async def mark_recorder(running: Cluster) -> AsyncIterator[MarkRecorder]:
+    """Connect to the unix sockets of all node processes."""
+    clients = {
+        node.name: NodeClient(str(node.directory / SOCKET_FILE), "bench")
+        for node in running.members
+    }
+    async with trio.open_nursery() as nursery:
+        for client in clients.values():
+            await nursery.start(client.run)
+            with trio.fail_after(CONNECT_SECONDS):
+                await client.wait_connected()
+        yield MarkRecorder(clients)
+        nursery.cancel_scope.cancel()
+
+
 async def connect_all(stack: AsyncExitStack, running: Cluster) -> tuple[list[NodeClients], str]:
     """Connect to all nodes, and create a namespace that all of them know."""
     clients = []
-    for node in running.nodes:
+    for node in running.members:
         pair = [
-            await stack.enter_async_context(
-                open_client(node.data_url, running.token, config=CLIENT)
-            )
+            await stack.enter_async_context(open_client(node.url, running.token, config=CLIENT))
             for _ in range(2)
         ]
         clients.append(NodeClients(node, *pair))
@@ -199,7 +217,7 @@ async def connect_all(stack: AsyncExitStack, running: Cluster) -> tuple[list[Nod
 
 
 def measure(effort: Effort, nodes: int = NODES, rate_per_s: int = RATE_PER_S) -> Figure:
-    with cluster(nodes) as running:
+    with Cluster(nodes) as running:
         return run_async(_measure, running, rate_per_s, effort)
 
 
@@ -208,23 +226,18 @@ async def _measure(running: Cluster, rate_per_s: int, effort: Effort) -> Figure:
     repetitions = range(effort.repetitions)
     async with AsyncExitStack() as stack:
         clients, namespace = await connect_all(stack, running)
-        through = [node.name for node in running.followers]
+        through = [node.name for node in running.followers()]
         writers = Writers(clients, through, namespace, PROBE_EVERY)
         await writers.run(rate_per_s, WARM_SECONDS)
         effort.show(f"propagation at {rate_per_s} writes/s: {effort.repetitions} × {seconds:g} s")
         plain = [await writers.run(rate_per_s, seconds) for _ in repetitions]
         effort.show(f"propagation by hop: {effort.repetitions} × {seconds:g} s")
-        marks = MarkRecorder(
-            {
-                node.name: await stack.enter_async_context(node_client(node))
-                for node in running.nodes
-            }
-        )
+        marks = await stack.enter_async_context(mark_recorder(running))
         by_hop = [
             await _run_with_marks(writers, marks, running, rate_per_s, seconds) for _ in repetitions
         ]
     method = (
-        f"{len(running.nodes)} nodes, one gateway each; {rate_per_s} writes/s of {len(VALUE)} B, "
+        f"{len(running.members)} nodes, one gateway each; {rate_per_s} writes/s of {len(VALUE)} B, "
         f"due at fixed times, through the {len(through)} followers, for {seconds:g} s each. One in "
         f"{PROBE_EVERY} acknowledged writes is read at all nodes at once, with its version as "
         "KV-Min-Version. Visible: until the last node has answered, so it includes a round trip. "
@@ -245,8 +258,8 @@ async def _run_with_marks(
         nursery.cancel_scope.cancel()
     await marks.fetch()
     node_marks = {name: NodeMarks(found) for name, found in marks.found.items()}
-    node_ids = {node.name: node.node_id for node in running.nodes}
-    return load, hops_ms(load.traces, node_marks, running.leader.name, node_ids)
+    node_ids = {node.name: node.status()["node_id"] for node in running.members}
+    return load, hops_ms(load.traces, node_marks, running.leader().name, node_ids)
 
 
 def _plain_rows(loads: Sequence[Load]) -> list[Row]:

@@ -11,8 +11,8 @@ from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import ROWS
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_least
+from scripts.programs.cluster.cluster import Cluster
 
 KEYS = 10_000
 VALUE_BYTES = 200
@@ -22,10 +22,10 @@ RATIO_MIN = 0.7  # the budget
 def measure(effort: Effort, keys: int = KEYS) -> Figure:
     seconds = effort.seconds / 4
     ours, plain = [], []
-    with cluster(1) as running:
-        namespace = fill(running.leader.data_url, running.token, keys, b"v" * VALUE_BYTES)
+    with Cluster(1) as running:
+        namespace = fill(running.leader(), keys, b"v" * VALUE_BYTES)
         effort.show(f"Replica.get and LMDB get in turn: {effort.repetitions} × {seconds:g} s each")
-        with Replica(running.leader.directory) as replica:
+        with Replica(running.leader().directory) as replica:
             for _ in range(effort.repetitions):
                 ours.append(rate_of(replica_getter(replica, namespace, keys), keys, seconds))
                 plain.append(rate_of(_plain_getter(replica, namespace, keys), keys, seconds))

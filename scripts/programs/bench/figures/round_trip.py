@@ -5,12 +5,11 @@ from __future__ import annotations
 from itertools import permutations
 
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.peers.load_client import Load, cells_of
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import NATIVE_PUT
 from scripts.programs.bench.results import Figure, Row, Spread, at_least, at_most
-from scripts.programs.cluster.partition import change_links
+from scripts.programs.cluster.cluster import Cluster
 
 NODES = 3
 KEYS = 10_000
@@ -22,13 +21,13 @@ THROUGHPUT_SHARE_MIN = 0.5
 
 def measure(effort: Effort, many: int = 1_000) -> Figure:
     """Measure the figure with one client, and with `many`."""
-    with cluster(NODES, has_faults=True) as running:
+    with Cluster(NODES, has_faults=True) as running:
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(KEYS)
         puts = namespace.load(NATIVE_PUT, KEYS)
         plain = [_row(puts, connections, effort) for connections in (1, many)]
-        links = list(permutations([node.name for node in running.nodes], 2))
-        change_links(running.directory, links, {"delay_ms": ROUND_TRIP_MS // 2}, reset=False)
+        links = list(permutations([node.name for node in running.members], 2))
+        running.change_links(links, delay_ms=ROUND_TRIP_MS // 2)
         single, crowd = [_row(puts, connections, effort) for connections in (1, many)]
     round_trips = {"round_trips": _divided(single.cells["p50_ms"], ROUND_TRIP_MS)}
     share = {"per_s_ratio": _divided(crowd.cells["per_s"], plain[1].cells["per_s"].median)}

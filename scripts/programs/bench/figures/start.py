@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 
 from kvp2p.core.data.operations import Ending, Put
@@ -12,12 +11,9 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import STORE_DIRECTORY
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
-from scripts.programs.bench.measured_cluster import Node, cluster
-from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most
-from scripts.programs.cluster.node_status import read_pids
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.start_nodes import restart_node
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.bench.results import Figure, Row, Spread, at_most
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.process_usage import anonymous_mb
 
 VALUE = b"v" * 200
@@ -30,22 +26,19 @@ def measure(effort: Effort, keys: int = 0) -> Figure:
     """Measure the figure. `keys` replaces the usual number of keys."""
     keys = keys or effort.pick(200_000, 10_000_000)
     seconds, memory = [], []
-    with cluster(1) as running:
-        namespace = fill(running.leader.data_url, running.token, 1, VALUE)
-        signal_node(read_state(running.directory).node(running.leader.name), signal.SIGTERM)
+    with Cluster(1) as running:
+        node = running.leader()
+        namespace = fill(node, 1, VALUE)
+        node.stop()
         effort.show(f"start: writing {keys} keys into the store")
-        _fill_store(running.leader, NamespaceId(bytes.fromhex(namespace)), keys)
+        _fill_store(node, NamespaceId(bytes.fromhex(namespace)), keys)
         for number in range(effort.repetitions):
             effort.show(f"start: {number + 1} of {effort.repetitions}")
             began = time.monotonic()
-            restart_node(running.directory, running.leader.name)
+            node.start()
             seconds.append(time.monotonic() - began)
-            node = read_state(running.directory).node(running.leader.name)
-            pids = read_pids(node)
-            if pids is None:
-                raise CannotMeasure("the node does not report its process ids")
-            memory.append(anonymous_mb(pids["node"]))
-            signal_node(node, signal.SIGTERM)
+            memory.append(anonymous_mb(node.pids()["node"]))
+            node.stop()
     method = (
         f"a stopped node whose store has {keys} keys of {len(VALUE)} B is started, until it is "
         "ready; then the anonymous memory of its node process (RssAnon, 10^6 bytes) is measured."

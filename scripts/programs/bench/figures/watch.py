@@ -14,10 +14,10 @@ from typing import NamedTuple
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.fill_keys import fill
-from scripts.programs.bench.measured_cluster import cluster
 from scripts.programs.bench.peers.templates import VALUE_BYTES
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most, quantiles_ms
 from scripts.programs.bench.watch_client import GETS_PER_WRITE, Times, WatchClient
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.process_usage import anonymous_mb, cpu_seconds
 
 WATCHERS = 1_000
@@ -79,11 +79,12 @@ def measure(effort: Effort, watchers: int = WATCHERS) -> Figure:
 
 
 def _measure_once(case: Case, seconds: float) -> Measured:
-    with cluster(1) as running:
-        url, gateways = running.leader.data_url, running.leader.gateway_processes
-        namespace = fill(url, running.token, 1, b"v" * VALUE_BYTES)
+    with Cluster(1) as running:
+        node = running.leader()
+        gateways = node.pids()["gateways"]
+        namespace = fill(node, 1, b"v" * VALUE_BYTES)
         try:
-            with closing(WatchClient(url, running.token, namespace, case.prefixes)) as client:
+            with closing(WatchClient(node.url, node.token, namespace, case.prefixes)) as client:
                 if case.blocked:
                     client.add_blocked_watchers(case.blocked)
                 client.add_watchers(case.watchers)

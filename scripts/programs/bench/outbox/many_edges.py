@@ -15,17 +15,16 @@ from typing import Final
 
 import trio
 
-from kvp2p import Client
 from kvp2p.core.data.operations import Put, encode_amount, write_bytes
 from kvp2p.core.data.outbox import SESSION_RANDOM_BYTES, session_after
 from kvp2p.core.edges import messages
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
+from kvp2p.testing.state_file import HOST
 from scripts.programs.bench.bare_edges import BareEdge, BareEdges
 from scripts.programs.bench.edges.crowd import admit_all
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.outbox.writes import (
     DRAIN_SECONDS_MAX,
     LONG_REPETITIONS_MAX,
@@ -39,8 +38,7 @@ from scripts.programs.bench.outbox.writes import (
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import KEY, NATIVE_PUT, VALUES
 from scripts.programs.bench.results import CannotMeasure, Row, at_most, run_async
-from scripts.programs.cluster.node_status import ask_status, wait_until_equal
-from scripts.programs.cluster.state_file import HOST, read_state
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.load_generator import percentile
 
 PUTS_PER_S: Final = 20
@@ -128,15 +126,15 @@ def measure_rows(effort: Effort) -> list[Row]:
 
 
 def _measure_once(names: Sequence[str], writes: int) -> Cells:
-    with cluster(3) as running, Client(running.leader.data_url, running.token) as admin:
-        run_async(admit_all, running, "prices", dict.fromkeys(names, ()))
+    with Cluster(3) as running, running.leader().client() as admin:
+        admit_all(running.leader(), "prices", dict.fromkeys(names, ()))
         for name in names:
             admin.admin("PUT", f"/sites/{name}", {"read": ["prices"], "queue": [name]})
         status = status_of(running)
         queues = {name: _queue(Namespace.create(status, name), name, writes) for name in names}
         others = new_namespace(running, "others")
         _wait_for_members(running)
-        term = _term(running)
+        term = running.leader().status()["term"]
         cells = run_async(_time_return, running, queues, others)
         _wait_for_members(running)
         for name in names:
@@ -145,7 +143,7 @@ def _measure_once(names: Sequence[str], writes: int) -> Cells:
                 raise CannotMeasure(
                     f"{name} has counted {count}, and not {writes // COUNTED_EVERY}"
                 )
-        return {"elections": _term(running) - term, **cells}
+        return {"elections": running.leader().status()["term"] - term, **cells}
 
 
 def _queue(namespace: Namespace, title: str, writes: int) -> list[_Write]:
@@ -160,21 +158,14 @@ def _queue(namespace: Namespace, title: str, writes: int) -> list[_Write]:
 
 
 def _wait_for_members(running: Cluster) -> None:
-    if wait_until_equal(running.directory, DRAIN_SECONDS_MAX) is None:
+    if running.wait_until_equal(DRAIN_SECONDS_MAX) is None:
         raise CannotMeasure(f"the members still differ after {DRAIN_SECONDS_MAX:g} s")
-
-
-def _term(running: Cluster) -> int:
-    state = read_state(running.directory)
-    if (status := ask_status(state, state.nodes[0])) is None:
-        raise CannotMeasure("a member does not report its status")
-    return int(status["term"])
 
 
 async def _time_return(
     running: Cluster, queues: dict[str, list[_Write]], others: Namespace
 ) -> Cells:
-    members = read_state(running.directory).nodes
+    members = running.members
     requests = NATIVE_PUT.requests(others.address, new_numbers())
     waits_s: list[float] = []
     others_s: list[float] = []

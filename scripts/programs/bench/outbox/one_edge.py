@@ -5,7 +5,6 @@ To cut the edge off, all members stop. The fault proxy would slow down the links
 
 from __future__ import annotations
 
-import signal
 import sys
 import time
 from collections import defaultdict
@@ -19,7 +18,6 @@ from kvp2p.core.edges.outbox.store import outbox_state
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.clients import PREFIX, output_of
-from scripts.programs.bench.measured_cluster import Cluster, cluster
 from scripts.programs.bench.outbox.writes import (
     DRAIN_SECONDS_MAX,
     LONG_REPETITIONS_MAX,
@@ -33,14 +31,8 @@ from scripts.programs.bench.outbox.writes import (
 )
 from scripts.programs.bench.peers.namespaces import Namespace, bulk_body
 from scripts.programs.bench.results import CannotMeasure, Row, at_least, at_most
-from scripts.programs.cluster.signals import signal_node, stop_node
-from scripts.programs.cluster.start_nodes import (
-    add_edges,
-    launch,
-    wait_for_leader,
-    wait_until_ready,
-)
-from scripts.programs.cluster.state_file import Node, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.load_generator import percentile
 
 CONNECTIONS: Final = 128
@@ -67,8 +59,7 @@ class _Shop:
     def __init__(self, running: Cluster, admin: Client) -> None:
         self._running = running
         self._admin = admin
-        admin.admin("PUT", "/sites/shop", {"queue": [_HELD]})
-        (self.edge,) = add_edges(running.directory, 1, [_HELD], site="shop")
+        self.edge = running.add_edge(read=[_HELD], queue=[_HELD], site="shop")
 
     def new_namespace(self, title: str) -> Namespace:
         """Create a namespace, and wait until the edge has it and its token."""
@@ -79,16 +70,13 @@ class _Shop:
     @contextmanager
     def cut_off(self) -> Iterator[None]:
         """Stop the members. After the block, the edge is paused until they have a leader."""
-        directory = self._running.directory
-        members = read_state(directory).nodes
+        members = self._running.members
         for member in members:
-            stop_node(member)
+            member.stop()
         yield
-        signal_node(self.edge, signal.SIGSTOP)
-        launches = {member.name: launch(directory, member.name) for member in members}
-        wait_until_ready(read_state(directory).nodes, launches)
-        wait_for_leader(read_state(directory))
-        signal_node(self.edge, signal.SIGCONT)
+        with self._running.pause(self.edge):
+            self._running.control.run(*(member.name for member in members))
+            self._running.control.wait_for_leader()
 
     def wait_for_outbox(self, waiting_max: int) -> None:
         """Wait until at most this many writes wait. This reads the store, and disturbs no node."""
@@ -113,12 +101,8 @@ def measure_queue(effort: Effort) -> list[Row]:
     """Return the rows of the part `queue`."""
     runs: dict[tuple[int, str], list[Cells]] = defaultdict(list)
     seconds = effort.seconds * SHARE_OF_SECONDS
-    with (
-        cluster(1) as single,
-        cluster(1) as running,
-        Client(running.leader.data_url, running.token) as admin,
-    ):
-        shop, (member,) = _Shop(running, admin), read_state(single.directory).nodes
+    with Cluster(1) as single, Cluster(1) as running, running.leader().client() as admin:
+        shop, (member,) = _Shop(running, admin), single.members
         direct, orders = new_namespace(single, "direct"), shop.new_namespace("orders")
 
         def measure(what: str, at: Cluster, node: Node, namespace: Namespace) -> None:
@@ -167,7 +151,7 @@ def measure_drain(effort: Effort) -> list[Row]:
     """Return the rows of the part `drain`."""
     keys = effort.pick(2_000, 100_000)
     drains, imports = [], []
-    with cluster(3) as running, Client(running.leader.data_url, running.token) as admin:
+    with Cluster(3) as running, running.leader().client() as admin:
         shop = _Shop(running, admin)
         for number in range(min(effort.repetitions, LONG_REPETITIONS_MAX)):
             effort.show(f"outbox: drain, repetition {number + 1}")

@@ -10,14 +10,13 @@ from typing import Final
 
 from kvp2p import Client
 from scripts.programs.bench.figures.clients import PREFIX, with_token
-from scripts.programs.bench.measured_cluster import Cluster
 from scripts.programs.bench.peers import protocols
 from scripts.programs.bench.peers.load_client import Load
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import NATIVE_PUT
 from scripts.programs.bench.results import Budget, CannotMeasure, Row, Spread
-from scripts.programs.cluster.node_status import read_pids
-from scripts.programs.cluster.state_file import Node, read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.process_usage import cpu_seconds
 
 LONG_REPETITIONS_MAX: Final = 3  # of a part that takes half a minute for each
@@ -57,7 +56,7 @@ class ProcessorTimes:
     """The processor time of a cluster from now on. No process may end meanwhile."""
 
     def __init__(self, running: Cluster) -> None:
-        self._nodes = [node for node in read_state(running.directory).all_nodes if node.is_alive()]
+        self._nodes = [node for node in running.nodes if node.is_alive()]
         self._before = self._seconds()
 
     def cells(self, writes: int) -> Cells:
@@ -70,7 +69,7 @@ class ProcessorTimes:
     def _seconds(self) -> Cells:
         seconds: Cells = defaultdict(float)
         for node in self._nodes:
-            if (pids := read_pids(node)) is None:
+            if not (pids := node.pids()):
                 raise CannotMeasure(f"{node.name} has ended")
             seconds["gateways_µs"] += cpu_seconds(pids["gateways"])
             kinds = {"edge_µs": "node"} if node.is_edge else _OF_MEMBER

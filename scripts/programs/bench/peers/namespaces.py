@@ -17,13 +17,12 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from kvp2p.core.limits import BULK_ITEMS_MAX
-from scripts.programs.bench.measured_cluster import Cluster
 from scripts.programs.bench.peers import protocols
 from scripts.programs.bench.peers.load_client import Load
 from scripts.programs.bench.peers.templates import KEY, VALUES, Address, Template, random_numbers
 from scripts.programs.bench.results import CannotMeasure
-from scripts.programs.cluster.node_status import describe_all
-from scripts.programs.cluster.state_file import read_state
+from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.descriptions import describe_all
 
 ANSWER_SECONDS_MAX = 120.0
 _NAMESPACES = "/client/v4/accounts/%s/storage/kv/namespaces"
@@ -47,12 +46,15 @@ def ask(host: str, method: str, path: str, body: bytes | None = None, token: str
 
 def status_of(running: Cluster) -> Status:
     """Return the status of a cluster of this checkout."""
-    return describe_all(running.directory, read_state(running.directory), fully=True)
+    return describe_all(running, fully=True)
 
 
 @contextmanager
 def cluster_of(checkout: Path, nodes: int) -> Iterator[Status]:
-    """Run nodes of a checkout, with one gateway each, and yield their status."""
+    """Run nodes of a checkout, with one gateway each, and yield their status.
+
+    `Cluster` cannot run a commit before release 0.1.0, and the goal of bulk writes refers to one.
+    """
     with tempfile.TemporaryDirectory(prefix="kvp2p-bench-") as parent:
 
         def run(*words: str) -> subprocess.CompletedProcess[bytes]:
@@ -65,6 +67,11 @@ def cluster_of(checkout: Path, nodes: int) -> Iterator[Status]:
             yield json.loads(run("status", "--json").stdout)
         finally:
             run("stop")
+
+
+def working_processes(pids: Mapping[str, Any]) -> list[int]:
+    """Return the processes of a node that work for clients."""
+    return [pids["node"], pids["api"], *pids["gateways"]]
 
 
 def bulk_body(
@@ -90,12 +97,7 @@ class Namespace(NamedTuple):
         account, token = status["account_id"], status["admin_token"]
         body = json.dumps({"title": title}).encode()
         made = json.loads(ask(api_host, "POST", _NAMESPACES % account, body, token))
-        pids = [node["pids"] for node in status["nodes"]]
-        processes = [
-            pid
-            for node_pids in pids
-            for pid in (node_pids["node"], node_pids["api"], *node_pids["gateways"])
-        ]
+        processes = [pid for node in status["nodes"] for pid in working_processes(node["pids"])]
         return cls(Address(host, account, made["result"]["id"], token), api_host, processes)
 
     def write_bulk(self, body: bytes) -> None:

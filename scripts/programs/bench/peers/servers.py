@@ -20,13 +20,13 @@ from itertools import cycle, repeat
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvp2p.testing.ports import choose_ports
 from scripts.programs.bench.peers import protocols
 from scripts.programs.bench.peers.load_client import Load
 from scripts.programs.bench.peers.namespaces import Namespace, ask
 from scripts.programs.bench.peers.protocols import Conversation
 from scripts.programs.bench.peers.templates import random_numbers
 from scripts.programs.bench.results import CannotMeasure
-from scripts.programs.cluster.ports import choose_ports
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
 
 HOST = "127.0.0.1"

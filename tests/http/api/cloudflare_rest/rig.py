@@ -21,7 +21,7 @@ from kvp2p.http.gateway.server import Gateway
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 from tests.http.api.running_api import Processes, running_api
 from tests.http.gateway.rig import FakeNode, Wire, Writer
 from tests.waiting import until

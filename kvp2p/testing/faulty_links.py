@@ -73,7 +73,7 @@ class FaultLink:
         self.target = target
         self.faults = NO_FAULTS
         self.free_at = 0.0  # with a limited rate, the next byte waits until this time
-        self.connections: list[Connection] = []  # the connections that use this link
+        self.connections: list[ProxiedConnection] = []  # the connections that use this link
         self._changes = trio.lowlevel.ParkingLot()
 
     def set(self, faults: Faults) -> None:
@@ -235,7 +235,7 @@ class _Pump:
             raise
 
 
-class Connection:
+class ProxiedConnection:
     """A connection between two nodes. `there` is the link from the node that opened the connection
     to the other node, and `back` is the link in the opposite direction.
     """

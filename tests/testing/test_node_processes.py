@@ -10,8 +10,8 @@ from typing import cast
 
 import pytest
 
-from scripts.programs.cluster.signals import signal_node
-from scripts.programs.cluster.state_file import Node
+from kvp2p.testing.node_processes import signal_node
+from kvp2p.testing.state_file import NodeRecord
 
 # Its first thread ends at once. The other one frees the memory, and only then closes the socket.
 LISTENER = """
@@ -34,7 +34,7 @@ def test_killed_node_accepts_no_connection(tmp_path: Path) -> None:
     ) as process:
         assert process.stdout is not None
         port = int(process.stdout.readline())
-        node = SimpleNamespace(pid=process.pid, directory=tmp_path.resolve(), name="n1")
-        signal_node(cast("Node", node), signal.SIGKILL)
+        node = SimpleNamespace(supervisor=process, directory=tmp_path.resolve(), name="n1")
+        signal_node(cast("NodeRecord", node), signal.SIGKILL)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", port)).close()

@@ -2,21 +2,17 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
-from scripts.programs.cluster.ports import choose_ports
+from kvp2p.testing.ports import choose_ports
 
-ROOT = Path(__file__).resolve().parents[3]
 CHOOSE = (
-    "from scripts.programs.cluster.ports import choose_ports\n"
-    "for _ in range(100): print(*choose_ports(2))"
+    "from kvp2p.testing.ports import choose_ports\nfor _ in range(100): print(*choose_ports(2))"
 )
 
 
 def test_processes_get_different_ports_although_none_is_bound_yet() -> None:
     processes = [
-        subprocess.Popen([sys.executable, "-c", CHOOSE], cwd=ROOT, stdout=subprocess.PIPE)
-        for _ in range(3)
+        subprocess.Popen([sys.executable, "-c", CHOOSE], stdout=subprocess.PIPE) for _ in range(3)
     ]
     ports = [port for process in processes for port in process.communicate()[0].split()]
     assert len(set(ports)) == 600

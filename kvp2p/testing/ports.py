@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import fcntl
 import os
+import random
 import socket
 from collections.abc import Container
 from pathlib import Path
 
-from scripts.programs.cluster.state_file import HOST, CannotError, UsageError
+from kvp2p.core.errors import ConfigError
+from kvp2p.testing.state_file import HOST, LocalClusterError
 
-PORT_MIN, PORT_MAX = 20_000, 32_000
-PORTS_PER_NODE = 2  # with `start --faults` each node has a third port
-# The lowest ports are left for `--base-port 20000`, which the README uses.
-_CHOSEN_PORT_MIN = 20_100
+PORT_MIN, PORT_MAX = 20_100, 32_000  # the README uses `--base-port 20000`
 # Not in $TMPDIR, because processes with different environments share the ports too.
 _COUNTER = Path(f"/tmp/kvp2p-next-port-{os.getuid()}")  # noqa: S108  opened with O_NOFOLLOW
 
@@ -41,9 +40,10 @@ def choose_ports(count: int, *, taken: Container[int] = ()) -> list[int]:
     try:
         fcntl.flock(counter, fcntl.LOCK_EX)
         first = int.from_bytes(os.pread(counter, 2, 0), "big")
+        first = first or random.randrange(PORT_MIN, PORT_MAX)  # other users have their own counter
         for _ in range(PORT_MAX - PORT_MIN):
-            if not _CHOSEN_PORT_MIN <= first <= PORT_MAX + 1 - count:
-                first = _CHOSEN_PORT_MIN
+            if not PORT_MIN <= first <= PORT_MAX + 1 - count:
+                first = PORT_MIN
             ports = list(range(first, first + count))
             if all(port not in taken and is_free(port) for port in ports):
                 os.pwrite(counter, (first + count).to_bytes(2, "big"), 0)
@@ -51,15 +51,15 @@ def choose_ports(count: int, *, taken: Container[int] = ()) -> list[int]:
             first += 1
     finally:
         os.close(counter)
-    raise CannotError(f"found no {count} adjacent free ports within {PORT_MIN} to {PORT_MAX}")
+    raise LocalClusterError(f"found no {count} adjacent free ports within {PORT_MIN} to {PORT_MAX}")
 
 
 def ports_from(base: int, count: int) -> list[int]:
     """Return `count` adjacent ports from `base` on. Raise an error if one of them is not free."""
     ports = list(range(base, base + count))
-    if base < PORT_MIN or ports[-1] > PORT_MAX:
-        raise UsageError(f"ports {base} to {ports[-1]} are not within {PORT_MIN} to {PORT_MAX}")
+    if base < 1_024 or ports[-1] > 65_535:
+        raise ConfigError(f"ports {base} to {ports[-1]} are not within 1024 to 65535")
     taken = [port for port in ports if not is_free(port)]
     if taken:
-        raise CannotError(f"port {taken[0]} is taken; choose another --base-port")
+        raise LocalClusterError(f"port {taken[0]} is taken; choose another base port")
     return ports

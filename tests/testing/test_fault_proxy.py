@@ -7,16 +7,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-from scripts.programs.cluster.fault_proxy import CONNECTIONS_MAX, FaultProxy, Route
-from scripts.programs.cluster.faulty_links import HELD_BYTES_MAX, PIPE_BYTES_MAX, FaultLink
-from scripts.programs.cluster.proxy_process import ask_proxy
-from scripts.programs.cluster.state_file import HOST, CannotError
+from kvp2p.testing.fault_proxy import CONNECTIONS_MAX, FaultProxy, ProxyRoute
+from kvp2p.testing.faulty_links import HELD_BYTES_MAX, PIPE_BYTES_MAX, FaultLink
+from kvp2p.testing.node_main import PROXY_HOST
+from kvp2p.testing.ports import choose_ports
+from kvp2p.testing.state_file import HOST
 from tests.waiting import until
 
 QUIET_SECONDS = 0.15  # bytes that the proxy does not hold back arrive much earlier
@@ -28,15 +28,14 @@ class Node:
     def __init__(self, name: str, number: int) -> None:
         self.name = name
         self.address = f"127.0.7.{number}"
-        self.route = Route(name, self.address, 0, 0)
+        (self.port,) = choose_ports(1)
         self.streams: list[trio.SocketStream] = []
         self._send, self._accepted = trio.open_memory_channel[trio.SocketStream](100)
 
     async def run(self, proxy: FaultProxy, *, task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:
-            listeners = await nursery.start(trio.serve_tcp, self._accept, 0)
-            mesh_port = listeners[0].socket.getsockname()[1]
-            self.route = proxy.add(self.route._replace(mesh_port=mesh_port))
+            await nursery.start(partial(trio.serve_tcp, self._accept, self.port, host=HOST))
+            proxy.add(ProxyRoute(self.name, self.address, (self.port,)))
             task_status.started()
 
     async def _accept(self, stream: trio.SocketStream) -> None:
@@ -44,10 +43,8 @@ class Node:
         await self._send.send(stream)
         await trio.sleep_forever()
 
-    async def dial(self, port: int, address: str | None = "") -> trio.SocketStream:
-        stream = await trio.open_tcp_stream(
-            HOST, port, local_address=self.address if address == "" else address
-        )
+    async def dial(self, port: int, address: str = "") -> trio.SocketStream:
+        stream = await trio.open_tcp_stream(PROXY_HOST, port, local_address=address or self.address)
         self.streams.append(stream)
         return stream
 
@@ -80,7 +77,7 @@ class Pair:
         return near, await self.b.accept()
 
     async def dial(self) -> trio.SocketStream:
-        return await self.a.dial(self.b.route.port)
+        return await self.a.dial(self.b.port)
 
 
 def change(link: FaultLink, **faults: Any) -> None:
@@ -142,7 +139,7 @@ async def test_bytes_and_ends_pass_in_both_directions() -> None:
         await far.aclose()
         assert await near.receive_some() == b""
         await until(lambda: not pair.there.connections)
-        assert pair.proxy._kept["a", "b"] == []
+        assert pair.proxy._kept["a", pair.b.port] == []
 
 
 @pytest.mark.slow
@@ -302,7 +299,7 @@ async def test_dial_that_is_closed_during_a_cut_never_arrives() -> None:
         change(pair.there, cut=False)
         await trio.sleep(QUIET_SECONDS)
         assert not pair.b.has_accepted()
-        assert pair.proxy._kept["a", "b"] == []
+        assert pair.proxy._kept["a", pair.b.port] == []
 
 
 async def test_number_of_dials_during_a_cut_is_limited_and_the_oldest_are_reset() -> None:
@@ -313,7 +310,7 @@ async def test_number_of_dials_during_a_cut_is_limited_and_the_oldest_are_reset(
             dialled.append(await pair.dial())
             await trio.sleep(0.005)  # so that the proxy accepts the dials in this order
         assert [await is_reset(stream) for stream in dialled[:2]] == [True, True]
-        assert len(pair.proxy._kept["a", "b"]) == CONNECTIONS_MAX
+        assert len(pair.proxy._kept["a", pair.b.port]) == CONNECTIONS_MAX
         assert await hears_nothing(dialled[2])
         change(pair.there, cut=False)
         for _ in range(CONNECTIONS_MAX):
@@ -365,90 +362,23 @@ async def test_reset_of_both_directions_ends_both_sides_at_once() -> None:
 
 async def test_dial_to_a_node_that_is_down_is_reset() -> None:
     async with running() as pair:
-        with socket.socket() as closed:
-            closed.bind((HOST, 0))
-            down = pair.proxy.add(Route("c", "127.0.7.3", 0, closed.getsockname()[1]))
-            stream = await pair.a.dial(down.port)
-            assert await is_reset(stream)
+        (port,) = choose_ports(1)
+        pair.proxy.add(ProxyRoute("c", "127.0.7.3", (port,)))
+        assert await is_reset(await pair.a.dial(port))
 
 
-async def test_program_that_is_no_node_gets_a_link_without_faults() -> None:
+async def test_link_without_faults_carries_any_number_of_connections() -> None:
     async with running() as pair:
-        change(pair.back, cut=True)
-        near = await pair.b.dial(pair.a.route.port, None)
-        await near.send_all(b"join")
-        assert await receive(await pair.a.accept(), 4) == b"join"
+        (near, far), *_ = [await pair.connect() for _ in range(CONNECTIONS_MAX + 2)]
+        await near.send_all(b"the oldest")
+        assert await receive(far, 10) == b"the oldest"
 
 
 @pytest.mark.parametrize("address", ["127.0.7.9", "127.0.7.1"])
 async def test_connection_from_an_unknown_address_is_reset(address: str) -> None:
     async with running() as pair:
-        stream = await pair.b.dial(pair.a.route.port, address)
+        stream = await pair.b.dial(pair.a.port, address)
         assert await is_reset(stream)
-
-
-async def test_request_changes_all_its_links_or_none(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    directory = tmp_path / ("long" * 40)  # too long for a unix socket
-    directory.mkdir()
-    monkeypatch.chdir(directory)
-
-    async def request(**fields: Any) -> list[dict[str, Any]]:
-        return await trio.to_thread.run_sync(partial(ask_proxy, directory, fields))
-
-    async with running() as pair, trio.open_nursery() as nursery:
-        await nursery.start(pair.proxy.serve_control, "faults.sock")
-        assert (directory / "faults.sock").stat().st_mode & 0o777 == 0o600
-        assert await request(do="show") == []
-        near, far = await pair.connect()
-        set_cut = ["b", "a", {"cut": True}]
-        found = await request(
-            do="set", links=[["a", "b", {"delay_ms": 1, "rate_kbps": 9}], set_cut]
-        )
-        assert found == await request(do="show")
-        assert found == [
-            {
-                "from": "b",
-                "to": "a",
-                "cut": True,
-                "stall": False,
-                "delay_ms": 0,
-                "rate_kbps": 0,
-                "waiting_bytes": 0,
-            },
-            {
-                "from": "a",
-                "to": "b",
-                "cut": False,
-                "stall": False,
-                "delay_ms": 1,
-                "rate_kbps": 9,
-                "waiting_bytes": 0,
-            },
-        ]
-        for wrong in (
-            [set_cut, ["a", "c", {}]],
-            [["b", "a", {"cut": False}], ["a", "b", {"loss": 1}]],
-            [1],
-            None,
-        ):
-            with pytest.raises(CannotError, match="the fault proxy refuses"):
-                await request(do="set", links=wrong)
-        with pytest.raises(CannotError, match="unknown request 'dance'"):
-            await request(do="dance")
-        assert await request(do="show") == found
-        await request(do="reset", links=[["a", "b"], ["b", "a"]])
-        assert await is_reset(far)
-        assert await is_reset(near)
-        more = {"name": "c", "address": "127.0.7.3", "port": 0, "mesh_port": 1}
-        await request(do="add", nodes=[more])
-        assert set(pair.proxy.links) >= {("a", "c"), ("c", "b")}
-        with pytest.raises(CannotError, match="has the name or address of c"):
-            await request(do="add", nodes=[{**more, "mesh_port": 2}])
-        nursery.cancel_scope.cancel()
-    with pytest.raises(CannotError, match=r"does not answer .*; `start --dir"):
-        await request(do="show")
 
 
 async def test_log_lines_of_the_proxy_start_with_the_time_as_those_of_nodes(
@@ -456,7 +386,7 @@ async def test_log_lines_of_the_proxy_start_with_the_time_as_those_of_nodes(
 ) -> None:
     async with (
         running() as pair,
-        await pair.a.dial(pair.b.route.port, "127.0.7.9") as stranger,
+        await pair.a.dial(pair.b.port, "127.0.7.9") as stranger,
     ):
         with pytest.raises(trio.BrokenResourceError):
             await stranger.receive_some()

@@ -1,0 +1,190 @@
+"""What the guide promises about `LocalCluster`, as a user's test sees it."""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvp2p.client import ConfigError, RequestFailed
+from kvp2p.core.limits import CACHE_TTL_SECONDS_MIN
+from kvp2p.testing import LocalCluster, LocalClusterError
+from kvp2p.testing.state_file import KnownProcess, read_state
+from tests.waiting import until, wait_until
+
+pytestmark = pytest.mark.slow
+OWNER = """
+from kvp2p.testing import LocalCluster
+with LocalCluster(2) as cluster, cluster.pause("n2"):
+    print(cluster.directory, flush=True)
+    input()
+"""
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[LocalCluster]:
+    with LocalCluster() as cluster:
+        cluster.client().create_namespace("menu")
+        cluster.add_edge(read=["menu"], site="shop")
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared: LocalCluster) -> LocalCluster:
+    shared.heal()
+    shared.client(shared.leader()).put("menu", "tea", "old")
+    shared.wait_until_current()
+    return shared
+
+
+def a_follower(cluster: LocalCluster) -> str:
+    return "n2" if cluster.leader().name == "n1" else "n1"
+
+
+def is_behind(cluster: LocalCluster, node: str) -> bool:
+    """Write a new value, and return whether a node stays without it."""
+    cluster.client(cluster.leader()).put("menu", "tea", "new")
+    with pytest.raises(LocalClusterError, match=f"after \\d+ s, {node} lacks writes"):
+        cluster.wait_until_current(node, timeout_s=1)
+    return cluster.client(node).get("menu", "tea") == b"old"
+
+
+def processes_of(directory: Path) -> list[KnownProcess]:
+    state = read_state(directory)
+    return [state.keeper, *(node.supervisor for node in state.nodes.values())]
+
+
+def test_leader_that_is_cut_off_is_replaced_and_reaches_no_data_port(cluster: LocalCluster) -> None:
+    old = cluster.leader()
+    with cluster.partition(old):
+        assert cluster.leader() != old
+        assert is_behind(cluster, old.name)
+        members = cluster.client(old).admin("GET", "/cluster")["members"]
+        assert [member["name"] for member in members if member["status"]] == [old.name]
+    cluster.wait_until_current()
+    assert cluster.client(old).get("menu", "tea") == b"new"
+
+
+@pytest.mark.long
+def test_worker_at_a_cut_off_member_never_reads_from_the_other_side(cluster: LocalCluster) -> None:
+    name = a_follower(cluster)
+    url = f"{cluster.node(name).url}/tea?urlencoded=true&cache_ttl={CACHE_TTL_SECONDS_MIN}"
+    headers = {"Authorization": f"Bearer {cluster.token}", "X-KV-Namespace": "menu"}
+    headers["CF-KV-FLPROD-405"] = url  # as workerd does
+
+    def is_stale() -> bool:
+        response = httpx.get(url, headers=headers, trust_env=False, timeout=20)
+        assert response.content == b"old"
+        return bool(response.headers.get("CF-Cache-Status") == "STALE")
+
+    with cluster.partition(name):
+        assert is_behind(cluster, name)
+        wait_until(is_stale)
+
+
+@pytest.mark.long
+def test_later_node_and_the_end_of_another_fault_do_not_bridge_a_cut(cluster: LocalCluster) -> None:
+    with cluster.partition("e1"):
+        cluster.add_edge(site="shop")
+        with cluster.partition("e1", direction="out"), cluster.delay("e1", ms=1):
+            pass
+        assert is_behind(cluster, "e1")
+
+
+@pytest.mark.long
+def test_partition_in_one_direction_leaves_the_other_open(cluster: LocalCluster) -> None:
+    name = a_follower(cluster)
+    with cluster.partition(name, direction="out"):
+        cluster.client(cluster.leader()).put("menu", "cake", "new")
+        cluster.wait_until_current(name)
+        with pytest.raises(RequestFailed):
+            cluster.client(name, retry_s=0).get("menu", "cake", linearizable=True)
+    with cluster.partition(name, direction="in"):
+        assert is_behind(cluster, name)
+
+
+@pytest.mark.long
+def test_delay_and_thin_line_slow_down_a_write_through_a_follower(cluster: LocalCluster) -> None:
+    name = a_follower(cluster)
+
+    def seconds_of_a_put() -> float:
+        began = time.monotonic()
+        cluster.client(name).put("menu", "photo", os.urandom(20_000))
+        return time.monotonic() - began
+
+    with cluster.delay(name, ms=200):
+        assert seconds_of_a_put() >= 0.4
+    with cluster.throttle(name, kbps=400):
+        assert seconds_of_a_put() >= 0.38  # the last piece does not wait for its own time
+
+
+def test_paused_node_is_silent_and_killed_one_refuses_until_heal(cluster: LocalCluster) -> None:
+    name = a_follower(cluster)
+    cluster.pause(name)
+    cluster.kill("e1")
+    with pytest.raises(httpx.ReadTimeout):
+        httpx.get(f"{cluster.node(name).url}/healthz", timeout=0.3, trust_env=False)
+    with pytest.raises(httpx.ConnectError):
+        httpx.get(f"{cluster.node('e1').url}/healthz", trust_env=False)
+    cluster.heal()
+    assert [cluster.client(node).get("menu", "tea") for node in (name, "e1")] == [b"old"] * 2
+
+
+@pytest.mark.long
+def test_full_disk_and_wrong_clock_outlast_a_restart() -> None:
+    with LocalCluster(1) as cluster:
+        client = cluster.client()
+        client.create_namespace("menu")
+        with cluster.fill_disk("n1"), cluster.shift_clock("n1", seconds=3_600):
+            for _ in range(2):
+                with pytest.raises(RequestFailed, match="disk is full"):
+                    client.put("menu", "tea", "1")
+                assert client.status().clock_offset_ms == 3_600_000
+                cluster.restart("n1")
+        client.put("menu", "tea", "1")
+        assert client.status().clock_offset_ms == 0
+
+
+@pytest.mark.long
+async def test_values_expire_when_all_clocks_are_shifted() -> None:
+    with LocalCluster() as cluster:  # it also starts inside an event loop
+        client = cluster.client()
+        client.create_namespace("menu")
+        client.put("menu", "offer", "1", expires_in_s=600)
+        for member in cluster.members:
+            cluster.shift_clock(member, seconds=601)
+        await until(lambda: client.get("menu", "offer") is None)
+
+
+def test_fault_that_would_have_no_effect_is_refused(cluster: LocalCluster) -> None:
+    for nodes in ((), (*cluster.members, *cluster.edges)):
+        with pytest.raises(ConfigError, match="name some of the nodes, but not all"):
+            cluster.partition(*nodes)
+    with pytest.raises(ConfigError, match=r"mesh\.dial_from cannot be set"):
+        LocalCluster(settings={"mesh": {"dial_from": "127.0.0.1"}})
+
+
+def test_nodes_and_data_end_with_a_killed_owner_although_one_is_paused() -> None:
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", OWNER], stdin=pipe, stdout=pipe) as owner:
+        assert owner.stdout is not None
+        directory = Path(owner.stdout.readline().decode().strip())
+        processes = processes_of(directory)
+        assert all(process.is_alive() for process in processes)
+        owner.kill()
+    wait_until(lambda: not any(process.is_alive() for process in processes))
+    assert not directory.exists()
+
+
+@pytest.mark.long
+def test_nodes_end_when_the_directory_is_deleted(tmp_path: Path) -> None:
+    with LocalCluster(2, directory=tmp_path / ("long" * 30)) as cluster:
+        cluster.pause("n2")
+        processes = processes_of(cluster.directory)
+        shutil.rmtree(cluster.directory, ignore_errors=True)
+        wait_until(lambda: not any(process.is_alive() for process in processes))
