@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvp2p.core.errors import ConfigError
-from kvp2p.testing.keeper_client import end_keeper, ensure_keeper, update_proxy
 from kvp2p.testing.node_processes import (
     exit_status,
     launch,
@@ -46,6 +45,7 @@ from kvp2p.testing.state_file import (
     require_own,
     write_state,
 )
+from kvp2p.testing.watchdog_client import end_watchdog, ensure_watchdog, update_proxy
 
 WAIT_SECONDS: Final = 60.0  # most waits take under 3 s, but the machine may be busy
 _POLL_SECONDS: Final = 0.02
@@ -90,7 +90,7 @@ class ClusterControl:
         try:
             for node in stopped:
                 require_data(node)  # before any of them starts
-            ensure_keeper(self.directory)
+            ensure_watchdog(self.directory)
             if is_new:
                 self._create_members(plan)
             self.run(*self.state.nodes)
@@ -108,7 +108,7 @@ class ClusterControl:
         for node in state.nodes.values() if state.is_temporary else ():
             signal_node(node, signal.SIGKILL)  # a drain would take 2 s, for data that is deleted
         stop_nodes(list(state.nodes.values()))
-        end_keeper(state.keeper)
+        end_watchdog(state.watchdog)
         reap()
         if state.is_temporary:
             shutil.rmtree(self.directory, ignore_errors=True)
@@ -155,7 +155,7 @@ class ClusterControl:
             if is_new or node.name in launched:
                 signal_node(node, signal.SIGKILL)
         if not any(node.supervisor.is_alive() for node in state.nodes.values()):
-            end_keeper(state.keeper)
+            end_watchdog(state.watchdog)
         if is_new:
             shutil.rmtree(self.directory, ignore_errors=True)  # it was empty before
 
@@ -235,7 +235,7 @@ class ClusterControl:
         if state.has_faults and len(state.nodes) > 1:
             update_proxy(self.directory)
         else:
-            ensure_keeper(self.directory)
+            ensure_watchdog(self.directory)
 
     def wait_until_ready(self, *names: str, timeout_s: float = WAIT_SECONDS) -> None:
         waiting = list(map(self.state.node, names))

@@ -261,7 +261,7 @@ def _settings(name: str) -> dict[str, object]:
 
 def _files_in(folder: Path) -> Iterator[Path]:
     # The files of `Cluster` itself are no part of a release.
-    yield from (path for path in folder.glob("*.*") if path.stem not in ("cluster", "keeper"))
+    yield from (path for path in folder.glob("*.*") if path.stem not in ("cluster", "watchdog"))
     for name in OBJECT_URLS:
         yield from (path for path in (folder / name).rglob("*") if path.is_file())
     for name in (*MEMBERS, *EDGES):

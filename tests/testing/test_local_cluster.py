@@ -56,7 +56,7 @@ def is_behind(cluster: LocalCluster, node: str) -> bool:
 
 def processes_of(directory: Path) -> list[KnownProcess]:
     state = read_state(directory)
-    return [state.keeper, *(node.supervisor for node in state.nodes.values())]
+    return [state.watchdog, *(node.supervisor for node in state.nodes.values())]
 
 
 def test_leader_that_is_cut_off_is_replaced_and_reaches_no_data_port(cluster: LocalCluster) -> None:

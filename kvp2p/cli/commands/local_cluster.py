@@ -83,7 +83,7 @@ def start(
     from kvp2p.testing.cluster import LocalCluster
 
     cluster = LocalCluster(
-        members, settings=_parsed(settings), directory=directory, base_port=base_port
+        members, settings=parse_settings(settings), directory=directory, base_port=base_port
     )
     with exiting_on_signals():
         cluster.start(owner=owner or 0)
@@ -139,7 +139,7 @@ def add_member(directory: Directory, settings: Settings = None, as_json: Json = 
       kvp2p local add-member
     """
     cluster = _cluster_in(directory)
-    added = cluster.add_member(settings=_parsed(settings))
+    added = cluster.add_member(settings=parse_settings(settings))
     _report(cluster, as_json, f"The member {added.name} is ready at {added.url}.")
 
 
@@ -170,7 +170,7 @@ def add_edge(
         write_only=write_only or (),
         queue=queue or (),
         site=site,
-        settings=_parsed(settings),
+        settings=parse_settings(settings),
     )
     _report(cluster, as_json, f"The edge {added.name} is ready at {added.url}.")
 
@@ -336,7 +336,7 @@ def _named(cluster: LocalCluster, nodes: list[str]) -> list[str]:
     return [_name(cluster, node) for node in nodes]
 
 
-def _parsed(settings: list[str] | None) -> dict[str, object]:
+def parse_settings(settings: list[str] | None) -> dict[str, object]:
     """Parse each NAME=VALUE. A VALUE that is not valid TOML is a text."""
     import tomllib
 

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 from kvp2p.core.errors import ConfigError
 from kvp2p.testing import LocalCluster, LocalNode
 from kvp2p.testing.control import WAIT_SECONDS, ClusterControl, wait_while
-from kvp2p.testing.keeper_client import update_proxy
 from kvp2p.testing.node_processes import launch
 from kvp2p.testing.node_requests import find_leader
 from kvp2p.testing.state_file import ClusterState, LinkRule, NodeRecord, changing
+from kvp2p.testing.watchdog_client import update_proxy
 from scripts.programs.cluster.node import Node, checkout_for, run_kvp2p, set_checkout
 from scripts.programs.cluster.own_code import perform
 from scripts.programs.failures import CannotError
@@ -147,7 +147,7 @@ class Cluster(LocalCluster):
     ) -> list[dict[str, Any]]:
         """Change some `faults` of links. With `reset`, also reset their connections.
 
-        Return those of the links that have faults now, as the keeper describes them.
+        Return those of the links that have faults now, as the watchdog describes them.
         """
         with changing(self.directory) as state:
             self.control.require_faults(state)

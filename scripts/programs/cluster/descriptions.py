@@ -10,7 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kvp2p.testing.keeper_client import update_proxy
+from kvp2p.cli.session import print_json
+from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.testing.watchdog_client import update_proxy
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 
@@ -60,10 +62,24 @@ def describe_all(cluster: Cluster, *, fully: bool) -> dict[str, Any]:
         "edges": found[count:],
     }
     if state.has_faults:
-        has_proxy = state.keeper.is_alive()
-        document["proxy_pid"] = state.keeper.pid if has_proxy else None
+        has_proxy = state.watchdog.is_alive()
+        document["proxy_pid"] = state.watchdog.pid if has_proxy else None
         document["faults"] = update_proxy(cluster.directory) if has_proxy else None
     return document
+
+
+def print_cluster(cluster: Cluster, *, fully: bool, as_json: bool) -> None:
+    document, variables = describe_all(cluster, fully=fully), cluster.environment
+    if as_json:
+        print_json(document)
+        return
+    print(f"cluster {document['cluster_id']}  account {document['account_id']}")
+    print(*map(node_line, document["nodes"] + document["edges"]), sep="\n")
+    print(f"console {variables['KVP2P_URL']}{CONSOLE_PATH}  (sign in with KVP2P_TOKEN)")
+    print("export", *(f"{name}={value}" for name, value in variables.items()))
+    if "faults" in document:
+        proxy = f"fault proxy {document['proxy_pid'] or 'does not run'}"
+        print(proxy, *map(link_line, document["faults"] or []), sep="\n      ")
 
 
 def node_line(node: dict[str, Any]) -> str:

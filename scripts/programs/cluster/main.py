@@ -2,419 +2,229 @@
 
 Users have `kvp2p local`. This program also has direct links, other commits and object stores.
 
-DIR is the directory of the cluster. Its file `cluster.json` describes the cluster and contains the
-admin token, so only the owner can read it. Each node has a data directory `nX` in DIR, and writes
-its output to `nX/log`. Nodes keep running after this program has ended. `add --edge` makes the
-edges e1, e2, …. Commands accept these names like those of members.
-
-`start --faults` makes a cluster in which all connections between nodes pass through one more
-process, the fault proxy. In such a cluster `partition`, `heal` and `link` can cut, delay and reset
-links, and `clock` can make the clock of a node wrong. None of this needs root privileges. The proxy
-writes its log to `DIR/keeper.log`.
-
-`start`, `add` and `restart` take `--commit`, to try an upgrade. The code of that commit then
-creates and runs the node, until `restart --commit .` returns it to the working tree. COMMIT is a
-commit, a release in scripts/releases.txt, or the folder of a checkout.
+The file `cluster.json` in DIR describes the cluster. The members n1, n2, … and the edges e1, e2, …
+have their data directories there, each with its `log`. Nodes run on after this program has ended.
+`partition`, `heal`, `link` and `clock` need a cluster that was made with `start --faults`.
 
 Exit status: 0 done; 1 failed, with the reason on stderr; 2 wrong usage.
 """
 
-from __future__ import annotations
-
-import argparse
-import json
+import inspect
 import signal
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated
 
+import click
+
+from kvp2p.cli.commands.local_cluster import Directory, Settings, parse_settings
+from kvp2p.cli.failures import Failure
+from kvp2p.cli.parameters import Argument, Option, parameters_of
+from kvp2p.cli.session import Json, print_json
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX
-from kvp2p.net.addresses import CONSOLE_PATH
-from kvp2p.testing.keeper_client import update_proxy
+from kvp2p.testing.cluster import DELAY_MS_MAX, RATE_KBPS_MAX
 from kvp2p.testing.state_file import STATE_FILE, LinkRule
+from kvp2p.testing.watchdog_client import update_proxy
 from scripts.programs.cluster.archive import start_archive
 from scripts.programs.cluster.cluster import WITHOUT_FAULTS, Cluster
-from scripts.programs.cluster.descriptions import describe, describe_all, link_line, node_line
+from scripts.programs.cluster.descriptions import describe, link_line, node_line, print_cluster
 from scripts.programs.cluster.node import set_checkout
 from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import checkout_of
 
-EFFECTS = {
-    "KILL": "killed",
-    "TERM": "stopped",
-    "STOP": "is paused until it gets CONT",
-    "CONT": "runs",
-}
+EFFECTS = {"KILL": "killed", "TERM": "stopped", "STOP": "is paused until CONT", "CONT": "runs"}
+Name = Annotated[str, Argument(help="")]
+Commit = Annotated[
+    str | None,
+    Option(help="Run this commit, release or folder of a checkout. `.` is the working tree."),
+]
 
 
-def _checkout(arguments: argparse.Namespace) -> Path | None:
-    """Return the folder for --commit, or None for this checkout."""
-    return None if arguments.commit in (None, ".") else checkout_of(arguments.commit)
+def _checkout(commit: str | None) -> Path | None:
+    return None if commit is None or commit == "." else checkout_of(commit)
 
 
-def _print_cluster(cluster: Cluster, *, fully: bool, as_json: bool) -> None:
-    document = describe_all(cluster, fully=fully)
-    if as_json:
-        print(json.dumps(document, indent=1))
-        return
-    print(f"cluster {document['cluster_id']}  account {document['account_id']}")
-    print(*map(node_line, document["nodes"] + document["edges"]), sep="\n")
-    variables = cluster.environment
-    print(f"console {variables['KVP2P_URL']}{CONSOLE_PATH}  (sign in with KVP2P_TOKEN)")
-    print("export", *(f"{name}={value}" for name, value in variables.items()))
-    if "faults" in document:
-        proxy = f"fault proxy {document['proxy_pid'] or 'does not run'}"
-        print(proxy, *map(link_line, document["faults"] or []), sep="\n      ")
-
-
-def start(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    if (cluster.directory / STATE_FILE).exists():
-        if arguments.settings or arguments.commit:
+def start(
+    directory: Directory,
+    nodes: Annotated[int | None, Option(help="Number of members. [default: 3]")] = None,
+    gateways: Annotated[int, Option(help="Gateway processes of each node.")] = 2,
+    base_port: Annotated[int | None, Option(help="Each node takes two. [default: any]")] = None,
+    settings: Settings = None,
+    faults: Annotated[bool, Option(help="Run all links through the fault proxy.")] = False,
+    archive: Annotated[str | None, Option(help="URL of an archive; key: DIR/archive.key.")] = None,
+    bucket: Annotated[str | None, Option(help="URL for `kvp2p bucket set`.")] = None,
+    commit: Commit = None,
+    as_json: Json = False,
+) -> None:
+    """Start a new cluster, or the one in DIR. Return when all nodes are ready."""
+    cluster = Cluster(
+        3 if nodes is None else nodes,
+        directory=directory,
+        settings={"gateways": gateways, **parse_settings(settings)},
+        base_port=base_port,
+        has_faults=faults,
+        checkout=_checkout(commit),
+    )
+    if (directory / STATE_FILE).exists():
+        if settings or commit:
             raise ConfigError(
-                f"--set and --commit are only for a new cluster, and {cluster.directory} has one. "
-                "To change a node, edit its kvp2p.toml, then `restart` the node with any --commit"
+                f"--set and --commit are only for a new cluster, and {directory} has one. To "
+                "change a node, edit its kvp2p.toml, then `restart` the node with any --commit"
             )
-        if arguments.faults:
+        if faults:
             cluster.control.require_faults(cluster.state)
-        if arguments.nodes not in (None, count := len(cluster.members)):
+        if nodes not in (None, count := len(cluster.members)):
             print(f"cluster: it has {count} nodes; --nodes is ignored", file=sys.stderr)
-    Cluster(
-        arguments.nodes or 3,
-        directory=cluster.directory,
-        settings={"gateways": arguments.gateways, **dict(arguments.settings)},
-        base_port=arguments.base_port,
-        has_faults=arguments.faults,
-        checkout=_checkout(arguments),
-    ).start(owner=0)
-    if arguments.archive is not None:
-        start_archive(cluster, arguments.archive)
-    if arguments.bucket is not None:
-        cluster.run_json("bucket", "set", arguments.bucket)
-    _print_cluster(cluster, fully=False, as_json=arguments.json)
+    cluster.start(owner=0)
+    if archive is not None:
+        start_archive(cluster, archive)
+    if bucket is not None:
+        cluster.run_json("bucket", "set", bucket)
+    print_cluster(cluster, fully=False, as_json=as_json)
 
 
-def status(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    _print_cluster(cluster, fully=True, as_json=arguments.json)
+def status(directory: Directory, as_json: Json = False) -> None:
+    """Show the state of each node."""
+    print_cluster(Cluster(directory=directory), fully=True, as_json=as_json)
 
 
-def stop(cluster: Cluster, _: argparse.Namespace) -> None:
+def stop(directory: Directory) -> None:
+    """Stop all nodes, and keep their data."""
+    cluster = Cluster(directory=directory)
     running = [node.name for node in cluster.nodes if node.is_alive()]
     cluster.stop()
     print(f"{', '.join(running)} stopped, the data is kept" if running else "no node ran")
 
 
-def kill(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    node = cluster.node(arguments.name)
+def kill(
+    directory: Directory,
+    name: Name,
+    sent: Annotated[str, Option("--signal", help=f"One of {', '.join(EFFECTS)}.")] = "KILL",
+) -> None:
+    """Send a signal to all processes of a node, and wait for its effect."""
+    if (sent := sent.upper().removeprefix("SIG")) not in EFFECTS:
+        raise ConfigError(f"--signal must be one of {', '.join(EFFECTS)}")
+    node = Cluster(directory=directory).node(name)
     was_alive = node.is_alive()
-    node.signal(signal.Signals[f"SIG{arguments.signal}"])
-    print(f"{node.name} {EFFECTS[arguments.signal] if was_alive else 'did not run'}")
+    node.signal(signal.Signals[f"SIG{sent}"])
+    print(f"{name} {EFFECTS[sent] if was_alive else 'did not run'}")
 
 
-def restart(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    began, node = time.monotonic(), cluster.node(arguments.name)
-    if arguments.commit is not None:
-        set_checkout(node.directory, _checkout(arguments))
-    cluster.restart(node)
-    print(f"{node.name} is ready after {time.monotonic() - began:.2f} s")
+def restart(directory: Directory, name: Name, commit: Commit = None) -> None:
+    """Stop a node if it runs, and start it. Return when it is ready."""
+    began, cluster = time.monotonic(), Cluster(directory=directory)
+    if commit is not None:
+        set_checkout(cluster.node(name).directory, _checkout(commit))
+    cluster.restart(name)
+    print(f"{name} is ready after {time.monotonic() - began:.2f} s")
 
 
-def add(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    if arguments.edge and not arguments.namespace:
+def add(
+    directory: Directory,
+    edge: Annotated[bool, Option(help="Add an edge, and not a member.")] = False,
+    namespace: Annotated[list[str] | None, Option(help="A right of its site. Repeatable.")] = None,
+    site: Annotated[str | None, Option(help="Its site. [default: its name]")] = None,
+    writable: Annotated[bool, Option(help="Let clients write through its site.")] = False,
+    commit: Commit = None,
+    as_json: Json = False,
+) -> None:
+    """Add a member or an edge. Return when it is ready."""
+    if edge and not namespace:
         raise ConfigError("an edge needs at least one --namespace")
-    cluster.control.checkout = _checkout(arguments)
-    if arguments.edge:
-        rights = {"write" if arguments.writable else "read": arguments.namespace}
-        node = cluster.add_edge(site=arguments.site, **rights)
-    elif arguments.namespace or arguments.site is not None or arguments.writable:
+    if not edge and (namespace or site is not None or writable):
         raise ConfigError("--namespace, --site and --writable need --edge")
-    else:
-        node = cluster.add_member()
+    cluster = Cluster(directory=directory, checkout=_checkout(commit))
+    rights = {"write" if writable else "read": namespace}
+    node = cluster.add_edge(site=site, **rights) if edge else cluster.add_member()
     document = describe(node, fully=False)
-    print(json.dumps(document, indent=1) if arguments.json else node_line(document))
+    print_json(document) if as_json else print(node_line(document))
 
 
-def remove(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    kind = "edge" if cluster.node(arguments.name).is_edge else "member"
-    cluster.remove(arguments.name)
-    print(f"{arguments.name} is no {kind} any more, its data is deleted")
+def remove(directory: Directory, name: Name) -> None:
+    """Stop a node, remove it from the cluster, and delete its data."""
+    cluster = Cluster(directory=directory)
+    kind = "edge" if cluster.node(name).is_edge else "member"
+    cluster.remove(name)
+    print(f"{name} is no {kind} any more, its data is deleted")
 
 
-def partition(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    groups = [tuple(group.split(",")) for group in arguments.group]
-    named = [cluster.node(name).name for group in groups for name in group]
+def partition(directory: Directory, group: Annotated[list[str], Argument(help="")]) -> None:
+    """Cut only the links between groups, such as n1,n2. All other nodes form one more group."""
+    cluster, groups = Cluster(directory=directory), [tuple(text.split(",")) for text in group]
+    named = [cluster.node(name).name for names in groups for name in names]
     if twice := [name for name in named if named.count(name) > 1]:
         raise ConfigError(f"{twice[0]} is in two groups, or twice in one")
     rest = tuple(node.name for node in cluster.nodes if node.name not in named)
     if len(groups) + bool(rest) < 2:
         raise ConfigError("all nodes are in one group, so there is nothing to cut")
-    sides = [pair for group in groups for pair in ((group, ()), ((), group))]
+    sides = [pair for names in groups for pair in ((names, ()), ((), names))]
     cluster.control.change_rules(
         added=[LinkRule(sources, targets, {"cut": True}) for sources, targets in sides],
         removed=[rule for rule in cluster.state.rules if "cut" in rule.faults],
     )
-    print(" | ".join(",".join(group) for group in (*groups, rest) if group))
+    print(" | ".join(",".join(names) for names in (*groups, rest) if names))
 
 
-def heal(cluster: Cluster, _: argparse.Namespace) -> None:
+def heal(directory: Directory) -> None:
+    """Remove the faults of all links."""
+    cluster = Cluster(directory=directory)
     cluster.control.require_faults(cluster.state)
     count = len(update_proxy(cluster.directory))
     cluster.mend_links()
     print(f"{count} {'link' if count == 1 else 'links'} mended" if count else "no link had a fault")
 
 
-def link(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    pairs = [(arguments.source, arguments.target)]
-    if arguments.both:
-        pairs.append((arguments.target, arguments.source))
-    changes = dict(WITHOUT_FAULTS) if arguments.mend else {}
-    changes |= {
-        name: value for name in WITHOUT_FAULTS if (value := getattr(arguments, name)) is not None
-    }
-    found = cluster.change_links(pairs, reset=arguments.reset, **changes)
+def link(
+    directory: Directory,
+    source: Name,
+    target: Name,
+    both: Annotated[bool, Option(help="Also change the other direction.")] = False,
+    mend: Annotated[bool, Option(help="First remove all its faults.")] = False,
+    cut: Annotated[bool | None, Option(help="Let nothing pass.")] = None,
+    stall: Annotated[bool | None, Option(help="Hold all bytes, but open connections.")] = None,
+    delay_ms: Annotated[int | None, Option(min=0, max=DELAY_MS_MAX, help="0: no delay.")] = None,
+    rate_kbps: Annotated[int | None, Option(min=0, max=RATE_KBPS_MAX, help="0: no limit.")] = None,
+    reset: Annotated[bool, Option(help="Reset its connections once, at the receiver.")] = False,
+) -> None:
+    """Change the faults of the link from one node to another, or show them."""
+    pairs = [(source, target), (target, source)][: 1 + both]
+    given = {"cut": cut, "stall": stall, "delay_ms": delay_ms, "rate_kbps": rate_kbps}
+    changes = {name: value for name, value in given.items() if value is not None}
+    changes = {**WITHOUT_FAULTS, **changes} if mend else changes
+    found = Cluster(directory=directory).change_links(pairs, reset=reset, **changes)
     lines = {(fault["from"], fault["to"]): link_line(fault) for fault in found}
     for pair in pairs:
         line = lines.get(pair, f"{pair[0]} -> {pair[1]}: no fault")
-        print(f"{line}{', connections were reset' if arguments.reset else ''}")
+        print(f"{line}{', connections were reset' if reset else ''}")
 
 
-def clock(cluster: Cluster, arguments: argparse.Namespace) -> None:
-    cluster.control.require_faults(cluster.state)
-    cluster.control.set_clock_offset(arguments.name, arguments.offset_ms)
-    off = f"is off by {arguments.offset_ms:+} ms" if arguments.offset_ms else "is right"
-    print(f"the clock of {arguments.name} {off}")
-
-
-def count_of(least: int, greatest: int) -> Any:
-    """Return a function that parses a whole number and checks its bounds."""
-
-    def number(text: str) -> int:
-        value = int(text)
-        if not least <= value <= greatest:
-            raise argparse.ArgumentTypeError(f"must be from {least} to {greatest}")
-        return value
-
-    return number
-
-
-def setting(text: str) -> tuple[str, object]:
-    """Parse NAME=VALUE. A VALUE that is not valid TOML is taken as a string."""
-    import tomllib
-
-    name, mark, value = text.partition("=")
-    if not (name and mark and value):
-        raise argparse.ArgumentTypeError(
-            "must be NAME=VALUE, for example mesh.ping_interval_ms=500"
-        )
-    try:
-        return name.strip(), tomllib.loads(f"value = {value}")["value"]
-    except tomllib.TOMLDecodeError:
-        return name.strip(), value.strip()
-
-
-def signal_name(text: str) -> str:
-    return text.upper().removeprefix("SIG")
-
-
-def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog="scripts/cluster",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    commands = parser.add_subparsers(required=True, metavar="COMMAND")
-
-    def command(
-        run: Any, text: str, *, json_form: bool = False, name: bool = False
-    ) -> argparse.ArgumentParser:
-        subparser = commands.add_parser(
-            run.__name__, help=text, description=text, allow_abbrev=False
-        )
-        subparser.set_defaults(run=run)
-        subparser.add_argument(
-            "--dir", type=Path, required=True, metavar="DIR", help="the directory of the cluster"
-        )
-        if json_form:
-            subparser.add_argument(
-                "--json", action="store_true", help="print one JSON document and nothing else"
-            )
-        if name:
-            subparser.add_argument("name", metavar="NAME", help="the node: n1, n2, …, or e1, e2, …")
-        return subparser
-
-    starting = command(
-        start,
-        "start a new cluster, or the existing one in DIR; returns when all nodes are ready",
-        json_form=True,
-    )
-    starting.add_argument(
-        "--nodes",
-        type=count_of(1, 32),
-        metavar="N",
-        help="the number of members of a new cluster (default: 3)",
-    )
-    starting.add_argument(
-        "--gateways",
-        type=count_of(1, 64),
-        default=2,
-        metavar="G",
-        help="the number of gateway processes of each new node (default: 2)",
-    )
-    starting.add_argument(
-        "--base-port",
-        type=int,
-        metavar="P",
-        help="the first port of a new cluster, which uses 2 successive ports for each node "
-        "(default: `start` looks for free ports, as `add` always does)",
-    )
-    starting.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        type=setting,
-        dest="settings",
-        metavar="NAME=VALUE",
-        help="a setting of kvp2p.toml for all nodes of a new cluster and for those that `add` "
-        "makes later, for example mesh.ping_interval_ms=500; may be repeated",
-    )
-    starting.add_argument(
-        "--faults",
-        action="store_true",
-        help="run all links of a new cluster through the fault proxy",
-    )
-    starting.add_argument(
-        "--archive",
-        metavar="URL",
-        help="keep an archive in s3://BUCKET/PREFIX or file:///PATH, with the key DIR/archive.key; "
-        "the nodes take the credentials from the environment of this program",
-    )
-    starting.add_argument(
-        "--bucket",
-        metavar="URL",
-        help="let namespaces store their values at this URL (`kvp2p namespace create NAME "
-        "--storage bucket`); --set store.cache_bytes_max=BYTES limits the cache of each node",
-    )
-    command(status, "show the state of each node", json_form=True)
-    command(stop, "stop all nodes and keep their data")
-    killing = command(
-        kill, "send a signal to all processes of a node, and wait for its effect", name=True
-    )
-    killing.add_argument(
-        "--signal",
-        type=signal_name,
-        choices=sorted(EFFECTS),
-        default="KILL",
-        help="KILL, TERM, STOP or CONT (default: KILL)",
-    )
-    restarting = command(
-        restart, "stop a node if it runs, and start it; returns when it is ready", name=True
-    )
-    adding = command(add, "add a member or an edge; returns when it is ready", json_form=True)
-    adding.add_argument("--edge", action="store_true", help="add an edge, and not a member")
-    adding.add_argument(
-        "--namespace",
-        action="append",
-        metavar="NAME",
-        help="a namespace of the edge: a title, in which * matches any text, or an id; may be "
-        "repeated",
-    )
-    adding.add_argument(
-        "--site", help="its site, whose edges all get these rights (default: its name)"
-    )
-    adding.add_argument(
-        "--writable", action="store_true", help="let clients write through the edge"
-    )
-    for subparser, text in (
-        (starting, "create and run a new cluster with this code (default: the working tree)"),
-        (adding, "create and run the node with this code (default: the working tree)"),
-        (restarting, "run this code from now on; . is the working tree (default: as before)"),
-    ):
-        subparser.add_argument("--commit", metavar="COMMIT", help=text)
-    command(remove, "stop a node, remove it from the cluster, and delete its data", name=True)
-    cutting = command(
-        partition,
-        "cut all links between groups of nodes; connections stay open, and the proxy holds the "
-        "bytes until the links are mended",
-    )
-    cutting.add_argument(
-        "group",
-        nargs="+",
-        metavar="NODES",
-        help="a group, for example n1,n2; all nodes that you do not name form one more group",
-    )
-    command(heal, "remove the faults of all links")
-    linking = command(
-        link, "change the faults of the link from one node to another; without options, show them"
-    )
-    linking.add_argument("source", metavar="FROM", help="the node that sends")
-    linking.add_argument("target", metavar="TO", help="the node that receives")
-    linking.add_argument(
-        "--both", action="store_true", help="also change the link in the other direction"
-    )
-    linking.add_argument(
-        "--mend",
-        action="store_true",
-        help="remove all faults of the link, then apply the other options",
-    )
-    linking.add_argument(
-        "--cut", action="store_true", default=None, help="let nothing pass until the link is mended"
-    )
-    linking.add_argument(
-        "--stall",
-        action="store_true",
-        default=None,
-        help="hold all bytes, as if the receiver did not read; new connections still open",
-    )
-    linking.add_argument(
-        "--delay-ms",
-        type=count_of(0, 60_000),
-        metavar="MS",
-        help="deliver each byte MS milliseconds later; 0 removes the delay",
-    )
-    linking.add_argument(
-        "--rate-kbps",
-        type=count_of(0, 10_000_000),
-        metavar="KBIT",
-        help="limit the link to KBIT kilobits per second; 0 removes the limit",
-    )
-    linking.add_argument(
-        "--reset",
-        action="store_true",
-        help="reset the open connections once, at the receiving node; new connections work",
-    )
-    shifting = command(
-        clock,
-        "make the wall clock of a node wrong; it stays wrong when the node restarts",
-        name=True,
-    )
-    shifting.add_argument(
-        "--offset-ms",
-        type=count_of(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX),
-        required=True,
-        metavar="MS",
-        help="how far the clock is ahead of this machine's clock, or behind it if negative; "
-        "0 makes it right again",
-    )
-    return parser.parse_args(arguments)
+def clock(
+    directory: Directory,
+    name: Name,
+    offset_ms: Annotated[
+        int, Option(min=-CLOCK_OFFSET_MS_MAX, max=CLOCK_OFFSET_MS_MAX, help="0 makes it right.")
+    ],
+) -> None:
+    """Set the wall clock of a node ahead or behind, also for its later starts."""
+    control = Cluster(directory=directory).control
+    control.require_faults(control.state)
+    control.set_clock_offset(name, offset_ms)
+    print(f"the clock of {name} {f'is off by {offset_ms:+} ms' if offset_ms else 'is right'}")
 
 
 def main() -> int:
-    arguments = parse(sys.argv[1:])
+    program = click.Group(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
+    for run in (start, status, stop, kill, restart, add, remove, partition, heal, link, clock):
+        options, text = parameters_of(run), inspect.getdoc(run)
+        program.add_command(click.Command(run.__name__, callback=run, params=options, help=text))
     try:
-        arguments.run(Cluster(directory=arguments.dir), arguments)
-    except ConfigError as error:
+        program.main(prog_name="scripts/cluster")
+    except (ConfigError, Failure, CannotError) as error:
         print(f"cluster: {error}", file=sys.stderr)
-        return 2
-    except CannotError as error:
-        print(f"cluster: {error}", file=sys.stderr)
-        return 1
-    return 0
+        return 1 if isinstance(error, CannotError) else 2
 
 
 if __name__ == "__main__":

@@ -17,8 +17,8 @@ import trio
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.runtime.config import edit_settings, load_config
-from kvp2p.testing.keeper_client import end_keeper
 from kvp2p.testing.ports import choose_ports
+from kvp2p.testing.watchdog_client import end_watchdog
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unknown, open_client
@@ -205,7 +205,7 @@ def test_faults_outlive_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> 
     mend(cluster)
     cluster.set_link("n1", "n2", cut=True)
     before = script_json(cluster, "status")
-    end_keeper(cluster.state.keeper)
+    end_watchdog(cluster.state.watchdog)
     assert script_json(cluster, "status")["proxy_pid"] is None
     after = script_json(cluster, "start")
     assert after["proxy_pid"] not in {None, before["proxy_pid"]}
@@ -375,7 +375,7 @@ def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
         (("partition", "n1,n2,n3"), "all nodes are in one group"),
         (("link", "n1", "n1", "--cut"), "not from n1 to itself"),
         (("link", "n1", "n9", "--cut"), "no node 'n9'"),
-        (("link", "n1", "n2", "--delay-ms", "-1"), "must be from 0 to 60000"),
+        (("link", "n1", "n2", "--delay-ms", "-1"), "not in the range 0<=x<=60000"),
     ],
 )
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Starts and ends the keeper of a local cluster (`keeper.py`), and sends it requests."""
+"""Starts and ends the watchdog of a local cluster (`watchdog.py`), and sends it requests."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from kvp2p.testing.node_processes import STOP_SECONDS, spawn
 from kvp2p.testing.node_requests import connect_unix
 from kvp2p.testing.state_file import KnownProcess, LocalClusterError, changing
 
-SOCKET_FILE: Final = "keeper.sock"
-LOG_FILE: Final = "keeper.log"
+SOCKET_FILE: Final = "watchdog.sock"
+LOG_FILE: Final = "watchdog.log"
 _START_SECONDS: Final = 30.0  # for its imports, on a busy machine
 _POLL_SECONDS: Final = 0.01
 
 
-def ensure_keeper(directory: Path) -> KnownProcess:
-    """Start the keeper unless it runs. Do not wait for it."""
+def ensure_watchdog(directory: Path) -> KnownProcess:
+    """Start the watchdog unless it runs. Do not wait for it."""
     with changing(directory) as state:
-        if not state.keeper.is_alive():
-            command = [sys.executable, "-P", "-m", "kvp2p.testing.keeper"]
-            state.keeper = spawn(command, directory / LOG_FILE, {})
-    return state.keeper
+        if not state.watchdog.is_alive():
+            command = [sys.executable, "-P", "-m", "kvp2p.testing.watchdog"]
+            state.watchdog = spawn(command, directory / LOG_FILE, {})
+    return state.watchdog
 
 
-def end_keeper(keeper: KnownProcess) -> None:
-    """Kill the keeper, unless it is this process. It stores nothing."""
+def end_watchdog(watchdog: KnownProcess) -> None:
+    """Kill the watchdog, unless it is this process. It stores nothing."""
     deadline = time.monotonic() + STOP_SECONDS
-    while keeper.pid != os.getpid() and keeper.is_alive() and time.monotonic() < deadline:
+    while watchdog.pid != os.getpid() and watchdog.is_alive() and time.monotonic() < deadline:
         with suppress(ProcessLookupError):
-            os.kill(keeper.pid, signal.SIGKILL)
+            os.kill(watchdog.pid, signal.SIGKILL)
         time.sleep(_POLL_SECONDS)
 
 
@@ -46,7 +46,7 @@ def update_proxy(directory: Path, reset: Sequence[tuple[str, str]] = ()) -> list
 
     Return the links that have faults. Raises LocalClusterError.
     """
-    keeper, deadline = ensure_keeper(directory), time.monotonic() + _START_SECONDS
+    watchdog, deadline = ensure_watchdog(directory), time.monotonic() + _START_SECONDS
     while True:
         try:
             with connect_unix(directory / SOCKET_FILE) as connection:
@@ -57,7 +57,7 @@ def update_proxy(directory: Path, reset: Sequence[tuple[str, str]] = ()) -> list
                 raise LocalClusterError(f"the fault proxy has failed: {answer['error']}")
             return list(answer["faults"])
         except (OSError, ValueError) as error:
-            if not keeper.is_alive() or time.monotonic() > deadline:
+            if not watchdog.is_alive() or time.monotonic() > deadline:
                 raise LocalClusterError(
                     f"the fault proxy does not answer ({error}); see {directory / LOG_FILE}"
                 ) from error

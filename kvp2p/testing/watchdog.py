@@ -1,9 +1,9 @@
-"""The keeper: the process beside the nodes of a local cluster. Run it in that cluster's directory.
+"""The watchdog: the process beside the nodes of a local cluster. It runs in their directory.
 
 Decides: it stops the cluster when its owner has ended, or its directory is deleted. Nodes cannot
 do that themselves, because they may be paused. In a cluster with faults, it runs the fault proxy.
 In and out: a unix socket that only its user may use. A request is a line of JSON with the links
-whose connections to reset, such as `[["n1", "n2"]]`. Before each, the keeper reads the nodes and
+whose connections to reset, such as `[["n1", "n2"]]`. Before each, the watchdog reads the nodes and
 the rules from the state file. It answers with the links that have faults, or with an error:
 
     {"faults": [{"from": "n1", "to": "n2", "cut": true, "stall": false, "delay_ms": 0,
@@ -27,9 +27,9 @@ import trio
 from kvp2p.testing.control import ClusterControl
 from kvp2p.testing.fault_proxy import FaultProxy, ProxyRoute
 from kvp2p.testing.faulty_links import NO_FAULTS
-from kvp2p.testing.keeper_client import SOCKET_FILE
 from kvp2p.testing.node_processes import signal_node
 from kvp2p.testing.state_file import LocalClusterError, read_state
+from kvp2p.testing.watchdog_client import SOCKET_FILE
 
 _WATCH_SECONDS: Final = 0.2  # guess
 
@@ -79,7 +79,7 @@ async def _keep(directory: Path) -> None:
         if state.has_faults:
             nursery.start_soon(_run_proxy, directory)
         with suppress(LocalClusterError):  # the directory is deleted
-            while state.keeper.pid == os.getpid() and (not state.owner or state.owner.is_alive()):
+            while state.watchdog.pid == os.getpid() and (not state.owner or state.owner.is_alive()):
                 await trio.sleep(_WATCH_SECONDS)
                 state = read_state(directory)
         nursery.cancel_scope.cancel()
@@ -90,5 +90,5 @@ async def _keep(directory: Path) -> None:
 
 if __name__ == "__main__":
     os.umask(0o077)
-    Path(SOCKET_FILE).unlink(missing_ok=True)  # of an earlier keeper, which has ended
+    Path(SOCKET_FILE).unlink(missing_ok=True)  # of an earlier watchdog, which has ended
     trio.run(_keep, Path.cwd())
