@@ -118,8 +118,8 @@ def _run_at(config: NodeConfig, *, follows_address: bool) -> int | None:
         else:
             specs = child_specs(config, stack, follows_address=follows_address)
         running_release.pin()  # after the imports of an edge, whose sources it need not keep
-        # These paths are relative, so they stay valid if the directory is renamed.
-        supervisor = Supervisor(specs, Path(PIDS_FILE), (CONFIG_FILE, STORE_DIRECTORY))
+        own_files = (config.directory / CONFIG_FILE, config.directory / STORE_DIRECTORY)
+        supervisor = Supervisor(specs, Path(PIDS_FILE), own_files)
         status = supervisor.run()
     return None if supervisor.must_start_again else status
 

@@ -9,7 +9,7 @@ Keeps true:
   this status for *refused*.
 * The node also ends in this way when a child fails STARTS_MAX times before the node was ever ready.
   Failures of the disk do not count. A fork that fails is a failure of the child.
-* It also ends in this way when its directory is deleted.
+* It also ends in this way when its directory is deleted or moved.
 * Draining first ends the other children, so that no new requests reach the node
   process. Then it ends the node process. Children that still run after STOP_SECONDS are killed.
 * A second SIGTERM kills all children immediately. Exception: within 0.5 s of the first one it is
@@ -94,7 +94,7 @@ class Supervisor:
     """
 
     def __init__(
-        self, specs: Sequence[ChildSpec], pids_file: Path, own_files: Sequence[str] = ()
+        self, specs: Sequence[ChildSpec], pids_file: Path, own_files: Sequence[Path] = ()
     ) -> None:
         self.must_start_again = False
         self._children = [_Child(spec) for spec in specs]
@@ -326,8 +326,8 @@ class Supervisor:
         if self._stop_at is None and self._own_files and all(map(_is_missing, self._own_files)):
             self._log.error(
                 "directory_deleted",
-                check=f"{' and '.join(self._own_files)} are gone, so this node ends; "
-                "create a new one with `kvp2p init`, or restore a backup",
+                check=f"{' and '.join(map(str, self._own_files))} are gone, so this node ends; "
+                "start it where they are now, restore a backup, or run `kvp2p init`",
             )
             self._exit_status = EXIT_REFUSED
             self._begin_stop(time.monotonic())
@@ -380,7 +380,7 @@ class Supervisor:
             self._log.warning("pids_not_written", reason=str(error))
 
 
-def _is_missing(path: str) -> bool:
+def _is_missing(path: Path) -> bool:
     """Return whether a file is certainly missing. The error of a failing disk does not count."""
     try:
         os.lstat(path)

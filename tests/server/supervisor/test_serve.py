@@ -166,4 +166,4 @@ def test_node_whose_directory_is_deleted_ends(short_tmp_path: Path, is_edge: boo
 
 def test_file_on_a_failing_disk_is_not_missing() -> None:
     with patch.object(os, "lstat", side_effect=OSError(errno.EIO, "the disk has failed")):
-        assert not _is_missing("store")
+        assert not _is_missing(Path("store"))
