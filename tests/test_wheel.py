@@ -157,7 +157,7 @@ def test_examples_of_the_testing_guide_pass_outside_the_clone(
     if node := shutil.which("node") or (os.environ.get("CI") == "true" and "node"):
         commands += f"; {node} --test >&2"
     printed = run_shell(commands, tmp_path, {"PATH": server_path}, SECONDS_MAX)
-    assert re.search(r"\n3 passed in .*\n\[\]\n$", printed), printed
+    assert re.search(r"\n3 passed in .*\nprices\n$", printed), printed
 
 
 @pytest.mark.long

@@ -90,7 +90,8 @@ class LocalCluster:
     and raises LocalClusterError if that fails, or ConfigError for an invalid argument.
 
     A *fault* begins when its method is called. It ends with the `with` block of the result, or
-    else with `heal`. Faults of links are between nodes: programs reach each node as before.
+    else with `heal`. Blocks may be nested: each restores what was before it. Faults of links are
+    between nodes, so programs reach each node as before.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class LocalCluster:
         self._plan = ClusterPlan(members, _checked(settings), base_port, is_temporary=not directory)
         self._control = ClusterControl(self.directory)
         self._clients = ExitStack()
+        self._heals = 0  # how often all faults were ended
 
     def __enter__(self) -> Self:
         self.start()
@@ -157,7 +159,7 @@ class LocalCluster:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The variables that lead kvp2p's clients, wrangler and Cloudflare's SDKs to a member: the
+        """The variables that point kvp2p's clients, wrangler and Cloudflare's SDKs to a member: the
         first one that runs.
         """
         state = self._state
@@ -170,6 +172,7 @@ class LocalCluster:
         return {
             "KVP2P_URL": first.url,
             "KVP2P_TOKEN": state.token,
+            "KVP2P_LOCAL_DIR": str(self.directory),
             **dict.fromkeys(rest, f"{first.url}/client/v4"),
             "CLOUDFLARE_ACCOUNT_ID": state.account_id,
             "CLOUDFLARE_API_TOKEN": state.token,
@@ -195,11 +198,16 @@ class LocalCluster:
     def wait_until_current(self, *nodes: LocalNode | str, timeout_s: float = WAIT_SECONDS) -> None:
         """Wait until nodes have sent their queued writes, and show all acknowledged writes.
 
-        Without `nodes`, wait for all that are neither killed nor paused. This needs a leader.
+        Without `nodes`, wait for all that are not killed, paused, or cut off from the leader.
         """
-        running = [node for node in self._state.nodes.values() if node.can_answer()]
-        records, token = [self._record(node) for node in nodes] or running, self.token
         deadline = time.monotonic() + timeout_s
+        state, leader = self._state, self._record(self.leader(timeout_s=timeout_s))
+        token = state.token
+        records = [self._record(node) for node in nodes] or [
+            node
+            for node in state.nodes.values()
+            if node.can_answer() and not state.is_cut(leader.name, node.name)
+        ]
 
         def queued() -> str:
             for node in (node for node in records if node.is_edge):
@@ -209,7 +217,7 @@ class LocalCluster:
                     return f"{node.name} has {waiting} queued writes"
             return ""
 
-        wait_while(queued, timeout_s)
+        wait_while(queued, deadline - time.monotonic())
         leader = self._record(self.leader(timeout_s=deadline - time.monotonic()))
         position = administer(leader, token, "GET", "status")["position"]
 
@@ -235,8 +243,9 @@ class LocalCluster:
         started_directories.add(self.directory)
 
     def stop(self) -> None:
-        """Stop all nodes, and end the faults of links. Delete the directory if it is temporary."""
+        """Stop all nodes, and end all faults. Delete the directory if it is temporary."""
         started_directories.discard(self.directory)
+        self._heals += 1
         self._clients.close()
         self._control.stop()
 
@@ -256,12 +265,12 @@ class LocalCluster:
     ) -> LocalNode:
         """Add an edge, and return it when it has its namespaces. `settings` are its own.
 
-        The four rights are those of `Client.set_site`, and replace those of the site. By default,
-        the edge gets a site with its own name. Without rights, it joins an existing `site`.
+        The four rights are those of `Client.set_site`, and are added to those of the site. By
+        default, the edge gets a new site with its own name.
         """
         given = {"read": read, "write": write, "write_only": write_only, "queue": queue}
         if any(isinstance(patterns, str) for patterns in given.values()):
-            raise ConfigError("each right must be a list of namespaces, not one text")
+            raise ConfigError("each right must be a list of namespaces, not a string")
         rights = {name: listed for name, patterns in given.items() if (listed := list(patterns))}
         if not rights and site is None:
             raise ConfigError("an edge needs namespaces to read or write, or an existing site")
@@ -276,13 +285,17 @@ class LocalCluster:
 
     def kill(self, node: LocalNode | str) -> Fault:
         """Kill all processes of a node, as a crash would. It starts again when the fault ends."""
-        signal_node(record := self._record(node), signal.SIGKILL)
-        return _until(lambda: self._control.run(record.name))
+        record = self._record(node)
+        was_dead = not record.supervisor.is_alive()
+        signal_node(record, signal.SIGKILL)
+        return self._until(lambda: self._control.run(record.name), is_nested=was_dead)
 
     def pause(self, node: LocalNode | str) -> Fault:
         """Freeze all processes of a node. It accepts connections, and answers nothing."""
-        signal_node(self._record(node), signal.SIGSTOP)
-        return _until(lambda: signal_node(self._record(node), signal.SIGCONT))
+        record = self._record(node)
+        was_paused = record.supervisor.is_paused()
+        signal_node(record, signal.SIGSTOP)
+        return self._until(lambda: self._control.resume(record.name), is_nested=was_paused)
 
     def partition(
         self, *nodes: LocalNode | str, direction: Literal["both", "in", "out"] = "both"
@@ -306,31 +319,42 @@ class LocalCluster:
         return self._disturb(nodes, {"rate_kbps": kbps})
 
     def shift_clock(self, node: LocalNode | str, *, seconds: float) -> Fault:
-        """Set a node's clock ahead of this machine's, or behind it. A restart does not mend it."""
+        """Set a node's clock ahead of this machine's, or behind it, also after a restart."""
         _require_range("seconds", seconds, -CLOCK_OFFSET_MS_MAX / 1e3, CLOCK_OFFSET_MS_MAX / 1e3)
         record = self._record(node)
         self._control.set_clock_offset(record.name, round(1_000 * seconds))
-        return _until(
-            lambda: self._control.set_clock_offset(record.name, record.clock_offset_ms or 0)
-        )
+        before_ms = record.clock_offset_ms or 0
+        return self._until(lambda: self._control.set_clock_offset(record.name, before_ms))
 
     def fill_disk(self, node: LocalNode | str) -> Fault:
-        """Let the store of a node grow no further. A restart does not mend it."""
+        """Let the store of a node grow no further, also after a restart."""
         record = self._record(node)
+        was_full = record.file_bytes_max is not None
         self._control.limit_disk(record.name, 0)
-        return _until(lambda: self._control.limit_disk(record.name, None))
+        return self._until(lambda: self._control.limit_disk(record.name, None), is_nested=was_full)
 
     def heal(self) -> None:
         """End all faults, and start the nodes that do not run. Return when all are ready."""
+        self._heals += 1
         with changing(self.directory) as state:
             state.rules.clear()
         for node in state.nodes.values():
-            signal_node(node, signal.SIGCONT)
             if node.file_bytes_max is not None:
                 self._control.limit_disk(node.name, None)
             if node.clock_offset_ms:
                 self._control.set_clock_offset(node.name, 0)
+            self._control.resume(node.name)
         self._control.run(*state.nodes)
+
+    def _until(self, mend: Callable[[], None], *, is_nested: bool = False) -> Fault:
+        """Return a context manager that ends a fault, unless `heal` or `stop` has ended it.
+
+        A fault `is_nested` if the node had it already. Then the outer block ends it.
+        """
+        fault, heals = ExitStack(), self._heals
+        if not is_nested:
+            fault.callback(lambda: mend() if heals == self._heals else None)
+        return fault
 
     def _disturb(
         self, nodes: Iterable[LocalNode | str], faults: dict[str, Any], direction: str = "both"
@@ -344,7 +368,7 @@ class LocalCluster:
         rules = [] if direction == "in" else [LinkRule(names, (), faults)]
         rules += [] if direction == "out" else [LinkRule((), names, faults)]
         self._control.change_rules(added=rules)
-        return _until(lambda: self._control.change_rules(removed=rules))
+        return self._until(lambda: self._control.change_rules(removed=rules))
 
     @property
     def _state(self) -> ClusterState:
@@ -364,13 +388,6 @@ class LocalCluster:
     def _run_new(self, name: str) -> LocalNode:
         self._control.run(name)
         return self.node(name)
-
-
-def _until(mend: Callable[[], object]) -> Fault:
-    """Return a context manager that ends a fault."""
-    fault = ExitStack()
-    fault.callback(mend)
-    return fault
 
 
 def _checked(settings: Mapping[str, object] | None) -> dict[str, object]:

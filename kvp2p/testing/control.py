@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.testing.node_processes import (
@@ -49,6 +49,7 @@ from kvp2p.testing.watchdog_client import end_watchdog, ensure_watchdog, update_
 
 WAIT_SECONDS: Final = 60.0  # most waits take under 3 s, but the machine may be busy
 _POLL_SECONDS: Final = 0.02
+_RIGHTS: Final = ("read", "write", "write_only", "queue")
 
 
 class ClusterPlan(NamedTuple):
@@ -82,6 +83,7 @@ class ClusterControl:
         process = KnownProcess.of(owner) if owner else None
         if process and not process.is_alive():
             raise ConfigError(f"the owner must be a running process, and {owner} is not")
+        had_directory = self.directory.exists()
         is_new = self._claim_directory(plan)
         with changing(self.directory) as state:
             if process or not (state.owner and state.owner.is_alive()):
@@ -97,14 +99,18 @@ class ClusterControl:
             self.wait_for_leader(spare_voters=int(is_new and plan.members >= 3))
         except BaseException:
             self._undo_start([node.name for node in stopped], is_new=is_new)
+            if had_directory:
+                self.directory.mkdir(exist_ok=True)
             raise
 
     def stop(self) -> None:
-        """Stop all processes, and end the faults of links. Delete a temporary directory."""
+        """Stop all processes, and end all faults. Delete a temporary directory."""
         if not (self.directory / STATE_FILE).exists():
             return
         with changing(self.directory) as state:
             state.rules.clear()
+            for node in state.nodes.values():
+                node.file_bytes_max, node.clock_offset_ms = None, 0 if state.has_faults else None
         for node in state.nodes.values() if state.is_temporary else ():
             signal_node(node, signal.SIGKILL)  # a drain would take 2 s, for data that is deleted
         stop_nodes(list(state.nodes.values()))
@@ -165,7 +171,7 @@ class ClusterControl:
         self,
         settings: Mapping[str, object],
         *,
-        rights: Mapping[str, object] | None = None,
+        rights: Mapping[str, Sequence[str]] | None = None,
         site: str | None = None,
         ports: Sequence[int] = (),
         name: str = "",
@@ -174,7 +180,11 @@ class ClusterControl:
         node = self.new_record(ports, is_edge=rights is not None, name=name)
         site = (site or node.name) if node.is_edge else None
         if rights:
-            self._administer("POST", "sites", sites=[{"name": site, **rights}])
+            sites = self._administer("GET", "sites")["sites"]
+            known: Any = next((found for found in sites if found["name"] == site), {})
+            merged = {name: [*known.get(name, ()), *rights.get(name, ())] for name in _RIGHTS}
+            wanted = {name: sorted(set(patterns)) for name, patterns in merged.items() if patterns}
+            self._administer("POST", "sites", sites=[{"name": site, **wanted}])
         self.create(node, self.join_token(site), self.settings_of(node, settings))
         with changing(self.directory) as state:
             state.nodes[node.name] = node
@@ -185,9 +195,9 @@ class ClusterControl:
         terms = {} if site is None else {"site": site}
         return str(self._administer("POST", "join-tokens", **terms)["join_token"])
 
-    def _administer(self, method: str, path: str, **fields: object) -> Mapping[str, object]:
+    def _administer(self, method: str, path: str, **fields: object) -> Any:
         state = self.state
-        return dict(administer(state.node(self.leader()), state.token, method, path, **fields))
+        return administer(state.node(self.leader()), state.token, method, path, **fields)
 
     def new_record(
         self, ports: Sequence[int] = (), *, is_edge: bool = False, name: str = ""
@@ -301,24 +311,29 @@ class ClusterControl:
     def require_faults(self, state: ClusterState) -> None:
         if not state.has_faults:
             raise ConfigError(
-                f"the cluster in {self.directory} has no faults of links or clocks; "
-                "`start --faults` with a new directory makes one that has"
+                f"the cluster in {self.directory} has no faults of links or clocks, because "
+                "`scripts/cluster start` has made it without --faults"
             )
 
     def set_clock_offset(self, name: str, offset_ms: int) -> None:
-        """Shift the clock of a node, now or at its next start.
+        """Shift the clock of a node: now, or when it is resumed or started.
 
         A node process that its supervisor restarts gets the offset of that supervisor's start.
         """
         with changing(self.directory) as state:
             node = state.node(name)
-            if node.supervisor.is_paused():
-                raise LocalClusterError(f"{name} is paused, so its clock cannot be shifted now")
-            if node.supervisor.is_alive():
-                if node.clock_offset_ms is None:
-                    self.require_faults(state)
+            if node.supervisor.is_alive() and node.clock_offset_ms is None:
+                self.require_faults(state)
+            node.is_clock_pending = node.supervisor.is_paused()
+            if node.can_answer():
                 self.set_clock(node, offset_ms)
             node.clock_offset_ms = offset_ms
+
+    def resume(self, name: str) -> None:
+        """Let a paused node continue."""
+        signal_node(node := self.state.node(name), signal.SIGCONT)
+        if node.is_clock_pending:
+            self.set_clock_offset(name, node.clock_offset_ms or 0)
 
     def limit_disk(self, name: str, more_bytes: int | None) -> None:
         """Let the store of a node grow by at most `more_bytes`. None removes the limit."""

@@ -8,7 +8,6 @@ returns when its signal has had its effect, and calling it again does no harm.
 from __future__ import annotations
 
 import atexit
-import json
 import os
 import resource
 import signal
@@ -17,11 +16,12 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvp2p.server.supervisor.process_group import (
     POLL_SECONDS,
     Process,
+    group_members,
     read_process,
     signal_group,
     wait_for_group,
@@ -159,22 +159,14 @@ def _may_have_sockets(process: Process) -> bool:
     return any(read_process(int(thread.name)) for thread in threads)
 
 
-def read_pids(node: NodeRecord) -> dict[str, Any]:
-    """Return the process ids that the supervisor has stored, by role. Return {} if it has not."""
-    with suppress(OSError, ValueError):
-        pids: dict[str, Any] = json.loads((node.directory / "pids.json").read_bytes())
-        if pids["supervisor"] == node.supervisor.pid:
-            return pids
-    return {}
-
-
 def limit_files(node: NodeRecord) -> None:
     """Apply `file_bytes_max` to a node, if it runs. To its store, that looks like a full disk.
 
-    The supervisor gets the limit too, so that a new node process inherits it.
+    A child inherits the limit of the supervisor, so all its processes get it and lose it.
     """
     if node.supervisor.is_alive():
-        for pid in filter(None, (node.supervisor.pid, read_pids(node).get("node"))):
+        children = group_members(node.supervisor.pid, node.directory)
+        for pid in (node.supervisor.pid, *(child.process_id for child in children)):
             with suppress(ProcessLookupError):
                 _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
                 soft = hard if node.file_bytes_max is None else node.file_bytes_max

@@ -72,7 +72,7 @@ def request(
 
 def administer(node: NodeRecord, token: str, method: str, path: str, **fields: object) -> Any:
     """Send a request below /admin/v1/, and return its JSON. Raises LocalClusterError."""
-    body = json.dumps(fields).encode()
+    body = None if method == "GET" else json.dumps(fields).encode()
     try:
         response = request(node, token, method, f"/admin/v1/{path}", body, timeout_s=30)
     except OSError as error:
@@ -160,4 +160,4 @@ def set_clock(directory: Path, offset_ms: int) -> None:
     from kvp2p.runtime.ipc.messages import SetClock
 
     if (outcome := outcome_of(directory, SetClock(1, offset_ms))).code:
-        raise LocalClusterError(f"{directory.name} refuses: {outcome.message} ({outcome.code})")
+        raise LocalClusterError(f"{directory.name} has rejected the offset: {outcome.message}")

@@ -24,13 +24,10 @@ _COUNTER = Path(f"/tmp/kvp2p-next-port-{os.getuid()}")  # noqa: S108  opened wit
 
 def is_free(port: int) -> bool:
     """Return whether a node could listen on a port."""
-    with socket.socket() as candidate:
-        # SO_REUSEPORT stays off, as in the supervisor, so that two nodes cannot share a port.
-        candidate.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            candidate.bind((HOST, port))
-        except OSError:
-            return False
+    try:  # without SO_REUSEPORT, as in the supervisor, so that two nodes cannot share a port
+        socket.create_server((HOST, port)).close()
+    except OSError:
+        return False
     return True
 
 

@@ -36,7 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def kvp2p_cluster(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[LocalCluster]:
-    """A new `kvp2p.testing.LocalCluster` of three members. KVP2P_URL and KVP2P_TOKEN lead to it.
+    """A new `kvp2p.testing.LocalCluster` of three members. KVP2P_URL names them all.
 
     `@pytest.mark.kvp2p_cluster(members=1, settings={...})` chooses another one.
     """
@@ -60,17 +60,16 @@ def kvp2p_namespace(
 ) -> Iterator[LocalNamespace]:
     """An empty namespace with `title`, `id`, `url` and `token`, at a node that all tests share.
 
-    KVP2P_URL and KVP2P_TOKEN lead to that node.
+    KVP2P_URL and KVP2P_TOKEN point to that node.
     """
-    from kvp2p.client import RequestFailed
     from kvp2p.testing.cluster import LocalNamespace
 
     cluster, admin = _kvp2p_shared_node
     created = admin.create_namespace(f"test-{next(_numbers)}")
     _point_to(cluster, monkeypatch)
     yield LocalNamespace(created.title, created.id, admin.url, cluster.token)
-    with suppress(RequestFailed):  # the test may have deleted it
-        admin.delete_namespace(created.id)
+    for namespace in admin.namespaces():  # also those that the test has created
+        admin.delete_namespace(namespace.id)
 
 
 def _new_cluster(*arguments: Any, **options: Any) -> LocalCluster:
@@ -86,9 +85,9 @@ def _new_cluster(*arguments: Any, **options: Any) -> LocalCluster:
 
 
 def _point_to(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replace the variables of the developer, which may lead to a real cluster."""
+    """Replace the variables of the developer, which may point to a real cluster."""
     monkeypatch.delenv("KVP2P_CA_FILE", raising=False)
-    for name, value in cluster.environment.items():
+    for name, value in {**cluster.environment, "KVP2P_URL": ",".join(cluster.urls)}.items():
         monkeypatch.setenv(name, value)
 
 

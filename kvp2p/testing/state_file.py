@@ -69,6 +69,7 @@ class NodeRecord(Struct, kw_only=True):
     supervisor: KnownProcess = KnownProcess()
     log_from: int = 0  # the length of the log before the last start
     clock_offset_ms: int | None = None
+    is_clock_pending: bool = False  # it was shifted during a pause
     file_bytes_max: int | None = None  # set while its disk is full
 
     @property
@@ -111,6 +112,7 @@ class LinkRule(Struct, frozen=True):
 class ClusterState(Struct, kw_only=True):
     """The content of the file. Of two `rules` with the same fault, the later one counts."""
 
+    directory: str = ""  # in which the file was written
     cluster_id: str = ""
     account_id: str = ""
     token: str = ""
@@ -128,6 +130,11 @@ class ClusterState(Struct, kw_only=True):
         if name not in self.nodes:
             raise ConfigError(f"no node {name!r}; there are {', '.join(self.nodes)}")
         return self.nodes[name]
+
+    def is_cut(self, first: str, second: str) -> bool:
+        """Return whether a partition holds back the bytes between two nodes in either direction."""
+        cuts = [rule for rule in self.rules if rule.faults.get("cut")]
+        return any(rule.covers(first, second) or rule.covers(second, first) for rule in cuts)
 
     def faults_of(self, node: NodeRecord) -> list[str]:
         """Return the commands of `kvp2p local` whose faults a node has, except kill and pause."""
@@ -151,8 +158,10 @@ def read_state(directory: Path) -> ClusterState:
         raise LocalClusterError(f"{directory} has no cluster; start one first") from error
     except (OSError, ValueError) as error:
         raise LocalClusterError(f"{directory / STATE_FILE} cannot be read: {error}") from error
-    for node in state.nodes.values():  # the directory may have been moved or copied
-        node.data_dir = str(directory / node.name)
+    if state.directory != str(directory):  # a copy must not control the processes of the original
+        state.watchdog, state.owner, state.is_temporary = KnownProcess(), None, False
+        for node in state.nodes.values():
+            node.data_dir, node.supervisor = str(directory / node.name), KnownProcess()
     return state
 
 
@@ -164,6 +173,7 @@ def require_own(directory: Path) -> None:
 
 def write_state(directory: Path, state: ClusterState) -> None:
     """Replace the state file. The caller holds the lock."""
+    state.directory = str(directory)
     new = directory / f"{STATE_FILE}.new"
     with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(msgspec.json.format(msgspec.json.encode(state)))

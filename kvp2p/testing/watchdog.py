@@ -2,7 +2,7 @@
 
 Decides: it stops the cluster when its owner has ended, or its directory is deleted. Nodes cannot
 do that themselves, because they may be paused. In a cluster with faults, it runs the fault proxy.
-In and out: a unix socket that only its user may use. A request is a line of JSON with the links
+In and out: a unix socket that only its user may use. A request is JSON with the links
 whose connections to reset, such as `[["n1", "n2"]]`. Before each, the watchdog reads the nodes and
 the rules from the state file. It answers with the links that have faults, or with an error:
 
@@ -24,11 +24,12 @@ from typing import Any, Final
 
 import trio
 
+from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from kvp2p.testing.control import ClusterControl
 from kvp2p.testing.fault_proxy import FaultProxy, ProxyRoute
 from kvp2p.testing.faulty_links import NO_FAULTS
 from kvp2p.testing.node_processes import signal_node
-from kvp2p.testing.state_file import LocalClusterError, read_state
+from kvp2p.testing.state_file import STATE_FILE, LocalClusterError, locked, read_state
 from kvp2p.testing.watchdog_client import SOCKET_FILE
 
 _WATCH_SECONDS: Final = 0.2  # guess
@@ -60,8 +61,6 @@ async def _serve(directory: Path, proxy: FaultProxy, stream: trio.SocketStream) 
 
 
 async def _run_proxy(directory: Path) -> None:
-    from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
-
     raise_open_files_limit()
     proxy = FaultProxy()
     async with trio.open_nursery() as nursery:
@@ -73,22 +72,32 @@ async def _run_proxy(directory: Path) -> None:
         await trio.serve_listeners(serve, [trio.SocketListener(listener)])
 
 
-async def _keep(directory: Path) -> None:
-    state = read_state(directory)
+async def _watch(directory: Path) -> None:
+    with locked(directory):  # the program that starts this one is still writing its id
+        own = read_state(directory)
+    is_deleted = is_orphan = False
     async with trio.open_nursery() as nursery:
-        if state.has_faults:
+        if own.has_faults:
             nursery.start_soon(_run_proxy, directory)
-        with suppress(LocalClusterError):  # the directory is deleted
-            while state.watchdog.pid == os.getpid() and (not state.owner or state.owner.is_alive()):
-                await trio.sleep(_WATCH_SECONDS)
-                state = read_state(directory)
+        while not (is_deleted or is_orphan):
+            await trio.sleep(_WATCH_SECONDS)
+            has_ended = own.owner is not None and not own.owner.is_alive()
+            try:
+                found = read_state(directory)
+            except LocalClusterError:
+                is_deleted = not await trio.Path(directory, STATE_FILE).exists()
+            else:
+                is_deleted = found.watchdog != own.watchdog  # a new cluster has the same path
+                is_orphan = has_ended and found.owner == own.owner  # it may have let go before
+                own = own if is_deleted else found
         nursery.cancel_scope.cancel()
-    for node in state.nodes.values():
+    for node in own.nodes.values():
         signal_node(node, signal.SIGKILL)
-    ClusterControl(directory).stop()
+    if not is_deleted:
+        ClusterControl(directory).stop()
 
 
 if __name__ == "__main__":
     os.umask(0o077)
     Path(SOCKET_FILE).unlink(missing_ok=True)  # of an earlier watchdog, which has ended
-    trio.run(_keep, Path.cwd())
+    trio.run(_watch, Path.cwd())

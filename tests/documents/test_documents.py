@@ -184,7 +184,7 @@ def following_the_readme(tmp_path_factory: pytest.TempPathFactory) -> Iterator[F
     try:
         owned = blocks[0].replace("local start", f"local start --owner {os.getpid()}")
         printed = run_shell(owned, ROOT, shell_environment())
-        environment = shell_environment(**cluster.environment, KVP2P_LOCAL_DIR=str(directory))
+        environment = shell_environment(**cluster.environment)
         yield FiveMinutes(directory, blocks[1:], printed, environment)
     finally:
         cluster.stop()

@@ -28,7 +28,7 @@ with LocalCluster(2) as cluster, cluster.pause("n2"):
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[LocalCluster]:
-    with LocalCluster() as cluster:
+    with LocalCluster(settings={"log_format": "json"}) as cluster:
         cluster.client().create_namespace("menu")
         cluster.add_edge(read=["menu"], site="shop")
         yield cluster
@@ -64,6 +64,7 @@ def test_leader_that_is_cut_off_is_replaced_and_reaches_no_data_port(cluster: Lo
     with cluster.partition(old):
         assert cluster.leader() != old
         assert is_behind(cluster, old.name)
+        cluster.wait_until_current()  # without the old leader
         members = cluster.client(old).admin("GET", "/cluster")["members"]
         assert [member["name"] for member in members if member["status"]] == [old.name]
     cluster.wait_until_current()
@@ -90,7 +91,8 @@ def test_worker_at_a_cut_off_member_never_reads_from_the_other_side(cluster: Loc
 @pytest.mark.long
 def test_later_node_and_the_end_of_another_fault_do_not_bridge_a_cut(cluster: LocalCluster) -> None:
     with cluster.partition("e1"):
-        cluster.add_edge(site="shop")
+        added = cluster.add_edge(write=["other"], site="shop")  # both still hold the menu
+        assert added.log.read_text().startswith("{"), "it has the settings of the cluster"
         with cluster.partition("e1", direction="out"), cluster.delay("e1", ms=1):
             pass
         assert is_behind(cluster, "e1")
@@ -121,6 +123,17 @@ def test_delay_and_thin_line_slow_down_a_write_through_a_follower(cluster: Local
         assert seconds_of_a_put() >= 0.4
     with cluster.throttle(name, kbps=400):
         assert seconds_of_a_put() >= 0.38  # the last piece does not wait for its own time
+
+
+def test_inner_block_restores_the_fault_of_the_outer_one(cluster: LocalCluster) -> None:
+    with cluster.pause("e1"):
+        with cluster.pause("e1"):
+            cluster.shift_clock("e1", seconds=3)
+        assert read_state(cluster.directory).node("e1").supervisor.is_paused()
+    assert cluster.client("e1").status().clock_offset_ms == 3_000
+    with cluster.shift_clock("e1", seconds=5):
+        cluster.heal()
+    assert cluster.client("e1").status().clock_offset_ms == 0
 
 
 def test_paused_node_is_silent_and_killed_one_refuses_until_heal(cluster: LocalCluster) -> None:
@@ -177,14 +190,20 @@ def test_nodes_and_data_end_with_a_killed_owner_although_one_is_paused() -> None
         processes = processes_of(directory)
         assert all(process.is_alive() for process in processes)
         owner.kill()
-    wait_until(lambda: not any(process.is_alive() for process in processes))
-    assert not directory.exists()
+    wait_until(lambda: not (directory.exists() or any(map(KnownProcess.is_alive, processes))))
 
 
 @pytest.mark.long
-def test_nodes_end_when_the_directory_is_deleted(tmp_path: Path) -> None:
+def test_nodes_end_when_the_directory_is_deleted_and_a_new_cluster_there_runs(
+    tmp_path: Path,
+) -> None:
     with LocalCluster(2, directory=tmp_path / ("long" * 30)) as cluster:
+        assert (cluster.directory / "watchdog.sock").stat().st_mode & 0o077 == 0
         cluster.pause("n2")
         processes = processes_of(cluster.directory)
-        shutil.rmtree(cluster.directory, ignore_errors=True)
-        wait_until(lambda: not any(process.is_alive() for process in processes))
+        shutil.rmtree(cluster.directory / "n1", ignore_errors=True)
+        wait_until(lambda: not processes[1].is_alive())
+        shutil.rmtree(cluster.directory)
+        cluster.start()
+        wait_until(lambda: not any(map(KnownProcess.is_alive, processes)))
+        cluster.client().create_namespace("menu")

@@ -16,10 +16,12 @@ def test_namespace_is_empty(kvp2p_namespace, round):
         assert [found.id for found in kv.namespaces()] == [kvp2p_namespace.id]
         assert list(kv.list(kvp2p_namespace.title)) == []
         kv.put(kvp2p_namespace.title, "left", "behind")
+        kv.create_namespace("more")
 
 @pytest.mark.kvp2p_cluster(members=2)
 def test_fails(kvp2p_cluster):
-    assert len(kvp2p_cluster.members) == 3
+    with kvp2p.Client() as kv, kvp2p_cluster.kill("n1"):
+        assert kv.health().name == "n3"
 """
 WITHOUT_THE_EXTRA = """
 import sys
@@ -42,7 +44,7 @@ def report_of(tests: str, folder: Path) -> str:
 def test_each_test_gets_an_empty_namespace_and_a_failed_one_shows_the_logs(tmp_path: Path) -> None:
     report = report_of(WITH_FIXTURES, tmp_path)
     assert "1 failed, 2 passed" in report
-    assert "assert 2 == 3" in report
+    assert "assert 'n2' == 'n3'" in report
     assert "all_children_ready" in report.partition("Log of kvp2p node n2")[2]
 
 

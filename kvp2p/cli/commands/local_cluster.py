@@ -6,6 +6,7 @@ it prints the cluster afterwards, so that a test in another language needs nothi
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from pathlib import Path
@@ -64,9 +65,7 @@ def start(
     ] = None,
     owner: Annotated[
         int | None,
-        Option(
-            metavar="PID", min=1, help="Stop the cluster when this process ends, even by SIGKILL."
-        ),
+        Option(metavar="PID", min=1, help="Stop when this process ends, even by SIGKILL."),
     ] = None,
     as_json: Json = False,
 ) -> None:
@@ -95,6 +94,9 @@ def start(
         sys.stdout.write(f"export {name}={shlex.quote(value)}\n")
     say("\n".join(f"{node['name']}  {node['url']}  {node['state']}" for node in document["nodes"]))
     say(f"Console: {cluster.urls[0]}{CONSOLE_PATH}")
+    earlier = Path(os.environ.get("KVP2P_LOCAL_DIR") or cluster.directory)
+    if earlier != cluster.directory and earlier.exists():
+        say(f"This is another cluster than the one in {earlier}, which may still run.")
     say(f"Stop it with: kvp2p local stop --dir {shlex.quote(str(cluster.directory))}")
 
 
@@ -123,24 +125,21 @@ def stop(directory: Directory) -> None:
     Example:
       kvp2p local stop
     """
-    cluster = _cluster_in(directory)
-    cluster.stop()
-    say(
-        f"Stopped. The data {'stays in ' + str(directory) if directory.exists() else 'is deleted'}."
-    )
+    _cluster_in(directory).stop()
+    say(f"Stopped; {directory} has the data." if directory.exists() else "Stopped and deleted.")
 
 
 def add_member(directory: Directory, settings: Settings = None, as_json: Json = False) -> None:
     """Add a member, and return when it has all data.
 
-    With --json, it is the last of the nodes.
+    With --json, the field `added` describes it.
 
     Example:
       kvp2p local add-member
     """
     cluster = _cluster_in(directory)
     added = cluster.add_member(settings=parse_settings(settings))
-    _report(cluster, as_json, f"The member {added.name} is ready at {added.url}.")
+    _report_added(cluster, as_json, added.name)
 
 
 def add_edge(
@@ -150,14 +149,14 @@ def add_edge(
     write_only: Annotated[list[str] | None, _right("it may write, but does not hold")] = None,
     queue: Annotated[list[str] | None, _right("it may also write while it is cut off")] = None,
     site: Annotated[
-        str | None, Option(help="Its site, which gets these rights. [default: its own name]")
+        str | None, Option(help="Its site, which also gets these rights. [default: its own name]")
     ] = None,
     settings: Settings = None,
     as_json: Json = False,
 ) -> None:
     """Add an edge, and return when it has its namespaces.
 
-    With --json, it is the last of the nodes.
+    With --json, the field `added` describes it.
 
     Examples:
       kvp2p local add-edge --read prices --queue sales --site berlin
@@ -172,13 +171,13 @@ def add_edge(
         site=site,
         settings=parse_settings(settings),
     )
-    _report(cluster, as_json, f"The edge {added.name} is ready at {added.url}.")
+    _report_added(cluster, as_json, added.name)
 
 
 def wait_until_current(
     directory: Directory,
     nodes: Annotated[
-        list[str] | None, Argument(help="Nodes to wait for. [default: all that run]")
+        list[str] | None, Argument(help="Nodes to wait for. [default: all that reach the leader]")
     ] = None,
     timeout: Annotated[int, Option(min=0, help="Seconds to wait.")] = 60,
     as_json: Json = False,
@@ -189,7 +188,7 @@ def wait_until_current(
       kvp2p local heal && kvp2p local wait-until-current
     """
     cluster = _cluster_in(directory)
-    cluster.wait_until_current(*_named(cluster, nodes or []), timeout_s=timeout)
+    cluster.wait_until_current(*(_name(cluster, node) for node in nodes or ()), timeout_s=timeout)
     _report(cluster, as_json, "The nodes are current.")
 
 
@@ -243,7 +242,8 @@ def partition(
       kvp2p local partition leader --direction in
     """
     cluster = _cluster_in(directory)
-    cluster.partition(*(names := _named(cluster, nodes)), direction=direction)
+    names = [_name(cluster, node) for node in nodes]
+    cluster.partition(*names, direction=direction)
     _report(cluster, as_json, f"Cut off: {', '.join(names)}.")
 
 
@@ -259,7 +259,8 @@ def delay(
       kvp2p local delay e1 --ms 150
     """
     cluster = _cluster_in(directory)
-    cluster.delay(*(names := _named(cluster, nodes)), ms=ms)
+    names = [_name(cluster, node) for node in nodes]
+    cluster.delay(*names, ms=ms)
     _report(cluster, as_json, f"Delayed by {ms} ms in each direction: {', '.join(names)}.")
 
 
@@ -275,7 +276,8 @@ def throttle(
       kvp2p local throttle e1 --kbps 32
     """
     cluster = _cluster_in(directory)
-    cluster.throttle(*(names := _named(cluster, nodes)), kbps=kbps)
+    names = [_name(cluster, node) for node in nodes]
+    cluster.throttle(*names, kbps=kbps)
     _report(cluster, as_json, f"Limited to {kbps} kbit/s: {', '.join(names)}.")
 
 
@@ -324,16 +326,13 @@ def _cluster_in(directory: Path) -> LocalCluster:
     from kvp2p.testing.cluster import LocalCluster
     from kvp2p.testing.state_file import read_state
 
-    read_state(directory)
-    return LocalCluster(directory=directory)
+    cluster = LocalCluster(directory=directory)
+    read_state(cluster.directory)
+    return cluster
 
 
 def _name(cluster: LocalCluster, node: str) -> str:
     return cluster.leader().name if node == "leader" else node
-
-
-def _named(cluster: LocalCluster, nodes: list[str]) -> list[str]:
-    return [_name(cluster, node) for node in nodes]
 
 
 def parse_settings(settings: list[str] | None) -> dict[str, object]:
@@ -356,6 +355,15 @@ def _report(cluster: LocalCluster, as_json: bool, text: str) -> None:
         print_json(_described(cluster))
     else:
         say(text)
+
+
+def _report_added(cluster: LocalCluster, as_json: bool, name: str) -> None:
+    document = _described(cluster)
+    (added,) = (node for node in document["nodes"] if node["name"] == name)
+    if as_json:
+        print_json({**document, "added": added})
+    else:
+        say(f"{name} is ready at {added['url']}.")
 
 
 def _described(cluster: LocalCluster) -> dict[str, Any]:
@@ -382,6 +390,6 @@ def _described(cluster: LocalCluster) -> dict[str, Any]:
         "directory": str(cluster.directory),
         "urls": cluster.urls,
         "token": state.token,
-        "environment": {**cluster.environment, "KVP2P_LOCAL_DIR": str(cluster.directory)},
+        "environment": cluster.environment,
         "nodes": nodes,
     }

@@ -5,11 +5,13 @@ It reads the state file each time, so it stays valid when the node restarts.
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -84,7 +86,11 @@ class Node(LocalNode):
 
     def pids(self) -> dict[str, Any]:
         """Return the ids of "supervisor", "node", "api", "gateways" and so on, or {}."""
-        return node_processes.read_pids(self.record)
+        with suppress(OSError, ValueError):
+            pids: dict[str, Any] = json.loads((self.directory / "pids.json").read_bytes())
+            if pids["supervisor"] == self.record.supervisor.pid:
+                return pids
+        return {}
 
     def launch(
         self,

@@ -346,7 +346,7 @@ def test_cluster_without_faults_refuses_them_and_names_the_option(
     tmp_path: Path, command: str
 ) -> None:
     refused = script(cluster_on_paper(tmp_path), *command.split(), status=2).stderr
-    assert "has no faults of links or clocks; `start --faults` with a new directory" in refused
+    assert "`scripts/cluster start` has made it without --faults" in refused
 
 
 def test_data_directory_stays_when_no_other_node_runs(

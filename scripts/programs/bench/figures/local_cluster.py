@@ -11,31 +11,25 @@ from pathlib import Path
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most
 
-# For each row: the mark and the fixture of its test, and its goal in seconds.
+_CLUSTER = "import pytest\n@pytest.mark.kvp2p_cluster({})\ndef test_measured(kvp2p_cluster): ..."
+_NAMESPACE = "def test_first(kvp2p_namespace): ...\ndef test_measured(kvp2p_namespace): ..."
+# For each row: its file of tests, and its goal in seconds.
 CASES = {
-    "one member": ("kvp2p_cluster(members=1)", "kvp2p_cluster", 1.0),
-    "three members": ("kvp2p_cluster(members=3)", "kvp2p_cluster", 3.0),
-    "a namespace": ("usefixtures('kvp2p_namespace')", "kvp2p_namespace", 0.05),
+    "one member": (_CLUSTER.format(1), 1.0),
+    "three members": (_CLUSTER.format(3), 3.0),
+    "a namespace": (_NAMESPACE, 0.05),
 }
-TEST = """
-import pytest
-{first}
-@pytest.mark.{mark}
-def test_measured({fixture}): ...
-"""
 
 
 def measure(effort: Effort) -> Figure:
     rows = []
-    for what, (mark, fixture, seconds_max) in CASES.items():
+    for what, (test, seconds_max) in CASES.items():
         effort.show(f"local: {what}")
-        first = "def test_first(kvp2p_namespace): ..." if fixture == "kvp2p_namespace" else ""
-        test = TEST.format(first=first, mark=mark, fixture=fixture)
         seconds = [_set_up_seconds(test) for _ in range(effort.repetitions)]
         rows.append(Row(what, {"seconds": Spread.of(seconds)}, (at_most(seconds_max, "seconds"),)))
     method = (
-        "the time that a new process of pytest reports for the set-up of a test. For a cluster, "
-        "that includes all imports. For a namespace, an earlier test has started the shared node."
+        "the set-up of a test, as a new process of pytest reports it in steps of 10 ms. A cluster "
+        "includes all imports. For a namespace, an earlier test has started the shared node."
     )
     return Figure("local", method, effort.repetitions, tuple(rows))
 
