@@ -13,7 +13,8 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,21 +22,15 @@ import trio
 
 from kvp2p.testing.state_file import STATE_FILE, changing
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.failures import CannotError
+from scripts.programs.command_line import interrupt_on, program_parser
+from scripts.programs.failures import CannotError, first_error
 
 VIOLATIONS_SHOWN = 10
 
 
 def make_parser(name: str, text: str | None) -> argparse.ArgumentParser:
     """Return a parser for scripts/`name` with the common options. `text` is the help text."""
-    summary, _, rest = (text or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog=f"scripts/{name}",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser(name, text)
     parser.add_argument(
         "--dir",
         type=Path,
@@ -60,6 +55,32 @@ def print_lines(lines: Iterable[tuple[str, object]], violations: Sequence[str]) 
         print(f"    {violation}")
 
 
+@contextmanager
+def directory_for_cluster(
+    name: str, arguments: argparse.Namespace, is_needed: Callable[[], bool] = lambda: False
+) -> Iterator[Path]:
+    """Yield a directory for a new cluster, and stop that cluster after the block.
+
+    `arguments` has --dir and --keep. A temporary directory is deleted unless it `is_needed` then.
+    """
+    parent = Path(arguments.dir or tempfile.mkdtemp(prefix=f"kvp2p-{name}-")).resolve()
+    directory = parent / "cluster"
+    if (directory / STATE_FILE).exists():
+        raise CannotError(f"{parent} already has a cluster; name a new directory")
+    parent.mkdir(parents=True, exist_ok=True)
+    try:
+        yield directory
+    finally:
+        if not arguments.keep:
+            Cluster(directory=directory).stop()
+        elif (directory / STATE_FILE).exists():
+            with changing(directory) as state:
+                state.owner = None  # or else the nodes would end with this program
+            print(f"to stop the cluster: scripts/cluster stop --dir {directory}", file=sys.stderr)
+        if not (arguments.keep or arguments.dir or is_needed()):
+            shutil.rmtree(parent)
+
+
 def run_trial(
     name: str,
     arguments: argparse.Namespace,
@@ -69,25 +90,23 @@ def run_trial(
     """Run `measure` with the directory for its cluster, and print the document that it returns.
     Return the exit status: 0 if the list `violations` of the document is empty, else 1.
     """
-    # Turn SIGTERM into KeyboardInterrupt, so that the nodes are stopped after SIGTERM as after
-    # Ctrl-C. Set the handler of SIGINT too, because a shell starts background programs with SIGINT
-    # ignored. trio raises KeyboardInterrupt only after the functions in its threads have ended. So
-    # a node that such a function is starting is stopped too.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
-    parent = (
-        arguments.dir.resolve()
-        if arguments.dir
-        else Path(tempfile.mkdtemp(prefix=f"kvp2p-{name}-"))
-    )
-    directory = parent / "cluster"
-    if (directory / STATE_FILE).exists():
-        print(f"{name}: {parent} already has a cluster; name a new directory", file=sys.stderr)
-        return 1
-    document: dict[str, Any] | None = None
+    # trio raises KeyboardInterrupt only after the functions in its threads have ended. So a node
+    # that such a function is starting is stopped too.
+    interrupt_on(signal.SIGTERM)
+    document: dict[str, Any] = {}
+
+    def has_failed() -> bool:
+        return not document or bool(document["violations"])
+
     try:
-        parent.mkdir(parents=True, exist_ok=True)
-        document = trio.run(measure, directory)
+        with directory_for_cluster(name, arguments, is_needed=has_failed) as directory:
+            document = trio.run(measure, directory)
+        if arguments.json:
+            print(json.dumps(document, indent=1))
+        else:
+            show(document)
+            if directory.parent.exists():
+                print(directory.parent)
     except CannotError as error:
         print(f"{name}: {error}", file=sys.stderr)
     except BaseExceptionGroup as group:
@@ -97,26 +116,4 @@ def run_trial(
         if failed is None:
             raise
         print(f"{name}: {first_error(failed)}", file=sys.stderr)
-    finally:
-        if not arguments.keep:
-            Cluster(directory=directory).stop()
-        elif (directory / STATE_FILE).exists():
-            with changing(directory) as state:
-                state.owner = None  # or else the nodes would end with this program
-        is_good = document is not None and not document["violations"]
-        if is_good and not arguments.keep and not arguments.dir:
-            shutil.rmtree(parent)
-    if document is None:
-        return 1
-    if arguments.json:
-        print(json.dumps(document, indent=1))
-    else:
-        show(document)
-        if parent.exists():
-            print(parent)
-    return 1 if document["violations"] else 0
-
-
-def first_error(error: BaseException) -> BaseException:
-    """Return the first exception in nested groups."""
-    return first_error(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+    return 1 if has_failed() else 0

@@ -13,7 +13,7 @@ import trio
 
 from kvp2p.client import RequestFailed
 from scripts.programs.cluster.archive import start_archive
-from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.cluster import Cluster, master_key
 from scripts.programs.cluster.seaweedfs import SeaweedFs, seaweedfs
 from scripts.programs.cluster_clients import create_namespace, open_clients
 from scripts.programs.other_commits import checkout_of
@@ -42,7 +42,6 @@ from tests.chaos.faults.lost_machines import (
     export_objects,
     lose_all_machines,
 )
-from tests.chaos.faults.store_commands import master_key
 from tests.chaos.final_state import compare_edges, wait_for_final_state
 from tests.chaos.health_monitor import HealthMonitor
 from tests.chaos.journal import Journal, journal_at
@@ -106,7 +105,7 @@ def _settings_of(preset: Preset, directory: Path) -> dict[str, object]:
         # The history holds objects, too. With a short one, sweeps remove the first after 4 minutes.
         settings["replication.log_age_ms"] = 30_000
     if preset.is_encrypted:
-        settings["master_key"] = master_key(directory)
+        settings["master_key"] = master_key(directory.parent)
     return settings
 
 

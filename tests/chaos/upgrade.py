@@ -39,8 +39,7 @@ from kvp2p.testing.node_requests import ANSWER_SECONDS
 from kvp2p.version import CLUSTER_VERSIONS
 from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.cluster.own_code import perform
-from scripts.programs.cluster_trial import first_error
-from scripts.programs.failures import CannotError
+from scripts.programs.failures import CannotError, first_error
 from scripts.programs.outcome_client import Refused
 from tests.chaos.clients.client_sessions import LASTING, PAUSE_SECONDS_MAX
 from tests.chaos.clients.patient_client import PatientClient

@@ -6,9 +6,6 @@ import os
 import re
 import signal
 import socket
-import subprocess
-import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +14,7 @@ import pytest
 
 from kvp2p.testing.ports import choose_ports
 from tests.cli.conftest import NAMESPACE_ID
+from tests.programs import KVP2P, running_program
 
 Run = Callable[..., Any]
 Node = Any
@@ -119,24 +117,14 @@ def test_token_is_deleted_from_the_disk_when_the_command_ends(
     workerd.chmod(0o755)
     port = str(choose_ports(1)[0])
     options = ["--workerd", str(workerd), "--bind", "KV=settings", "--port", port]
-    program = [
-        sys.executable,
-        "-c",
-        "from kvp2p.cli.main import main; main()",
-        "dev",
-        worker,
-        *options,
-    ]
-    process = subprocess.Popen(
-        program, env={**os.environ, "KVP2P_URL": node.url, "KVP2P_TOKEN": "kv_secret"}
-    )
-    deadline = time.monotonic() + 30
-    while not (tmp_path / "told").exists():
-        assert time.monotonic() < deadline, process.poll()
-        time.sleep(0.02)
-    config = Path((tmp_path / "told").read_text().strip())
-    assert "kv_secret" in config.read_text()
-    assert config.parent.stat().st_mode & 0o077 == 0
-    process.send_signal(ending)
-    assert process.wait(30) == 0
+    with running_program(
+        [*KVP2P, "dev", worker, *options],
+        is_ready=(tmp_path / "told").exists,
+        ending=ending,
+        env={**os.environ, "KVP2P_URL": node.url, "KVP2P_TOKEN": "kv_secret"},
+    ) as process:
+        config = Path((tmp_path / "told").read_text().strip())
+        assert "kv_secret" in config.read_text()
+        assert config.parent.stat().st_mode & 0o077 == 0
+    assert process.returncode == 0
     assert not config.parent.exists()

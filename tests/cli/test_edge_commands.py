@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import signal
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,22 +17,12 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
-from tests.cli.test_real_cluster import Cli
-from tests.system.cluster.rig import running_cluster
+from tests.cli.test_real_cluster import Cli, cli, cluster
 from tests.waiting import WAIT_S, wait_until
 
+__all__ = ["cli", "cluster"]
+
 pytestmark = pytest.mark.long
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with running_cluster(2) as running:
-        yield running
-
-
-@pytest.fixture
-def cli(cluster: Cluster, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(cluster, run_command, monkeypatch)
 
 
 @pytest.fixture(autouse=True)

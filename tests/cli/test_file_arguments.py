@@ -4,7 +4,6 @@ import inspect
 import os
 import pty
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, get_args
@@ -17,10 +16,10 @@ from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from tests.cli.command_tree import all_commands
+from tests.programs import KVP2P
 from tests.store.batches import NAMESPACES, write
 
 Run = Callable[..., Any]
-KVP2P = (sys.executable, "-m", "kvp2p")
 VALUES = {f"key {number}": os.urandom(30_000) for number in range(100)}  # more than a pipe holds
 
 

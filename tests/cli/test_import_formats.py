@@ -7,7 +7,6 @@ import json
 import os
 import shlex
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ import pytest
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.third_party.installing import STORES, installed
 from tests.cli.conftest import CLOCK
+from tests.programs import run_program, running_program
 
 Run = Callable[..., Any]
 Node = Any
@@ -125,19 +125,12 @@ def serving(
         arguments = [client, *shlex.split(command)]
         return subprocess.check_output(arguments, input=value, env=environment, timeout=60)
 
-    with subprocess.Popen(server.split(), env=environment, stdout=subprocess.DEVNULL) as process:
-        try:
-            for tries_left in reversed(range(300)):
-                try:
-                    run(probe)
-                    break
-                except subprocess.CalledProcessError:
-                    assert tries_left
-                    assert process.poll() is None
-                    time.sleep(0.1)
-            yield run
-        finally:
-            process.kill()
+    def answers() -> bool:
+        return run_program([client, *shlex.split(probe)], env=environment).returncode == 0
+
+    quiet = subprocess.DEVNULL
+    with running_program(server.split(), is_ready=answers, env=environment, stdout=quiet):
+        yield run
 
 
 @pytest.mark.long

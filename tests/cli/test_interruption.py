@@ -21,12 +21,12 @@ import pytest
 from kvp2p import Client
 from kvp2p.cli.main import main
 from kvp2p.cli.standard_streams import parts_of
-from tests.waiting import WAIT_S
+from tests.programs import KVP2P
+from tests.waiting import WAIT_S, wait_until
 
 Run = Callable[..., Any]
 Node = Any
 TOKEN = "kv_secret"
-PROGRAM = "from kvp2p.cli.main import main; main()"
 
 
 def interrupted(
@@ -39,16 +39,13 @@ def interrupted(
     answering). Return exit code, stdout and stderr.
     """
     process = subprocess.Popen(
-        [sys.executable, "-c", PROGRAM, *arguments],
+        [*KVP2P, *arguments],
         stdin=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env={**os.environ, "KVP2P_URL": node.url, "KVP2P_TOKEN": TOKEN},
     )
-    deadline = time.monotonic() + 20
-    while not (node.is_silent.is_set() if is_due is None else is_due()):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(is_due or node.is_silent.is_set)
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=20)
     return process.returncode, out, err.decode()
@@ -105,7 +102,7 @@ def test_namespace_is_deleted_only_after_the_answer_yes(
 ) -> None:
     ours, theirs = os.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-c", PROGRAM, "namespace", "delete", "settings"],
+        [*KVP2P, "namespace", "delete", "settings"],
         stdin=theirs,
         stdout=subprocess.PIPE,
         stderr=theirs,

@@ -4,7 +4,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,11 +15,11 @@ import pytest
 from kvp2p.client.steps import FileBody
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.cli.conftest import CLOCK, TOKEN
+from tests.programs import KVP2P
 
 Run = Callable[..., Any]
 Node = Any
 LARGE = os.urandom(3_000_000)
-PROGRAM = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]
 
 
 @pytest.mark.parametrize("way", ["file", "stdin", "dash", "pipe"])
@@ -173,7 +172,7 @@ def test_interrupted_upload_is_unknown_only_after_its_last_byte_was_sent(
     source.write_bytes(bytes(20_000_000))
     with half_reading_server(body_bytes) as (url, has_read):
         process = subprocess.Popen(
-            [*PROGRAM, "put", "settings", "k", "--file", str(source)],
+            [*KVP2P, "put", "settings", "k", "--file", str(source)],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env={**os.environ, "KVP2P_URL": url, "KVP2P_TOKEN": TOKEN},
@@ -197,7 +196,7 @@ def test_progress_of_a_large_value_is_shown_on_a_terminal(
     node.values[b"k"] = (LARGE, None)
     ours, theirs = os.openpty()
     process = subprocess.Popen(
-        [*PROGRAM, *arguments, str(file)],
+        [*KVP2P, *arguments, str(file)],
         stdout=subprocess.PIPE,
         stderr=theirs,
         env={

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +19,7 @@ from kvp2p.cli.main import _Command
 from kvp2p.cli.standard_streams import Stdout
 from tests.cli.command_tree import all_commands
 from tests.cli.conftest import TOKEN
+from tests.programs import KVP2P, output_of
 
 Run = Callable[..., Any]
 Node = Any
@@ -247,17 +247,11 @@ def test_ctrl_c_ends_a_command_whose_reader_has_stopped_reading(kvp2p: Run) -> N
 def test_arguments_and_output_are_utf_8_in_every_locale(node: Node) -> None:
     key = "é 😀"
     node.values = {key.encode(): ("ü".encode(), '{"half":"\\ud800"}')}
-    program = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]
     # Python uses ASCII with these variables, as if the locale had no other characters.
     environment = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     environment |= {"PYTHONIOENCODING": "latin-1", "KVP2P_URL": node.url, "KVP2P_TOKEN": TOKEN}
-    exported = subprocess.run(
-        [*program, "export", "settings", "--prefix", "é"],
-        env=environment,
-        capture_output=True,
-        check=True,
-    )
-    assert exported.stdout.decode() == (
+    command = (*KVP2P, "export", "settings", "--prefix", "é")
+    assert output_of(command, env=environment, encoding="utf-8") == (
         '[\n{"key": "é 😀", "value": "ü", "metadata": {"half": "\\ud800"}}\n]\n'
     )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,23 +19,14 @@ from kvp2p.http.api.cloudflare_rest.tokens import ACCOUNT_RESOURCE, READ_GROUP
 from kvp2p.runtime.config import MAP_BYTES_MIN
 from kvp2p.server.offline.data_directory import create_member
 from scripts.programs.cluster.cluster import Cluster
-from tests.cli.test_real_cluster import Cli
+from tests.cli.test_real_cluster import Cli, cli, cluster
 from tests.http.api.cloudflare_rest.test_tokens import USER_TOKENS, policy
-from tests.system.cluster.rig import let_lead, running_cluster, until_equal
+from tests.system.cluster.rig import http_client, let_lead, running_cluster, until_equal
 from tests.waiting import wait_until
 
+__all__ = ["cli", "cluster"]
+
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with running_cluster(2) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def cli(cluster: Cluster, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(cluster, run_command, monkeypatch)
 
 
 def printed(result: Any) -> str:
@@ -44,9 +35,7 @@ def printed(result: Any) -> str:
 
 
 def client_of(cluster: Cluster, token: str) -> httpx.Client:
-    headers = {"Authorization": f"Bearer {token}"}
-    url = cluster.members[-1].url
-    return httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=60)
+    return http_client(cluster.members[-1].with_token(token))
 
 
 def new_account(cli: Callable[..., Any], name: str) -> tuple[str, str, str]:
@@ -152,12 +141,8 @@ def test_revocation_lists_the_bucket_that_the_token_has_changed(cli: Cli, tmp_pa
 def test_join_token_has_no_more_than_its_parent(cluster: Cluster, cli: Cli, tmp_path: Path) -> None:
     def join_token(**limits: Any) -> tuple[dict[str, Any], dict[str, Any]]:
         fields = {"name": "joiner", "permissions": ["admin"], **limits}
-        with httpx.Client(
-            base_url=cluster.node("n2").url,
-            transport=httpx.HTTPTransport(local_address="127.0.0.9"),
-            headers={"Authorization": f"Bearer {cluster.token}"},
-            timeout=60,
-        ) as client:
+        transport = httpx.HTTPTransport(local_address="127.0.0.9")
+        with http_client(cluster.node("n2"), transport=transport) as client:
             parent = client.post("/admin/v1/tokens", json=fields).json()
             headers = {"Authorization": f"Bearer {parent.get('token')}"}
             return parent, client.post("/admin/v1/join-tokens", headers=headers).json()

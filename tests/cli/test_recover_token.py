@@ -4,7 +4,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -17,6 +16,7 @@ from kvp2p.cli.failures import Failure
 from kvp2p.runtime.ipc.messages import Hello, encode_local
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
+from tests.programs import KVP2P, output_of
 from tests.runtime.audit.logs import lines_of
 from tests.shared_cluster import SharedCluster
 from tests.system.disks.nodes import cluster_with_things, get, put
@@ -24,7 +24,6 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-PROGRAM = [sys.executable, "-c", "from kvp2p.cli.main import main; main()"]
 OTHER_USER = 65_534  # owns no files of this test
 
 
@@ -41,7 +40,7 @@ def n1(shared: SharedCluster[Cluster]) -> Node:
 
 def recover(directory: Path, *options: str, to: str = "") -> "subprocess.CompletedProcess[str]":
     """Run the command without a token in its environment. `to` is a file for its output."""
-    command = [*PROGRAM, "token", "recover", "--dir", str(directory), *options]
+    command = [*KVP2P, "token", "recover", "--dir", str(directory), *options]
     environment = {name: text for name, text in os.environ.items() if "KVP2P" not in name}
     with Path(to or os.devnull).open("w") as output:
         return subprocess.run(
@@ -135,9 +134,9 @@ def test_lost_token_and_lost_majority_are_recovered_as_the_guide_says(short_tmp_
         survivor, backup = n2.directory, short_tmp_path / "n2.backup"
         assert recover(survivor).returncode != 0
         n2.stop()
-        subprocess.run([*PROGRAM, "backup", survivor, backup], check=True)
+        output_of([*KVP2P, "backup", survivor, backup])
         survivor.rename(short_tmp_path / "n2.old")
-        subprocess.run([*PROGRAM, "restore", backup, survivor, "--lead-alone"], check=True)
+        output_of([*KVP2P, "restore", backup, survivor, "--lead-alone"])
         n2.start()
         done = recover(survivor)
         assert done.returncode == 0, done.stderr

@@ -20,6 +20,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Change
+from tests.programs import running_program
 
 KINDS = ("blocking", "trio", "asyncio")
 KVP2P = str(Path(sys.executable).with_name("kvp2p"))
@@ -86,12 +87,9 @@ def changes(events: Iterator[Change], count: int) -> list[Change]:
 @contextmanager
 def json_lines(*command: str) -> Iterator[Iterator[dict[str, Any]]]:
     """Run a program until the end of the block, and yield the JSON lines that it prints."""
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as program:
+    with running_program(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL) as program:
         assert program.stdout is not None
-        try:
-            yield map(json.loads, program.stdout)
-        finally:
-            program.kill()
+        yield map(json.loads, program.stdout)
 
 
 class CuttingProxy:

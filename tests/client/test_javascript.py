@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from tests.client.later_node import later_node
 from tests.client.rig import NOWHERE, CuttingProxy, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
 from tests.documents.test_documents import ROOT, code_blocks
+from tests.programs import output_of
 from tests.system.cluster.rig import let_lead
 
 HERE = Path(__file__).parent
@@ -26,11 +26,7 @@ PACKAGE = ROOT / "kvp2p/client/js"
 
 def run(*command: str | Path, folder: Path = HERE, **variables: str) -> str:
     """Run a program, and return what it prints."""
-    done = subprocess.run(
-        command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    return output_of(command, cwd=folder, env=os.environ | variables, timeout=None)
 
 
 @pytest.fixture(scope="module")

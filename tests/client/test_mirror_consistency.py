@@ -19,6 +19,7 @@ from tests.client.fake_server import Caller, answer, fake_server, refusal
 from tests.client.mirror_checker import WRITERS, check, keys_after, write_until
 from tests.client.rig import KINDS, CuttingProxy, client_of_kind, until_ready
 from tests.client.test_javascript import PACKAGE
+from tests.programs import running_program
 from tests.system.cluster.rig import running_cluster, until_equal
 from tests.waiting import wait_until
 
@@ -56,8 +57,7 @@ def reading(kind: str, urls: list[str], token: str) -> Iterator[list[State]]:
         pool = stack.enter_context(ThreadPoolExecutor())
         if kind == "javascript":
             command = ["node", "--input-type=module", "-e", READER, f"{PACKAGE}/kvp2p.js", token]
-            node = stack.enter_context(subprocess.Popen([*command, *urls], stdout=subprocess.PIPE))
-            stack.callback(node.kill)
+            node = stack.enter_context(running_program([*command, *urls], stdout=subprocess.PIPE))
             reader: Any = pool.submit(list, map(note, map(json.loads, node.stdout or ())))
         else:
             client = stack.enter_context(client_of_kind(kind, urls, token))

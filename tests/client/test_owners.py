@@ -1,7 +1,6 @@
 """A connection is used only by the process and the event loop that opened it."""
 
 import asyncio
-import subprocess
 import sys
 
 import anyio
@@ -10,6 +9,7 @@ import pytest
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Unavailable
 from tests.client.rig import NOWHERE
+from tests.programs import run_program
 
 pytestmark = pytest.mark.slow
 
@@ -60,8 +60,7 @@ if is_parent:
 
 
 def printed_by(program: str, space: str) -> str:
-    command = [sys.executable, "-c", program, space]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = run_program([sys.executable, "-c", program, space])
     return done.stdout + done.stderr
 
 

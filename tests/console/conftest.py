@@ -12,10 +12,12 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page
 
+from kvp2p import Client
 from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, chromium
-from scripts.programs.screenshots.sample_data import Node
 from tests.system.cluster.rig import running_cluster
+from tests.waiting import WAIT_S
 
 _numbers = itertools.count()
 
@@ -34,18 +36,22 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def node(cluster: Cluster) -> Iterator[Node]:
+def node(cluster: Cluster) -> Node:
     """The node n1, with the admin token."""
-    first, token = cluster.node("n1"), cluster.token
-    with closing(Node(first.url, token, first.ca_file)) as opened:
-        yield opened
+    return cluster.node("n1")
 
 
 @pytest.fixture
-def namespace(node: Node) -> str:
+def kv(node: Node) -> Iterator[Client]:
+    with node.client(retry_s=WAIT_S) as client:
+        yield client
+
+
+@pytest.fixture
+def namespace(kv: Client) -> str:
     """The title of a new, empty namespace."""
     title = f"space{next(_numbers)}"
-    node.create_namespace(title)
+    kv.create_namespace(title)
     return title
 
 

@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 from functools import cache
+from urllib.parse import quote
 
+import httpx
 from playwright.sync_api import Locator, Page, expect
 
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button
 from scripts.programs.third_party.installing import AXE, has_node, installed
+from tests.waiting import WAIT_S
 
 TAB_PRESSES_MAX = 60
+
+
+def fetch(node: Node, namespace: str, key: str) -> httpx.Response:
+    """Read a key with the exact headers of the response, which a `Client` does not show."""
+    url = f"{node.url}/v1/{quote(namespace, safe='')}/{quote(key, safe='')}"
+    headers = {"Authorization": f"Bearer {node.token}"}
+    return httpx.get(url, headers=headers, timeout=WAIT_S, trust_env=False)
 
 
 def dialog(page: Page) -> Locator:

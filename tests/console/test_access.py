@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Error, Page, expect
 
+from kvp2p import Client
 from kvp2p.server.offline.data_directory import create_edge
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in
-from scripts.programs.screenshots.sample_data import USUAL, Node
+from scripts.programs.screenshots.sample_data import USUAL
 from tests.console.person import (
     accessibility_faults,
     confirm,
@@ -24,11 +26,11 @@ pytestmark = pytest.mark.long
 
 
 def test_token_is_kept_only_in_the_tab_until_the_person_signs_out(page: Page, node: Node) -> None:
-    page.goto(node.data_url)
+    page.goto(node.url)
     page.get_by_label("Token").fill("kv_wrong")
     button(page, "Sign in").click()
     expect(page.get_by_role("alert")).to_have_text("Unknown or revoked token.")
-    sign_in(page, node.data_url, node.token)
+    sign_in(page, node.url, node.token)
     page.reload()
     expect(page.get_by_role("heading", name="Namespaces")).to_be_visible()
     assert page.context.storage_state() == {"cookies": [], "origins": []}
@@ -41,12 +43,12 @@ def test_token_is_kept_only_in_the_tab_until_the_person_signs_out(page: Page, no
 
 
 def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.create_namespace("secret")
+    kv.create_namespace("secret")
     for value in ("old", "new"):
-        node.put(namespace, "theme", value)
-    sign_in(page, node.data_url, node.create_token("web", "read", namespaces=[namespace]), "tokens")
+        kv.put(namespace, "theme", value)
+    sign_in(page, node.url, node.new_token("read", name="web", namespaces=[namespace]), "tokens")
     expect(page.get_by_role("link")).to_have_text(["Keys", "Flags", namespace])
     expect(page.get_by_role("button")).to_have_text(["Sign out"])
     link(page, namespace).click()
@@ -59,19 +61,21 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     expect(dialog(page).get_by_role("button")).to_have_text(["Close"])
 
     (web,) = (
-        token["id"] for token in node.admin("GET", "tokens")["tokens"] if token["name"] == "web"
+        token["id"]
+        for token in node.administer("GET", "tokens")["tokens"]
+        if token["name"] == "web"
     )
-    node.admin("DELETE", f"tokens/{web}")
+    node.administer("DELETE", f"tokens/{web}")
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
     expect(page.get_by_role("alert")).to_contain_text("revoked")
 
 
 @pytest.mark.exhaustive
 def test_token_has_buttons_only_in_the_namespace_that_it_may_write(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.create_namespace("berlin")
-    sign_in(page, node.data_url, node.token, "tokens")
+    kv.create_namespace("berlin")
+    sign_in(page, node.url, node.token, "tokens")
     button(page, "Create token").click()
     page.get_by_label("Name", exact=True).fill("till")
     dialog(page).get_by_text("Rights in single namespaces").click()
@@ -82,7 +86,7 @@ def test_token_has_buttons_only_in_the_namespace_that_it_may_write(
     confirm(page, "Close")
     expect(row_with(page, "till")).to_contain_text("; write only in berlin")
     other = page.context.new_page()
-    sign_in(other, node.data_url, secret)
+    sign_in(other, node.url, secret)
     for title, buttons in (("berlin", 1), (namespace, 0)):
         link(other, "Keys").click()
         link(other, title).click()
@@ -91,19 +95,19 @@ def test_token_has_buttons_only_in_the_namespace_that_it_may_write(
 
 
 def test_token_that_cannot_read_can_still_write_a_key(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    sign_in(page, node.data_url, node.create_token("feed", "write"))
+    sign_in(page, node.url, node.new_token("write", name="feed"))
     button(page, "New key").click()
     page.get_by_label("Namespace").fill(namespace)
     page.get_by_label("Key", exact=True).fill("price")
     page.get_by_label("Value", exact=True).fill("4.20")
     confirm(page, "Save")
-    assert node.get(namespace, "price").text == "4.20"
+    assert kv.get(namespace, "price") == b"4.20"
 
 
 def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: Node) -> None:
-    sign_in(page, node.data_url, node.token, "accounts")
+    sign_in(page, node.url, node.token, "accounts")
     button(page, "Create account").click()
     page.get_by_label("Name").fill("shop")
     confirm(page, "Create")
@@ -134,21 +138,21 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
         re.compile(r"shop.*admin, read.*all.*\d\d:\d\d.*500 requests/s, 127.0.0.0/8, !127.0.0.9")
     )
     other = page.context.new_page()
-    sign_in(other, node.data_url, secret)
+    sign_in(other, node.url, secret)
     expect(other.get_by_text("This token sees no namespaces")).to_be_visible()
     expect(other.get_by_role("link")).to_have_text(["Keys", "Flags"])
     button(page, "Revoke ops").click()
     confirm(page, "Revoke")
     expect(row_with(page, "ops")).to_have_count(0)
-    assert node.http.get("/v1", headers={"Authorization": f"Bearer {secret}"}).status_code == 401
+    assert node.with_token(secret).ask("GET", "/v1").status == 401
 
 
 @pytest.mark.exhaustive
 def test_token_for_prefixes_is_created_and_opens_its_keys(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "app/theme", "dark")
-    sign_in(page, node.data_url, node.token, "tokens")
+    kv.put(namespace, "app/theme", "dark")
+    sign_in(page, node.url, node.token, "tokens")
     button(page, "Create token").click()
     page.get_by_label("Name", exact=True).fill("app")
     page.get_by_label("Prefixes").fill("app/\nshared/\n")
@@ -157,17 +161,15 @@ def test_token_for_prefixes_is_created_and_opens_its_keys(
     confirm(page, "Close")
     expect(row_with(page, "app")).to_contain_text("app/, shared/")
     other = page.context.new_page()
-    sign_in(other, node.data_url, secret)
+    sign_in(other, node.url, secret)
     link(other, namespace).click()
     other.get_by_role("link", name="theme").click()
     expect(shown_value(other)).to_have_text("dark")
 
 
 def test_revocation_names_the_children_and_takes_them_along(page: Page, node: Node) -> None:
-    headers = {"Authorization": f"Bearer {node.create_token('deployer', 'admin')}"}
-    fields = {"name": "offspring", "permissions": ["read"]}
-    assert node.http.post("/admin/v1/tokens", json=fields, headers=headers).status_code == 201
-    sign_in(page, node.data_url, node.token, "tokens")
+    node.with_token(node.new_token("admin", name="deployer")).new_token("read", name="offspring")
+    sign_in(page, node.url, node.token, "tokens")
     expect(row_with(page, "offspring")).to_contain_text("deployer")
     button(page, "Revoke deployer").click()
     dialog(page).get_by_label("Also revoke 1 descendant: offspring").check()
@@ -176,23 +178,22 @@ def test_revocation_names_the_children_and_takes_them_along(page: Page, node: No
 
 
 def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path: Path) -> None:
-    headers = {"Authorization": f"Bearer {node.create_token('installer', 'admin')}"}
-    node.http.put("/admin/v1/sites/shop", json={"read": ["*"]})
-    fields = {"site": "shop"}
-    created = node.http.post("/admin/v1/join-tokens", json=fields, headers=headers).json()
+    installer = node.with_token(node.new_token("admin", name="installer"))
+    node.administer("PUT", "sites/shop", read=["*"])
+    created = installer.administer("POST", "join-tokens", site="shop")
     create_edge(tmp_path / "edge", "planted", created["join_token"])
-    sign_in(page, node.data_url, node.token, "tokens")
+    sign_in(page, node.url, node.token, "tokens")
     button(page, "Revoke installer").click()
     dialog(page).get_by_role("button", name="Revoke").click()
     expect(row_with(page, "planted")).to_contain_text("kvp2p edge remove planted")
-    assert node.http.delete("/admin/v1/edges/planted").status_code == 204
+    assert node.ask("DELETE", "/admin/v1/edges/planted").status == 204
 
 
 def test_unreachable_node_is_reported_until_it_answers(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "theme", "dark")
-    url = node.data_url.replace("http:", "https:")
+    kv.put(namespace, "theme", "dark")
+    url = node.url.replace("http:", "https:")
     page.route(f"{url}/v1/**", lambda route: route.abort())
     sign_in(page, url, node.token, f"keys/{namespace}")
     problem = page.get_by_role("alert").filter(has_text="does not answer")
@@ -202,10 +203,12 @@ def test_unreachable_node_is_reported_until_it_answers(
     expect(problem).to_have_count(0)
 
 
-def test_keyboard_alone_finds_and_edits_a_key(page: Page, node: Node, namespace: str) -> None:
-    node.put_many(namespace, USUAL.items())
+def test_keyboard_alone_finds_and_edits_a_key(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    kv.put_many(namespace, USUAL)
     keyboard = page.keyboard
-    page.goto(node.data_url)
+    page.goto(node.url)
     expect(page.get_by_label("Token")).to_be_focused()
     keyboard.type(f"{node.token}\n")
     tab_to(page, link(page, namespace))
@@ -231,11 +234,11 @@ def test_keyboard_alone_finds_and_edits_a_key(page: Page, node: Node, namespace:
 
 
 def test_phone_shows_the_keys_or_one_key_without_scrolling_sideways(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "W" * 512, "w" * 2_000)
+    kv.put(namespace, "W" * 512, "w" * 2_000)
     page.set_viewport_size({"width": 320, "height": 640})
-    sign_in(page, node.data_url, node.token, f"keys/{namespace}")
+    sign_in(page, node.url, node.token, f"keys/{namespace}")
     link(page, "W" * 512).click()
     expect(shown_value(page)).to_be_visible()
     expect(page.get_by_role("searchbox")).to_be_hidden()
@@ -246,7 +249,7 @@ def test_phone_shows_the_keys_or_one_key_without_scrolling_sideways(
 
 
 def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     faults: list[str] = []
 
@@ -259,13 +262,13 @@ def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
         check(text)
         page.keyboard.press("Escape")
 
-    node.put(namespace, "flags/checkout", "old")
-    node.put_many(namespace, USUAL.items())
-    page.goto(node.data_url)
+    kv.put(namespace, "flags/checkout", "old")
+    kv.put_many(namespace, USUAL)
+    page.goto(node.url)
     check("Sign in to kvp2p")
-    sign_in(page, node.data_url, node.token)
+    sign_in(page, node.url, node.token)
     check(namespace)
-    page.goto(f"{node.data_url}/console/#/keys/{namespace}?key=flags/checkout")
+    page.goto(f"{node.url}/console/#/keys/{namespace}?key=flags/checkout")
     page.get_by_label("Select theme").check()
     check("History")
     check_dialog("Edit", "Valid JSON")
@@ -281,7 +284,7 @@ def test_axe_finds_no_fault_in_the_pages_and_their_dialogs(
     check_dialog("Create token", "Rights in single namespaces")
     link(page, "Accounts").click()
     check("yours")
-    check_dialog(f"Quota cluster of {node.admin('GET', 'status')['name']}", "An empty field")
+    check_dialog(f"Quota cluster of {node.administer('GET', 'status')['name']}", "An empty field")
     assert faults == []
     page.evaluate("document.querySelector('main').append(document.createElement('button'))")
     assert [fault.partition(":")[0] for fault in accessibility_faults(page)] == ["button-name"]

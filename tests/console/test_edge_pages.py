@@ -12,12 +12,13 @@ from kvp2p import Client
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.shown import Fetching
 from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in
-from scripts.programs.screenshots.sample_data import ATTACK, Node
+from scripts.programs.screenshots.sample_data import ATTACK
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 from tests.console.person import accessibility_faults, confirm, row_with
 from tests.system.cluster.rig import running_cluster
-from tests.waiting import WAIT_S, wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 EDGES = sample_mesh(("n1", "n2", "n3"), 500, 20)
@@ -35,7 +36,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def add_edges(cluster: Cluster) -> Iterator[AddEdges]:
+def add_edges(cluster: Cluster, kv: Client) -> Iterator[AddEdges]:
     """Return a function that admits edges and lets them report. They are removed after the test."""
     admitted: list[SampleEdge] = []
 
@@ -45,11 +46,10 @@ def add_edges(cluster: Cluster) -> Iterator[AddEdges]:
         report(cluster.members, edges)
 
     yield admit_and_report
-    with cluster.client("n1", retry_s=WAIT_S) as admin:
-        for edge in admitted:
-            admin.remove_edge(edge.name)
-        for site in {edge.site for edge in admitted}:
-            admin.remove_site(site)
+    for edge in admitted:
+        kv.remove_edge(edge.name)
+    for site in {edge.site for edge in admitted}:
+        kv.remove_site(site)
 
 
 def item_of(within: Locator, page: Page, name: str) -> Locator:
@@ -62,12 +62,12 @@ def test_mesh_of_ten_thousand_edges_is_drawn_and_searched_in_a_small_page(
     page: Page, node: Node, cluster: Cluster
 ) -> None:
     report(cluster.members, EDGES)
-    wait_until(lambda: all(edge["release"] for edge in node.admin("GET", "edges")["edges"]))
+    wait_until(lambda: all(edge["release"] for edge in node.administer("GET", "edges")["edges"]))
     # On a busy machine, the first reports are too old by now.
     paris = [edge for edge in EDGES if edge.site == "paris-1"]
     report(cluster.members, [*EDGES[::20], *paris])
     with page.expect_response("**/admin/v1/edges?*") as answer:
-        sign_in(page, node.data_url, node.token, "edges")
+        sign_in(page, node.url, node.token, "edges")
     expect(page.get_by_role("heading", name="10,000 edges in 500 sites")).to_be_visible()
     mesh = page.get_by_role("region", name="Members and their sites")
     expect(mesh.get_by_role("heading")).to_have_text(
@@ -100,7 +100,7 @@ def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
 ) -> None:
     slow = [SampleEdge("slow", "bergen", "n1", "n1", 9_000, fetching=Fetching(0, 1, 4_096, 1_024))]
     add_edges(slow)
-    sign_in(page, node.data_url, node.token, "sites")
+    sign_in(page, node.url, node.token, "sites")
     row = row_with(page, "bergen")
     expect(row).to_contain_text(re.compile(r"1 behind.*1 large value: 1 KiB of 4 KiB.*menu-\*"))
     expect(row.get_by_role("progressbar")).to_have_js_property("position", 0.25)
@@ -119,13 +119,12 @@ def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
 
 
 def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
-    page: Page, node: Node, add_edges: AddEdges
+    page: Page, node: Node, kv: Client, add_edges: AddEdges
 ) -> None:
     busy = [SampleEdge("busy", "riga", "n1", "n1", outbox=OutboxReport(3, 1, 300_000))]
     add_edges(busy)
-    with Client(node.data_url, node.token, retry_s=WAIT_S) as admin:
-        admin.set_site("riga", queue=["orders-1"])
-    sign_in(page, node.data_url, node.token, "sites")
+    kv.set_site("riga", queue=["orders-1"])
+    sign_in(page, node.url, node.token, "sites")
     page.get_by_role("searchbox").fill("riga")
     expect(row_with(page, "riga")).to_contain_text("orders-1")
     link(page, "riga").click()
@@ -150,7 +149,7 @@ def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
     ]
     add_edges(liars)
     page.set_viewport_size({"width": 320, "height": 640})
-    sign_in(page, node.data_url, node.token, "edges/liars")
+    sign_in(page, node.url, node.token, "edges/liars")
     expect(page.get_by_text(attack)).to_be_visible()
     expect(page.locator(".tree ul strong")).to_have_text(["n2", "d", "a", "b", "c"])
     assert page.evaluate("[document.documentElement.scrollWidth, window.hacked]") == [320, None]
@@ -161,6 +160,6 @@ def test_edge_with_an_unknown_signing_key_is_not_shown_as_current(
 ) -> None:
     deceived = [SampleEdge("deceived", "rome", "n1", "n1", key=(1, bytes(32)))]
     add_edges(deceived)
-    sign_in(page, node.data_url, node.token, "edges")
+    sign_in(page, node.url, node.token, "edges")
     expect(page.get_by_text("An unknown signing key is reported by 1 edge.")).to_be_visible()
     expect(row_with(page, "deceived")).to_contain_text(re.compile(r"behind.*join again"))

@@ -3,21 +3,22 @@
 import pytest
 from playwright.sync_api import Page, expect
 
+from kvp2p import Client
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in
-from scripts.programs.screenshots.sample_data import Node
-from tests.console.person import accessibility_faults, confirm, dialog, row_with
+from tests.console.person import accessibility_faults, confirm, dialog, fetch, row_with
 from tests.core.data.test_flags import flag
 
 pytestmark = pytest.mark.long
 
 
 def test_person_switches_flags_sets_a_percentage_and_tries_a_context(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     rule = {"if": [{"var": "staff"}, "on", {"fractional": [["on", 0], ["off", 1]]}]}
-    node.put(namespace, "price", flag(rule, variants={"on": 9.5, "off": 12.0}), metadata="7")
-    node.put_many(namespace, [("dark", "false"), ("colour", '"blue"')])
-    sign_in(page, node.data_url, node.token, "flags")
+    kv.put(namespace, "price", flag(rule, variants={"on": 9.5, "off": 12.0}), metadata=7)
+    kv.put_many(namespace, {"dark": "false", "colour": '"blue"'})
+    sign_in(page, node.url, node.token, "flags")
     button(page, "Add namespace").click()
     page.get_by_label("Title").fill(namespace)
     confirm(page, "Add")
@@ -36,7 +37,7 @@ def test_person_switches_flags_sets_a_percentage_and_tries_a_context(
         expect(row_with(page, key)).to_contain_text(f"{new} % on")
     page.get_by_role("switch", name="price").click()
     expect(row_with(page, "price")).to_contain_text("disabled")
-    price = node.get(namespace, "price")
+    price = fetch(node, namespace, "price")
     assert price.json()["targeting"]["if"][2] == {"fractional": [["on", 50], ["off", 9950]]}
     # The provider for Python rejects 12 where it expects a float.
     assert ("12.0" in price.text, price.headers["KV-Metadata"]) == (True, "7")

@@ -15,13 +15,14 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from kvp2p import Client
-from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in
-from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, Node, many_keys
+from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, many_keys
 from tests.console.person import (
     accessibility_faults,
     confirm,
     dialog,
+    fetch,
     finish_job,
     row_with,
     shown_value,
@@ -32,15 +33,20 @@ from tests.waiting import wait_until
 pytestmark = pytest.mark.long
 
 EXACT = '{"id":12345678901234567890}'  # JavaScript would round this number
+METADATA = json.loads(EXACT)
 HEADERS = {"content-type": "text/css", "content-encoding": "gzip", "cache-control": "max-age=999"}
 
 
+def keys_of(kv: Client, namespace: str) -> list[str]:
+    return [key.name for key in kv.list(namespace)]
+
+
 def open_keys(page: Page, node: Node, namespace: str, key: str = "") -> None:
-    sign_in(page, node.data_url, node.token, f"keys/{namespace}?key={quote(key, safe='')}")
+    sign_in(page, node.url, node.token, f"keys/{namespace}?key={quote(key, safe='')}")
 
 
 def test_new_user_creates_a_namespace_and_a_key_and_deletes_both(page: Page, node: Node) -> None:
-    sign_in(page, node.data_url, node.token)
+    sign_in(page, node.url, node.token)
     button(page, "Create namespace").click()
     page.get_by_label("Title").fill("my shop/ü?")
     confirm(page, "Create")
@@ -58,7 +64,7 @@ def test_new_user_creates_a_namespace_and_a_key_and_deletes_both(page: Page, nod
     page.get_by_label("Expires", exact=True).select_option("in")
     confirm(page, "Save")
     expect(shown_value(page)).to_contain_text("12345678901234567890")
-    stored = node.get("my shop/ü?", "flags/new")
+    stored = fetch(node, "my shop/ü?", "flags/new")
     assert stored.text == '{\n  "id": 12345678901234567890\n}'
     assert json.loads(stored.headers["KV-Metadata"]) == {"by": "Zoë"}
     assert 3_000 < int(stored.headers["KV-Expires-At"]) - time.time() <= 3_601
@@ -74,30 +80,30 @@ def test_new_user_creates_a_namespace_and_a_key_and_deletes_both(page: Page, nod
     page.get_by_label("Type the title").fill("my shop/ü?")
     confirm(page, "Delete")
     expect(link(page, "my shop/ü?")).to_have_count(0)
-    assert node.get("my shop/ü?", "flags/new").json()["error"]["code"] == "namespace_not_found"
+    assert fetch(node, "my shop/ü?", "flags/new").json()["error"]["code"] == "namespace_not_found"
 
 
 def test_admin_undeletes_a_namespace_under_another_title_and_deletes_it_forever(
-    page: Page, node: Node
+    page: Page, node: Node, kv: Client
 ) -> None:
     def delete(action: str, title: str) -> None:
         button(page, f"{action} {title}").click()
         page.get_by_label("Type the title").fill(title)
         confirm(page, action)
 
-    node.create_namespace("mistake")
-    node.put("mistake", "k", "kept")
-    sign_in(page, node.data_url, node.token)
+    kv.create_namespace("mistake")
+    kv.put("mistake", "k", "kept")
+    sign_in(page, node.url, node.token)
     delete("Delete", "mistake")
     expect(page.get_by_role("table", name="Deleted namespaces")).to_contain_text("mistake")
-    node.create_namespace("mistake")
+    kv.create_namespace("mistake")
     button(page, "Undelete mistake").click()
     button(dialog(page), "Undelete").click()
     expect(dialog(page).get_by_role("alert")).to_contain_text("has this title")
     page.get_by_label("Title", exact=True).fill("rescued")
     confirm(page, "Undelete")
     expect(link(page, "rescued")).to_be_visible()
-    assert node.get("rescued", "k").text == "kept"
+    assert kv.get("rescued", "k") == b"kept"
 
     delete("Delete", "rescued")
     delete("Delete forever", "rescued")
@@ -105,17 +111,17 @@ def test_admin_undeletes_a_namespace_under_another_title_and_deletes_it_forever(
 
 
 def test_tree_and_open_key_follow_the_writes_of_others(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put_many(namespace, USUAL.items())
+    kv.put_many(namespace, USUAL)
     open_keys(page, node, namespace)
     button(page, "flags/").click()
     link(page, "dark-mode").click()
     expect(shown_value(page)).to_have_text("true")
     expect(page.get_by_text("live", exact=True)).to_be_visible()
-    node.put(namespace, "flags/dark-mode", "false")
-    node.put(namespace, "flags/beta", "new")
-    node.delete(namespace, "theme")
+    kv.put(namespace, "flags/dark-mode", "false")
+    kv.put(namespace, "flags/beta", "new")
+    kv.delete(namespace, "theme")
     expect(shown_value(page)).to_have_text("false")
     expect(link(page, "beta")).to_be_visible()
     expect(link(page, "theme")).to_have_count(0)
@@ -126,24 +132,24 @@ def test_tree_and_open_key_follow_the_writes_of_others(
 
 
 def test_edit_does_not_overwrite_a_newer_write_unless_the_person_says_so(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "theme", "one\r\ntwo", metadata=EXACT, expires_in="7200")
-    expires_at = node.get(namespace, "theme").headers["KV-Expires-At"]
+    kv.put(namespace, "theme", "one\r\ntwo", metadata=METADATA, expires_in_s=7_200)
+    expires_at = fetch(node, namespace, "theme").headers["KV-Expires-At"]
     open_keys(page, node, namespace, "theme")
     button(page, "Edit").click()
     dialog(page).get_by_role("textbox", name="Value", exact=True).fill("one\nmine")
     page.keyboard.press("Escape")
     expect(dialog(page)).to_contain_text("Escape again to discard")
     for theirs in ("theirs", "newest"):  # the second comes after the person has agreed
-        node.put(namespace, "theme", theirs)
+        kv.put(namespace, "theme", theirs)
         button(page, "Save").click()
         expect(dialog(page).get_by_role("group", name="Value")).to_have_text(theirs)
         expect(dialog(page).get_by_role("alert")).to_contain_text("changed while you edited")
-        assert node.get(namespace, "theme").text == theirs
+        assert fetch(node, namespace, "theme").text == theirs
         page.get_by_label("Overwrite it with mine").check()
     confirm(page, "Save")
-    stored = node.get(namespace, "theme")
+    stored = fetch(node, namespace, "theme")
     assert stored.text == "one\r\nmine"
     assert (stored.headers["KV-Metadata"], stored.headers["KV-Expires-At"]) == (EXACT, expires_at)
 
@@ -154,9 +160,9 @@ def test_edit_does_not_overwrite_a_newer_write_unless_the_person_says_so(
 
 
 def test_leaving_the_page_asks_before_it_discards_an_edit(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "large", "x" * 40_000)
+    kv.put(namespace, "large", "x" * 40_000)
     open_keys(page, node, namespace, "large")
     button(page, "Edit").click()
     draft = dialog(page).get_by_role("textbox", name="Value", exact=True)
@@ -170,16 +176,18 @@ def test_leaving_the_page_asks_before_it_discards_an_edit(
     expect(draft).to_have_value("mine")
 
 
-def test_keys_that_differ_invisibly_look_different(page: Page, node: Node, namespace: str) -> None:
+def test_keys_that_differ_invisibly_look_different(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
     for key in ("a\nb", "a\\nb", "a ", "a"):
-        node.put(namespace, key, "1")
+        kv.put(namespace, key, "1")
     open_keys(page, node, namespace)
     for text in (r"a\nb", r"a\\nb", r"a\u0020", "a"):
         expect(link(page, text)).to_have_count(1)
 
 
 def test_invalid_file_is_rejected_before_any_key_is_imported(
-    page: Page, node: Node, namespace: str, tmp_path: Path
+    page: Page, node: Node, kv: Client, namespace: str, tmp_path: Path
 ) -> None:
     open_keys(page, node, namespace)
     button(page, "Import").click()
@@ -196,29 +204,29 @@ def test_invalid_file_is_rejected_before_any_key_is_imported(
         page.get_by_label("JSON file").set_input_files(file)
         button(dialog(page), "Import").click()
         expect(dialog(page).get_by_role("alert")).to_contain_text(message)
-    assert node.get(namespace, "good").status_code == 404
+    assert kv.get(namespace, "good") is None
 
 
 def test_history_restores_a_deleted_value_with_its_metadata(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "theme", "first", metadata=EXACT)
+    kv.put(namespace, "theme", "first", metadata=METADATA)
     for number in range(11):
-        node.put(namespace, "theme", f"later {number}")
-    node.delete(namespace, "theme")
+        kv.put(namespace, "theme", f"later {number}")
+    kv.delete(namespace, "theme")
     open_keys(page, node, namespace, "theme")
     button(page, "Show older versions").click()
     row_with(page, "5 bytes").get_by_role("button").click()
     expect(dialog(page)).to_contain_text("first")
     confirm(page, "Restore this version")
     expect(shown_value(page)).to_have_text("first")
-    assert node.get(namespace, "theme").headers["KV-Metadata"] == EXACT
+    assert fetch(node, namespace, "theme").headers["KV-Metadata"] == EXACT
 
 
 def test_values_are_shown_as_image_or_hex_and_files_go_in_and_out_unchanged(
-    page: Page, node: Node, namespace: str, tmp_path: Path
+    page: Page, node: Node, kv: Client, namespace: str, tmp_path: Path
 ) -> None:
-    node.put(namespace, "logo", LOGO)
+    kv.put(namespace, "logo", LOGO)
     open_keys(page, node, namespace, "logo")
     expect(page.get_by_text("image/svg+xml, 240 × 120")).to_be_visible()
     page.get_by_role("radio", name="Hex").check()
@@ -235,17 +243,19 @@ def test_values_are_shown_as_image_or_hex_and_files_go_in_and_out_unchanged(
     confirm(page, "Save")
     with page.expect_download() as download:
         button(page, "Download").click()
-    assert download.value.path().read_bytes() == node.get(namespace, "logo").content == large
+    assert download.value.path().read_bytes() == kv.get(namespace, "logo") == large
 
 
-def test_hostile_keys_and_values_are_only_text(page: Page, node: Node, namespace: str) -> None:
-    node.put_many(namespace, HOSTILE.items())
-    sign_in(page, node.data_url, node.token, f"keys/{namespace}?view=list")
+def test_hostile_keys_and_values_are_only_text(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    kv.put_many(namespace, HOSTILE)
+    sign_in(page, node.url, node.token, f"keys/{namespace}?view=list")
     links = page.get_by_role("region", name="Keys").get_by_role("link")
     expect(links).to_have_count(len(HOSTILE))
     for index, key in enumerate(sorted(HOSTILE)):
         links.nth(index).click()
-        version = node.get(namespace, key).headers["KV-Version"]
+        version = fetch(node, namespace, key).headers["KV-Version"]
         name = key.replace("\n", r"\n").replace("\0", r"\u0000").replace("\u202e", r"\u202e")
         expect(page.get_by_role("heading", level=2)).to_have_text(name)
         expect(page.get_by_text(version)).to_be_visible()
@@ -260,9 +270,9 @@ def test_hostile_keys_and_values_are_only_text(page: Page, node: Node, namespace
 
 @pytest.mark.exhaustive
 def test_many_keys_are_loaded_only_as_far_as_they_are_shown(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put_many(namespace, many_keys(10_000))
+    kv.put_many(namespace, many_keys(10_000))
     cursors: list[str] = []
     page.on(
         "request", lambda request: cursors.append(request.url) if "cursor=" in request.url else None
@@ -282,24 +292,24 @@ def test_many_keys_are_loaded_only_as_far_as_they_are_shown(
 
 @pytest.mark.exhaustive
 def test_selected_keys_are_copied_expired_and_deleted(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put_many(namespace, ((f"old/{number:03}", "x") for number in range(300)))
-    node.put_many(namespace, {"a/1": "one", "a/b/2": "taken", "keep": "", "z": ""}.items())
-    node.put(namespace, "a/2", "two", metadata=EXACT)
+    kv.put_many(namespace, {f"old/{number:03}": "x" for number in range(300)})
+    kv.put_many(namespace, {"a/1": "one", "a/b/2": "taken", "keep": "", "z": ""})
+    kv.put(namespace, "a/2", "two", metadata=METADATA)
     open_keys(page, node, namespace)
     page.get_by_label("Select a/", exact=True).check()
     button(page, "Copy").click()
     page.get_by_label("New prefix").fill("a/b/")
     finish_job(page, "Copy", "2 of 3 keys copied, 1 skipped.")
-    copies = [node.get(namespace, f"a/b/{key}").text for key in ("1", "2", "b/2")]
+    copies = [fetch(node, namespace, f"a/b/{key}").text for key in ("1", "2", "b/2")]
     assert copies == ["one", "taken", "taken"]
 
     page.get_by_label("Select a/", exact=True).check()
     button(page, "Expire").click()
     page.get_by_label("Unit of time").select_option("days")
     finish_job(page, "Change", "5 of 5 keys changed.")
-    changed = node.get(namespace, "a/2")
+    changed = fetch(node, namespace, "a/2")
     assert (changed.text, changed.headers["KV-Metadata"]) == ("two", EXACT)
     assert int(changed.headers["KV-Expires-At"]) - time.time() > 80_000
 
@@ -308,21 +318,21 @@ def test_selected_keys_are_copied_expired_and_deleted(
     button(page, "Delete").click()
     expect(dialog(page)).to_contain_text("all keys that begin with old/")
     expect(dialog(page).get_by_role("heading")).to_have_text("Delete 306 keys?")
-    node.put(namespace, "old/not-counted", "")
+    kv.put(namespace, "old/not-counted", "")
     finish_job(page, "Delete", "306 of 306 keys deleted.")
-    assert node.keys(namespace) == ["keep", "old/not-counted"]
+    assert keys_of(kv, namespace) == ["keep", "old/not-counted"]
 
 
 def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "theme", "dark")
+    kv.put(namespace, "theme", "dark")
     posts: list[str] = []
     page.on(
         "request", lambda request: posts.append(request.url) if request.method == "POST" else None
     )
     page.route(
-        f"{node.data_url}/v1/*",
+        f"{node.url}/v1/*",
         lambda route: route.abort() if route.request.method == "POST" else route.continue_(),
     )
     open_keys(page, node, namespace)
@@ -334,9 +344,9 @@ def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
 
 @pytest.mark.exhaustive
 def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put_many(namespace, ((f"key{number}", "") for number in range(20)))
+    kv.put_many(namespace, {f"key{number}": "" for number in range(20)})
     held: list[Route] = []
 
     def hold_writes(route: Route) -> None:
@@ -345,7 +355,7 @@ def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
         else:
             route.continue_()
 
-    page.route(f"{node.data_url}/v1/*/copy*", hold_writes)
+    page.route(f"{node.url}/v1/*/copy*", hold_writes)
     open_keys(page, node, namespace)
     page.get_by_label("Select all").check()
     button(page, "Copy").click()
@@ -359,23 +369,23 @@ def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
     for route in held:
         route.continue_()
     finish_job(page, None, "4 of 20 keys copied, 16 not sent.")
-    assert len(node.keys(namespace)) == 24
+    assert len(keys_of(kv, namespace)) == 24
 
 
 @pytest.mark.exhaustive
 def test_console_and_command_line_read_each_others_files(
-    page: Page, node: Node, cluster: Cluster, namespace: str, tmp_path: Path
+    page: Page, node: Node, kv: Client, namespace: str, tmp_path: Path
 ) -> None:
-    node.put_many(namespace, {**USUAL, **HOSTILE, "mark": "\ufeffbyte order"}.items())
-    node.put(namespace, "large", bytes(range(256)) * 1_000, metadata=EXACT, expires_in="7200")
-    node.put(namespace, "small", "", metadata=EXACT, expires_in="7200")
-    node.put(namespace, "usual", "", metadata='{"by":["Zo\\u00eb",1.5]}', expires_in="7200")
+    kv.put_many(namespace, {**USUAL, **HOSTILE, "mark": "\ufeffbyte order"})
+    kv.put(namespace, "large", bytes(range(256)) * 1_000, metadata=METADATA, expires_in_s=7_200)
+    kv.put(namespace, "small", "", metadata=METADATA, expires_in_s=7_200)
+    kv.put(namespace, "usual", "", metadata={"by": ["Zoë", 1.5]}, expires_in_s=7_200)
     for size in (1, 100_000):
         packed = gzip.compress(Random(1).randbytes(size))
-        node.http.put(f"/v1/{namespace}/{size}", content=packed, headers=HEADERS).raise_for_status()
-    exported = kvp2p_at(cluster.node("n1"), "export", namespace).stdout
+        kv.put(namespace, str(size), packed, headers=HEADERS)
+    exported = kvp2p_at(node, "export", namespace).stdout
     count = len(json.loads(exported))
-    node.create_namespace("imported")
+    kv.create_namespace("imported")
     open_keys(page, node, "imported")
     file = tmp_path / "dump.json"
     file.write_text('[{"key": "fine", "value": ""}, {"key": "a", "value": "%", "base64": true}]')
@@ -385,7 +395,7 @@ def test_console_and_command_line_read_each_others_files(
     expect(dialog(page).get_by_role("alert")).to_have_text(
         "Entry 1, key a: value is not valid base64."
     )
-    assert node.keys("imported") == []
+    assert keys_of(kv, "imported") == []
     file = tmp_path / "good.json"
     file.write_text(exported, encoding="utf-8")
     page.get_by_label("JSON file").set_input_files(file)
@@ -397,15 +407,15 @@ def test_console_and_command_line_read_each_others_files(
 
 
 def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhile(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "deleted", "back", metadata=EXACT)
+    kv.put(namespace, "deleted", "back", metadata=METADATA)
     for key in ("changed", "contested"):
-        node.put(namespace, key, "good")
-    before = node.get(namespace, "contested").headers["KV-Version"]
-    node.delete(namespace, "deleted")
+        kv.put(namespace, key, "good")
+    before = fetch(node, namespace, "contested").headers["KV-Version"]
+    kv.delete(namespace, "deleted")
     for key in ("changed", "contested", "created"):
-        node.put(namespace, key, "wrong")
+        kv.put(namespace, key, "wrong")
     open_keys(page, node, namespace)
     button(page, "Undo").click()
     button(page, "Preview").click()
@@ -419,22 +429,25 @@ def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhil
     button(page, "Preview").click()
     expect(dialog(page)).to_contain_text("2 keys changed, 1 deleted, 1 created")
     expect(row_with(page, "contested").last).to_contain_text('"wrong""good"')
-    node.put(namespace, "contested", "newer")
+    kv.put(namespace, "contested", "newer")
     finish_job(page, "Undo", "contested has changed meanwhile, and was left alone")
-    assert [node.get(namespace, key).text for key in ("changed", "contested")] == ["good", "newer"]
-    assert node.get(namespace, "deleted").headers["KV-Metadata"] == EXACT
-    assert node.get(namespace, "created").status_code == 404
+    assert [fetch(node, namespace, key).text for key in ("changed", "contested")] == [
+        "good",
+        "newer",
+    ]
+    assert fetch(node, namespace, "deleted").headers["KV-Metadata"] == EXACT
+    assert kv.get(namespace, "created") is None
 
 
 @pytest.mark.exhaustive
 def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "grows", "large" * 100)
-    node.put(namespace, "shrinks", "small")
-    before = node.get(namespace, "shrinks").headers["KV-Version"]
-    node.put(namespace, "grows", "small")
-    node.put(namespace, "shrinks", "large" * 100)
+    kv.put(namespace, "grows", "large" * 100)
+    kv.put(namespace, "shrinks", "small")
+    before = fetch(node, namespace, "shrinks").headers["KV-Version"]
+    kv.put(namespace, "grows", "small")
+    kv.put(namespace, "shrinks", "large" * 100)
     open_keys(page, node, namespace)
     button(page, "Undo").click()
     page.get_by_label("Or go back to a version").fill(before)
@@ -450,9 +463,9 @@ def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
 
 @pytest.mark.exhaustive
 def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "created", "precious")
+    kv.put(namespace, "created", "precious")
     open_keys(page, node, namespace)
     button(page, "Undo").click()
     button(page, "Preview").click()
@@ -466,22 +479,19 @@ def test_undo_offers_the_replaced_values_as_a_file_unless_the_history_has_them(
 
 @pytest.mark.exhaustive
 def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_value(
-    page: Page, node: Node, namespace: str, tmp_path: Path
+    page: Page, node: Node, kv: Client, namespace: str, tmp_path: Path
 ) -> None:
     bucket, file = tmp_path / "values", tmp_path / "keys.json"
-    node.admin("PUT", "bucket", {"url": bucket.as_uri()})
-    (own,) = (
-        listed for listed in node.admin("GET", "self")["namespaces"] if listed["title"] == namespace
-    )
-    storage = {"storage": "bucket", "threshold_bytes": 1_024}
-    node.admin("PUT", f"namespaces/{own['id']}/storage", storage)
-    wait_until(lambda: not node.admin("GET", "bucket")["bucket"]["namespaces"][0]["is_moving"])
+    node.administer("PUT", "bucket", url=bucket.as_uri())
+    path = f"namespaces/{kv.namespace_id(namespace)}/storage"
+    node.administer("PUT", path, storage="bucket", threshold_bytes=1_024)
+    wait_until(lambda: not node.administer("GET", "bucket")["bucket"]["namespaces"][0]["is_moving"])
     file.write_text(json.dumps([{"key": key, "value": key * 2_000} for key in "ab"]))
     open_keys(page, node, namespace)
     button(page, "Import").click()
     page.get_by_label("JSON file").set_input_files(file)
     finish_job(page, "Import", "2 of 2 keys written.")
-    statuses = [node.get(namespace, "a").headers["CF-Cache-Status"] for _ in range(2)]
+    statuses = [fetch(node, namespace, "a").headers["CF-Cache-Status"] for _ in range(2)]
     assert statuses == ["MISS", "HIT"]
 
     link(page, "Cluster").click()
@@ -502,9 +512,9 @@ def test_namespace_in_a_bucket_shows_its_storage_its_cache_and_an_unavailable_va
 
 @pytest.mark.exhaustive
 def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put(namespace, "flag", "true")
+    kv.put(namespace, "flag", "true")
     open_keys(page, node, namespace, "flag")
     button(page, "Edit").click()
     draft = dialog(page).get_by_role("textbox", name="Value", exact=True)
@@ -512,7 +522,7 @@ def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
         draft.fill(text)
         button(page, "Save").click()
         page.get_by_label("Replace valid JSON with invalid JSON").check()
-        assert node.get(namespace, "flag").text == "true"
+        assert kv.get(namespace, "flag") == b"true"
     confirm(page, "Save")
     expect(shown_value(page)).to_have_text("fals")
     button(page, "Edit").click()
@@ -522,12 +532,12 @@ def test_invalid_json_replaces_valid_json_only_after_the_person_agrees(
 
 @pytest.mark.exhaustive
 def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     same = {f"same{number}": 0 for number in range(20)}
-    node.put(namespace, "k", json.dumps({"a": 1, **same, "z": 1}))
-    node.put(namespace, "k", json.dumps({"a": 2, **same, "z": "<b>"}), metadata="7")
-    node.put(namespace, "k", json.dumps({"a": 3, **same, "z": "<b>"}), metadata="7")
+    kv.put(namespace, "k", json.dumps({"a": 1, **same, "z": 1}))
+    kv.put(namespace, "k", json.dumps({"a": 2, **same, "z": "<b>"}), metadata=7)
+    kv.put(namespace, "k", json.dumps({"a": 3, **same, "z": "<b>"}), metadata=7)
     open_keys(page, node, namespace, "k")
     page.get_by_role("button", name="Show the version").nth(1).click()
     expect(page.get_by_role("deletion")).to_have_text(['"a": 1,', '"z": 1'])
@@ -551,32 +561,32 @@ def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
 
 
 def test_search_finds_text_within_the_keys_that_the_token_may_read(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     keys = ("pos/dark-mode", "pos/light", "secret/dark", "web/isDark")
-    node.put_many(namespace, ((key, "") for key in keys))
-    token = node.create_token("tills", "read", "write", prefixes=["pos/", "web/"])
-    sign_in(page, node.data_url, token, f"keys/{namespace}")
+    kv.put_many(namespace, dict.fromkeys(keys, ""))
+    token = node.new_token("read", "write", name="tills", prefixes=["pos/", "web/"])
+    sign_in(page, node.url, token, f"keys/{namespace}")
     links = page.get_by_role("region", name="Keys").get_by_role("link")
     expect(links).to_have_count(3)
     page.get_by_role("searchbox").fill("dark")
     expect(links).to_have_text(["pos/dark-mode", "web/isDark"])
-    node.put(namespace, "pos/darker", "")
+    kv.put(namespace, "pos/darker", "")
     expect(page.get_by_text("Found 3 in 4 keys.")).to_be_visible()
     page.get_by_label("Select all").check()
     button(page, "Delete").click()
     finish_job(page, "Delete", "3 of 3 keys deleted.")
-    assert node.keys(namespace) == ["pos/light", "secret/dark"]
-    node.delete(namespace, "secret/dark")
+    assert keys_of(kv, namespace) == ["pos/light", "secret/dark"]
+    kv.delete(namespace, "secret/dark")
     page.get_by_role("radio", name="Deleted").check()
     expect(page.get_by_text("Found 3 in 3 deleted keys.")).to_be_visible()
 
 
 @pytest.mark.exhaustive
 def test_search_shows_its_progress_stops_at_its_bound_and_goes_on_when_asked(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    node.put_many(namespace, ((f"key{number:02}", "") for number in range(55)))
+    kv.put_many(namespace, {f"key{number:02}": "" for number in range(55)})
     # Each page has one key instead of 1000, and the second page waits for `goOn`.
     page.add_init_script("""
         const [send, gate] = [fetch, new Promise((resolve) => (window.goOn = resolve))];
@@ -585,7 +595,7 @@ def test_search_shows_its_progress_stops_at_its_bound_and_goes_on_when_asked(
           return send(url.replace("limit=1000", "limit=1"), init);
         };
     """)
-    sign_in(page, node.data_url, node.token, f"keys/{namespace}?prefix=54")
+    sign_in(page, node.url, node.token, f"keys/{namespace}?prefix=54")
     expect(page.get_by_text("Searched 1 key …")).to_be_visible()
     expect(page.get_by_role("progressbar")).to_have_attribute("value", "1")
     page.evaluate("goOn()")
@@ -596,12 +606,12 @@ def test_search_shows_its_progress_stops_at_its_bound_and_goes_on_when_asked(
 
 @pytest.mark.exhaustive
 def test_deleted_keys_are_listed_and_restored_but_never_over_a_new_value(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     for key in ("a", "b", "b2", "c"):
-        node.put(namespace, key, f"old {key}", metadata=EXACT)
-        node.delete(namespace, key)
-    sign_in(page, node.data_url, node.token, f"keys/{namespace}?view=deleted")
+        kv.put(namespace, key, f"old {key}", metadata=METADATA)
+        kv.delete(namespace, key)
+    sign_in(page, node.url, node.token, f"keys/{namespace}?view=deleted")
     link(page, "a").click()
     button(page, "Restore its last value").click()
     finish_job(page, "Restore", "1 of 1 key restored.")
@@ -611,31 +621,30 @@ def test_deleted_keys_are_listed_and_restored_but_never_over_a_new_value(
     assert accessibility_faults(page) == []
 
     def write_first(route: Route) -> None:
-        node.put(namespace, "b", "new")
+        kv.put(namespace, "b", "new")
         route.continue_()
 
     page.route(re.compile(r"/b\?.*version="), write_first)
     button(page, "Restore").click()
     finish_job(page, "Restore", "2 of 3 keys restored, 1 skipped.")
     expect(page.get_by_text("No deleted keys")).to_be_visible()
-    assert [node.get(namespace, key).text for key in ("b", "b2")] == ["new", "old b2"]
-    assert node.get(namespace, "c").headers["KV-Metadata"] == EXACT
+    assert [fetch(node, namespace, key).text for key in ("b", "b2")] == ["new", "old b2"]
+    assert fetch(node, namespace, "c").headers["KV-Metadata"] == EXACT
 
 
 @pytest.mark.exhaustive
 def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
-    page: Page, node: Node, namespace: str, tmp_path: Path
+    page: Page, node: Node, kv: Client, namespace: str, tmp_path: Path
 ) -> None:
     def require(key: str, value: bytes, headers: dict[str, str]) -> str:
-        with Client(node.data_url, node.token) as client:
-            found = client.find(namespace, key)
+        found = kv.find(namespace, key)
         assert found
         assert (found.value, found.headers) == (value, headers)
         return found.version
 
     packed = gzip.compress(b"p {}")
-    node.http.put(f"/v1/{namespace}/k", content=packed, headers=HEADERS).raise_for_status()
-    node.delete(namespace, "k")
+    kv.put(namespace, "k", packed, headers=HEADERS)
+    kv.delete(namespace, "k")
     open_keys(page, node, namespace, "k")
     button(page, "Restore its last value").click()
     finish_job(page, "Restore", "1 of 1 key restored.")
@@ -672,12 +681,12 @@ def test_each_action_keeps_the_headers_and_the_compressed_bytes_of_a_value(
 
 @pytest.mark.exhaustive
 def test_list_shows_the_start_of_each_value_and_follows_it(
-    page: Page, node: Node, namespace: str
+    page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     for key, value in {"a": '{\n  "on": 1\n}', "b": "€" * 99, "c": "\0", "d": "x" * 40_960}.items():
-        node.put(namespace, key, value)
+        kv.put(namespace, key, value)
     open_keys(page, node, namespace)
     rows = page.get_by_role("region", name="Keys").get_by_role("listitem")
     expect(rows).to_have_text(['a{ "on": 1 }', f"b{'€' * 26}…", "c1 byte", "d40 KiB"])
-    node.put(namespace, "a", "<b>")
+    kv.put(namespace, "a", "<b>")
     expect(rows.first).to_have_text("a<b>")

@@ -10,8 +10,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from playwright.sync_api import Page, expect
 
+from kvp2p import Client
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.screenshots.sample_data import Node
+from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import running_cluster
 
 pytestmark = pytest.mark.long
@@ -61,31 +62,29 @@ def cluster(site_port: int) -> Iterator[Cluster]:
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("program", [WITH_EVENT_SOURCE, WITH_MODULE], ids=["plain", "module"])
 def test_watches_over_the_rate_of_their_token_all_begin_in_the_end(
-    page: Page, node: Node, namespace: str, site_port: int, program: str
+    page: Page, node: Node, kv: Client, namespace: str, site_port: int, program: str
 ) -> None:
-    node.put(namespace, "flags/sale", "on")
-    wanted = {"name": namespace, "permissions": ["read"], "requests_per_second": 1}
-    parent = node.http.post("/admin/v1/tokens", json=wanted).json()["token"]
-    target, headers = f"/v1/{namespace}?url_token", {"Authorization": f"Bearer {parent}"}
-    token = node.http.post(target, headers=headers).json()["token"]
+    kv.put(namespace, "flags/sale", "on")
+    parent = node.with_token(node.new_token("read", requests_per_second=1))
+    token = parent.ask("POST", f"/v1/{namespace}?url_token").document["token"]
     page.goto(f"http://localhost:{site_port}")
     for _ in range(3):  # a browser opens only six connections to a port
-        page.evaluate(program, {"dataUrl": node.data_url, "namespace": namespace, "token": token})
+        page.evaluate(program, {"dataUrl": node.url, "namespace": namespace, "token": token})
     expect(page.locator("body")).to_have_text(re.compile(r"(on .*){3}"))
 
 
 @pytest.mark.parametrize("program", [WITH_EVENT_SOURCE, WITH_MODULE], ids=["plain", "module"])
 def test_only_a_named_origin_can_watch_with_a_url_token(
-    page: Page, node: Node, namespace: str, site_port: int, program: str
+    page: Page, node: Node, kv: Client, namespace: str, site_port: int, program: str
 ) -> None:
-    node.put(namespace, "flags/sale", "off")
-    token = node.http.post(f"/v1/{namespace}?url_token&prefix=flags/").json()["token"]
-    given = {"dataUrl": node.data_url, "namespace": namespace}
+    kv.put(namespace, "flags/sale", "off")
+    token = kv.url_token(namespace, prefix="flags/").token
+    given = {"dataUrl": node.url, "namespace": namespace}
     body = page.locator("body")
     page.goto(f"http://localhost:{site_port}")
     page.evaluate(program, {**given, "token": token})
     expect(body).to_have_text("off")
-    node.put(namespace, "flags/sale", "on")
+    kv.put(namespace, "flags/sale", "on")
     expect(body).to_have_text("off on")
 
     page.goto(f"http://127.0.0.1:{site_port}")
@@ -94,9 +93,11 @@ def test_only_a_named_origin_can_watch_with_a_url_token(
     expect(body).not_to_contain_text("on")
 
 
-def test_mirror_works_in_a_browser_with_a_url_token(page: Page, node: Node, namespace: str) -> None:
-    token = node.http.post(f"/v1/{namespace}?url_token&prefix=flags/").json()["token"]
-    page.goto(f"{node.data_url}/console/")
+def test_mirror_works_in_a_browser_with_a_url_token(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    token = kv.url_token(namespace, prefix="flags/").token
+    page.goto(f"{node.url}/console/")
     expect(page.get_by_label("Token")).to_be_visible()
     start = """async ([token, namespace]) => {
         const { Client } = await import(`${origin}/kvp2p.js`);
@@ -104,20 +105,18 @@ def test_mirror_works_in_a_browser_with_a_url_token(page: Page, node: Node, name
         mirror.onChange(() => (document.title = mirror.get("flags/large").bytes.length));
     }"""
     page.evaluate(start, [token, namespace])
-    node.put(namespace, "flags/large", bytes(40_000))
+    kv.put(namespace, "flags/large", bytes(40_000))
     expect(page).to_have_title("40000")
 
 
 def test_stored_documents_run_no_script_and_lack_the_origin_of_the_console(
-    cluster: Cluster, page: Page
+    page: Page, kv: Client, namespace: str
 ) -> None:
     script = "<script>document.documentElement.id = 'ran'</script>"
     svg = f'<svg xmlns="http://www.w3.org/2000/svg">{script}</svg>'
-    with cluster.client() as kv:
-        kv.create_namespace("hostile")
-        url = f"{kv.url}/v1/hostile/a?token={kv.url_token('hostile').token}"
-        for kind in ("text/html", "image/svg+xml", "text/xml", "video/mp4;a=b, text/html"):
-            kv.put("hostile", "a", svg, headers={"content-type": kind})
-            page.goto(url)
-            state = "[!!document.querySelector('script'), document.documentElement.id, self.origin]"
-            assert page.evaluate(state) == [True, "", "null"], kind
+    url = f"{kv.url}/v1/{namespace}/a?token={kv.url_token(namespace).token}"
+    for kind in ("text/html", "image/svg+xml", "text/xml", "video/mp4;a=b, text/html"):
+        kv.put(namespace, "a", svg, headers={"content-type": kind})
+        page.goto(url)
+        state = "[!!document.querySelector('script'), document.documentElement.id, self.origin]"
+        assert page.evaluate(state) == [True, "", "null"], kind

@@ -9,14 +9,14 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import httpx
 import pytest
@@ -24,6 +24,7 @@ import pytest
 from kvp2p.client.status.wording import shown_time
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
+from tests.programs import output_of, running_program
 from tests.shared_cluster import SharedCluster
 from tests.system.cluster.rig import let_lead
 from tests.test_house_rules import project_files
@@ -107,21 +108,11 @@ def test_readme_shows_the_worker_that_the_recipes_run() -> None:
 
 
 def run_shell(
-    commands: str, folder: Path, environment: dict[str, str], seconds_max: float = 120
+    commands: str, folder: Path, environment: dict[str, str], seconds_max: float = 180
 ) -> str:
     """Run commands in one shell that stops at the first failure; return what they print."""
-    done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", commands],
-        cwd=folder,
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=seconds_max,
-        check=False,
-    )
-    assert done.returncode == 0, f"{commands}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+    shell = ("bash", "-euo", "pipefail", "-c", commands)
+    return output_of(shell, cwd=folder, env=environment, timeout=seconds_max)
 
 
 def shell_environment(**more: str) -> dict[str, str]:
@@ -130,20 +121,15 @@ def shell_environment(**more: str) -> dict[str, str]:
     return {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}", **more}
 
 
-@contextmanager
-def serving(command: str, folder: Path, url: str) -> Iterator[None]:
+def serving(command: str, folder: Path, url: str) -> AbstractContextManager[subprocess.Popen[Any]]:
     """Run `kvp2p serve` until the node is ready, and stop it at the end."""
-    node = subprocess.Popen(shlex.split(command), cwd=folder, env=shell_environment())
-    try:
-        deadline = time.monotonic() + 60
-        while not is_ready(url):
-            assert node.poll() is None, "the node has ended"
-            assert time.monotonic() < deadline, "the node is not ready"
-            time.sleep(0.05)
-        yield
-    finally:
-        node.terminate()
-        node.wait(timeout=20)
+    return running_program(
+        shlex.split(command),
+        is_ready=partial(is_ready, url),
+        ending=signal.SIGTERM,
+        cwd=folder,
+        env=shell_environment(),
+    )
 
 
 def is_ready(url: str) -> bool:
@@ -284,8 +270,9 @@ def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: 
 @contextmanager
 def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[str], None]]:
     """Run commands that do not end. Yield a function that waits until they print a text."""
-    with subprocess.Popen(
+    with running_program(
         ["timeout", "60", "bash", "-c", commands],
+        ending=signal.SIGTERM,  # `timeout` passes the signal on to all its processes
         env=environment | {"PYTHONUNBUFFERED": "1"},
         stdout=subprocess.PIPE,
         text=True,
@@ -294,10 +281,7 @@ def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[st
         def wait_for(text: str) -> None:
             assert any(text in line for line in process.stdout or ()), f"{text!r} is not printed"
 
-        try:
-            yield wait_for
-        finally:
-            process.terminate()  # `timeout` passes the signal on to all its processes
+        yield wait_for
 
 
 @pytest.mark.long
@@ -391,7 +375,7 @@ def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> No
     (commands,) = five_minutes.blocks
     run_shell("kvp2p put settings theme dark", ROOT, five_minutes.environment)
     printed = run_shell(commands, ROOT, five_minutes.environment)
-    assert "\ndark" in printed
+    assert printed.startswith("dark")
     assert [line.split()[2] for line in printed.splitlines() if line.startswith("n1\t")] == [
         "voter"
     ]

@@ -40,6 +40,7 @@ from tempfile import TemporaryDirectory
 from kvp2p.cli.standard_streams import run_program
 from kvp2p.runtime.log_output import configure
 from scripts.programs import ROOT
+from scripts.programs.command_line import program_parser
 from tests.fuzz import member_target
 from tests.fuzz.flag_costs import feed_flags
 from tests.fuzz.storm_trial import SLOWER_TIMES_MAX, measure_storm
@@ -55,14 +56,7 @@ LAST_COUNT = re.compile(r"^#(\d+)", re.MULTILINE)
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        "scripts/fuzz",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser("fuzz", __doc__)
     parser.add_argument(
         "target", choices=[*TARGETS, "member", "flags", "storm"], help="what to test"
     )

@@ -23,10 +23,10 @@ from kvp2p.cli.main import main
 from kvp2p.http.api.metrics import parse_sample
 from kvp2p.testing import LocalCluster
 from kvp2p.testing.ports import choose_ports
-from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import add_result, json_type
+from tests.programs import KVP2P, running_program
 from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
 from tests.waiting import wait_until
 
@@ -161,15 +161,11 @@ def _use_keys(recorder: Recorder, folder: Path) -> None:
 
 def _watch(recorder: Recorder, events: int) -> None:
     """Read the first lines of a watch. It has no end, so it needs a process."""
-    node = recorder.asked
-    command = [sys.executable, "-m", "kvp2p", "--url", node.url, "--token", node.token]
-    with subprocess.Popen([*command, "watch", "menu"], stdout=subprocess.PIPE, cwd=ROOT) as watch:
+    variables = os.environ | recorder.asked.environment
+    with running_program([*KVP2P, "watch", "menu"], stdout=subprocess.PIPE, env=variables) as watch:
         assert watch.stdout is not None
-        try:
-            for _ in range(events):
-                recorder.add(json.loads(watch.stdout.readline()), "kvp2p watch --json")
-        finally:
-            watch.kill()
+        for _ in range(events):
+            recorder.add(json.loads(watch.stdout.readline()), "kvp2p watch --json")
 
 
 def _use_namespaces_and_tokens(recorder: Recorder) -> None:
@@ -258,10 +254,13 @@ def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
 def _lose_the_leader(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     """Let n1 take a write that n2 lacks, and then force n2 to lead."""
     run, first = recorder.run, cluster.member
-    second = cluster.join_member("n2", first)
+    second = cluster.add_member()
     run("member list")
     run("leader voters", "n1")
     run("leader acknowledge")
+    # With n1 as the named voter, n2 would later hand over by itself, and race with `leader move`.
+    first.administer("PUT", "settings", voters=1)
+    cluster.wait_until_current()
     assert second.stop() == 0
     run("put", "menu lost 1")
     assert first.stop() == 0

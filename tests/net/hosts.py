@@ -4,7 +4,7 @@ proxy.
 
 from __future__ import annotations
 
-import math
+import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -18,6 +18,7 @@ from kvp2p.net.link_security import EdgeHandover, LinkSecurity
 from kvp2p.net.members.link import Link
 from kvp2p.net.members.mesh import Mesh
 from kvp2p.net.members.mesh_settings import MeshSettings
+from kvp2p.testing.faulty_links import FaultLink, Faults, ProxiedConnection, tune
 from tests import waiting
 
 KEY = b"k" * 32
@@ -192,20 +193,21 @@ async def running(*nodes: Node) -> AsyncIterator[trio.Nursery]:
 
 
 class TcpProxy:
-    """A TCP proxy. While `is_dead`, it drops all bytes silently, like an unplugged cable.
-
-    In each direction, it forwards at most `rate_bytes` per second.
-    """
+    """A TCP proxy whose connections can have the faults of a local cluster."""
 
     def __init__(self, port: int) -> None:
-        self.is_dead = False
-        self.rate_bytes = math.inf
         self.port = 0
         self._target = port
+        self._links = FaultLink("near", "far"), FaultLink("far", "near")
 
     @property
     def url(self) -> str:
         return f"ws://127.0.0.1:{self.port}"
+
+    def set(self, faults: Faults) -> None:
+        """Replace the faults of both directions."""
+        for link in self._links:
+            link.set(faults)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
@@ -215,28 +217,8 @@ class TcpProxy:
 
     async def _forward(self, near: trio.SocketStream) -> None:
         far = await trio.open_tcp_stream("127.0.0.1", self._target)
-        async with near, far, trio.open_nursery() as nursery:
-            nursery.start_soon(self._pump, near, far)
-            nursery.start_soon(self._pump, far, near)
-
-    async def _pump(self, source: trio.SocketStream, sink: trio.SocketStream) -> None:
-        try:
-            while data := await source.receive_some(65_536):
-                due = trio.current_time()
-                for at in range(0, len(data), 1_024):
-                    # Each piece has a fixed time. So if the machine delays the proxy, the proxy
-                    # catches up and keeps its rate.
-                    due += 1_024 / self.rate_bytes
-                    await trio.sleep_until(due)
-                    if not self.is_dead:
-                        await sink.send_all(data[at : at + 1_024])
-            if not self.is_dead:
-                await sink.send_eof()
-        except trio.BrokenResourceError:
-            if not self.is_dead:
-                await trio.aclose_forcefully(sink)
-        if self.is_dead:
-            await trio.sleep_forever()
+        ends = (tune(socket.socket(fileno=stream.socket.detach())) for stream in (near, far))
+        await ProxiedConnection(*self._links, *ends).run()
 
 
 @asynccontextmanager

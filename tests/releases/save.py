@@ -15,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
@@ -29,7 +30,7 @@ from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
 from tests.releases import saved_files
 from tests.releases.saved_files import CHECKSUMS, EDGES, HOST, MEMBERS, OBJECT_URLS, described
-from tests.system.cluster.rig import kvp2p_at
+from tests.system.cluster.rig import free_ports, kvp2p_at
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until
 
@@ -106,10 +107,6 @@ class SavedCluster:
         asked = {"status": status, "token": token, "method": method, "path": path}
         self.expected["requests"].append(asked | more)
 
-    def new_token(self, *permissions: str, **fields: object) -> str:
-        wanted = {"name": "test data", "permissions": permissions, **fields}
-        return str(self.admin.admin("POST", "/tokens", wanted)["token"])
-
     def write_before_the_archive(self) -> None:
         """These writes are in the snapshot of the archive. The later ones are in its log."""
         admin = self.admin
@@ -157,7 +154,8 @@ class SavedCluster:
         self.expect(404, self.token, "GET", "/v1/hidden/kept", has="namespace_not_found")
 
     def add_tokens(self) -> None:
-        limited = self.new_token(
+        new_token = partial(self.first.new_token, name="test data")
+        limited = new_token(
             "read",
             "write",
             namespaces=["menu", "office"],
@@ -172,14 +170,14 @@ class SavedCluster:
         self.expect(403, limited, "GET", "/v1/menu/empty")
         self.expect(403, limited, "PUT", "/v1/menu/plain", body="coffee")
         self.expect(403, limited, "GET", "/admin/v1/tokens")
-        self.expect(403, self.new_token("read", addresses=["192.0.2.1"]), "GET", "/v1/menu/plain")
+        self.expect(403, new_token("read", addresses=["192.0.2.1"]), "GET", "/v1/menu/plain")
         revoked = self.admin.admin("POST", "/tokens", {"name": "gone", "permissions": ["read"]})
         self.admin.admin("DELETE", f"/tokens/{revoked['id']}")
         self.expect(401, revoked["token"], "GET", "/v1/menu/plain")
 
         account = self.admin.admin("POST", "/accounts", {"name": "second"})["id"]
         self.admin.admin("PUT", f"/accounts/{account}/quota", {"keys": 1})
-        other = self.new_token("read", "write", "admin", account=account)
+        other = new_token("read", "write", "admin", account=account)
         with Client(self.first.url, other) as client:
             client.create_namespace("menu")
             client.put("menu", "plain", b"of the second account")
@@ -251,7 +249,7 @@ class SavedCluster:
 
 
 def _settings(name: str) -> dict[str, object]:
-    settings = {"host": HOST, **saved_files.new_ports(), "gateways": 1}
+    settings = {"host": HOST, **free_ports(), "gateways": 1}
     if name.startswith("encrypted"):
         settings["master_key"] = MASTER_KEY
     if name == EDGES[1]:

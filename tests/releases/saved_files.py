@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from kvp2p.client import Found, KeyInfo
 from kvp2p.runtime.config import CONFIG_FILE, edit_settings
-from kvp2p.testing.ports import choose_ports
+from tests.system.cluster.rig import free_ports
 
 FOLDER: Final = Path(__file__).parent
 CHECKSUMS: Final = FOLDER / "checksums.txt"
@@ -51,10 +51,6 @@ def unpack(release: str, folder: Path) -> dict[str, Any]:
     return expected
 
 
-def new_ports() -> dict[str, object]:
-    return dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-
-
 def link_object_stores(node: Path) -> None:
     """Let OBJECT_URLS lead to the folders beside a data directory."""
     for name in OBJECT_URLS:
@@ -65,7 +61,7 @@ def link_object_stores(node: Path) -> None:
 def move_in(node: Path, **settings: object) -> dict[str, object]:
     """Prepare a data directory for a start on this machine. Return its new ports."""
     link_object_stores(node)
-    ports = new_ports()
+    ports = free_ports()
     edit_settings(node / CONFIG_FILE, {**ports, "gateways": 1, **settings})
     return ports
 

@@ -27,6 +27,7 @@ from tests.cli.conftest import Result, run_command
 from tests.releases import save, saved_files
 from tests.releases.saved_files import EDGES, HOST, MEMBERS, RELEASES, described, saved_folder
 from tests.store.test_saved_records import EXAMPLES
+from tests.system.cluster.rig import free_ports
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until
 
@@ -226,7 +227,7 @@ def test_plain_backup_gives_the_saved_export(saved: Saved, run_command: Run) -> 
 @pytest.mark.slow
 def test_mirror_starts_from_its_file(saved: Saved, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvp2p.client.mirror.FILE_AFTER_S", 0)
-    url = f"http://{HOST}:{saved_files.new_ports()['data_port']}"  # no node answers there
+    url = f"http://{HOST}:{free_ports()['data_port']}"  # no node answers there
     with (
         Client(url, saved.expected["admin_token"]) as client,
         client.mirror("menu", "p", file=saved.folder / "mirror.json") as mirror,

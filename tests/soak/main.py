@@ -30,6 +30,7 @@ import argparse
 import random
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -40,6 +41,7 @@ from kvp2p.cli.standard_streams import run_program
 from scripts.programs.cluster.archive import key_of, wait_until_archived
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster_trial import make_parser, run_trial
+from scripts.programs.failures import CannotError
 from scripts.programs.progress import elapsed, progress
 from tests.soak.samples import Samples
 from tests.soak.short_retentions import ARCHIVE, BUCKET, start_with_short_retentions
@@ -114,7 +116,9 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
             await use.run(seconds)
             nursery.cancel_scope.cancel()
         await take_sample(samples, cluster, began)
-        equal_after_s = await trio.to_thread.run_sync(cluster.wait_until_equal, EQUAL_SECONDS_MAX)
+        equal_s = None
+        with suppress(CannotError):  # the report has this as a violation
+            equal_s = await trio.to_thread.run_sync(cluster.wait_until_equal, EQUAL_SECONDS_MAX)
         await use.attempt(_verify_archive, cluster)
     path = trio.Path(directory.parent / "samples.jsonl")
     await path.write_text(samples.lines(), encoding="utf-8")
@@ -122,7 +126,7 @@ async def soak(arguments: argparse.Namespace, seed: int, directory: Path) -> dic
     return {
         "seed": seed,
         "minutes": arguments.minutes,
-        **describe(series, use, seconds, equal_after_s),
+        **describe(series, use, seconds, equal_s),
     }
 
 

@@ -18,7 +18,7 @@ from kvp2p.core.limits import (
     VALUE_BYTES_MAX,
 )
 from scripts.programs.cluster.node import Node
-from tests.system.cluster.rig import running_cluster, until_equal
+from tests.system.cluster.rig import exchange, running_cluster, until_equal
 
 MIB = 1 << 20
 # How much the memory of a node process may grow. Measured: 6 MiB at most, for the chunks that it is
@@ -35,11 +35,8 @@ def put(node: Node, key: str, value: bytes) -> str:
     return str(answer.document["version"])
 
 
-def ask(method: str, node: Node, key: str, **arguments: Any) -> httpx.Response:
-    """Unlike `Node.ask`, this can stream a body, and returns the headers too."""
-    headers = {"Authorization": f"Bearer {node.token}", **arguments.pop("headers", {})}
-    url = f"{node.url}/v1/large/{key}"
-    return httpx.request(method, url, headers=headers, timeout=60, trust_env=False, **arguments)
+def ask(method: str, node: Node, key: str, **options: Any) -> httpx.Response:
+    return exchange(node, method, f"/v1/large/{key}", **options)
 
 
 def get(node: Node, key: str, version: str) -> bytes:
@@ -133,12 +130,8 @@ def test_large_value_has_an_expiry(nodes: list[Node]) -> None:
     assert (
         began + 60 <= int(ask("HEAD", n3, "ends").headers["kv-expires-at"]) <= int(time.time()) + 61
     )
-    assert (
-        ask(
-            "PUT", n2, "ends", content=value, headers={"KV-Expires-At": str(began - 60)}
-        ).status_code
-        == 400
-    )
+    past = {"KV-Expires-At": str(began - 60)}
+    assert ask("PUT", n2, "ends", content=value, headers=past).status_code == 400
     assert ask("DELETE", n1, "ends").status_code == 204
 
 

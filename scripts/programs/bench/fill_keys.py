@@ -7,7 +7,7 @@ from collections.abc import Callable
 from scripts.programs.bench.results import CannotMeasure, run_async
 from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import create_namespace
-from scripts.programs.cluster_trial import first_error
+from scripts.programs.failures import first_error
 from scripts.programs.load_generator import run_closed_loop
 from scripts.programs.outcome_client import Acked, OutcomeClient, open_client
 

@@ -82,6 +82,7 @@ from scripts.programs.bench.figures import (
     watch,
 )
 from scripts.programs.bench.results import Figure, document_head
+from scripts.programs.command_line import interrupt_on, program_parser
 from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import checkout_of
 
@@ -138,14 +139,7 @@ def run(
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog="scripts/bench",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser("bench", __doc__)
     parser.add_argument(
         "figures", nargs="*", metavar="FIGURE", help="what to measure (default: all)"
     )
@@ -211,8 +205,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 
 def main() -> int:
     arguments = parse(sys.argv[1:])
-    # SIGTERM works like Ctrl-C, for which trio has a handler: both stop the nodes.
-    signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
+    interrupt_on(signal.SIGTERM)
     # Log only errors: `NodeClient` writes log lines to stdout, but stdout is for the figures.
     log_output.configure("error", "console", "bench")
     effort = Effort(

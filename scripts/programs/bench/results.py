@@ -19,7 +19,7 @@ import trio
 
 from kvp2p.core.errors import KvError
 from scripts.programs import ROOT
-from scripts.programs.failures import CannotError
+from scripts.programs.failures import CannotError, first_error
 from scripts.programs.load_generator import percentile
 
 _T = TypeVar("_T")
@@ -117,9 +117,7 @@ def run_async(measure: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
         for kind in (KeyboardInterrupt, CannotError, KvError, trio.TooSlowError):
             found = group.subgroup(kind)
             if found is not None:
-                first: BaseException = found
-                while isinstance(first, BaseExceptionGroup):
-                    first = first.exceptions[0]
+                first = first_error(found)
                 raise (
                     first
                     if kind in {KeyboardInterrupt, CannotError}

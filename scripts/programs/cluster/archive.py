@@ -9,6 +9,8 @@ from __future__ import annotations
 import shutil
 from typing import Any
 
+from kvp2p.runtime.config import CONFIG_FILE
+from kvp2p.server.offline.data_directory import write_settings
 from kvp2p.testing.control import WAIT_SECONDS, wait_while
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.failures import CannotError
@@ -53,9 +55,6 @@ def delete_members(cluster: Cluster) -> None:
 
 def restore_first_member(cluster: Cluster, url: str, *options: str) -> dict[str, Any]:
     """Make the data directory of the first member from the archive. Return what was restored."""
-    from kvp2p.runtime.config import CONFIG_FILE
-    from kvp2p.server.offline.data_directory import write_settings
-
     first = cluster.members[0]
     restored = cluster.run_json("restore", url, first.directory, "--key", key_of(cluster), *options)
     settings = cluster.control.settings_of(first.record)

@@ -7,15 +7,18 @@ Keeps true: after a failure, each old data directory is in its place again.
 from __future__ import annotations
 
 import json
+import secrets
 import shutil
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvp2p.core.errors import ConfigError
+from kvp2p.runtime.config import CONFIG_FILE, load_config
+from kvp2p.runtime.own_address import with_address
 from kvp2p.testing import LocalCluster, LocalNode
 from kvp2p.testing.control import WAIT_SECONDS, ClusterControl, wait_while
 from kvp2p.testing.node_processes import launch
@@ -109,18 +112,16 @@ class Cluster(LocalCluster):
         found = find_leader(self.state)
         return found and (self.node(found[0]), found[1])
 
-    def wait_until_equal(self, timeout_s: float = WAIT_SECONDS) -> float | None:
-        """Wait until the running members `are_equal`. Return the seconds, or None if too many."""
+    def wait_until_equal(self, timeout_s: float = WAIT_SECONDS) -> float:
+        """Wait until the running members `are_equal`. Return the seconds. Raises CannotError."""
         began = time.monotonic()
 
         def obstacle() -> str:
             running = [member.quick_status() for member in self.members if member.is_alive()]
-            return "" if are_equal(running) else "they differ"
+            return "" if are_equal(running) else "the members differ"
 
-        with suppress(CannotError):
-            wait_while(obstacle, timeout_s)
-            return time.monotonic() - began
-        return None
+        wait_while(obstacle, timeout_s)
+        return time.monotonic() - began
 
     def command(self, *arguments: object) -> subprocess.CompletedProcess[str]:
         """Run the `kvp2p` of this checkout against the running members."""
@@ -230,9 +231,6 @@ class Cluster(LocalCluster):
 
     def adopt(self, name: str, *, is_edge: bool = False) -> Node:
         """Add a node whose data directory the caller has put into `directory`. It does not run."""
-        from kvp2p.runtime.config import CONFIG_FILE, load_config
-        from kvp2p.runtime.own_address import with_address
-
         config = load_config(self.directory / name / CONFIG_FILE)
         ports = (config.data_port, config.mesh_port)
         record = self.control.new_record(ports, is_edge=is_edge, name=name)
@@ -256,6 +254,15 @@ class Cluster(LocalCluster):
             raise
         (old / node.log.name).rename(node.log)
         shutil.rmtree(old)
+
+
+def master_key(folder: Path) -> str:
+    """Return the setting `master_key` for a key in `folder`. Create the key if needed."""
+    file = folder / "master.key"
+    if not file.exists():
+        file.touch(mode=0o600)
+        file.write_text(secrets.token_hex(32))
+    return f"file:{file}"
 
 
 def are_equal(statuses: Sequence[Mapping[str, Any]]) -> bool:

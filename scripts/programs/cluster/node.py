@@ -10,21 +10,21 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
+from kvp2p import Client
+from kvp2p.core.data.operations import Operation, Outcome
+from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.runtime.ipc.messages import ReadinessReport, SubmitWrite
 from kvp2p.testing import LocalNode, node_processes, node_requests
 from kvp2p.testing.control import WAIT_SECONDS, ClusterControl
 from kvp2p.testing.node_requests import ANSWER_SECONDS, NodeResponse
 from kvp2p.testing.state_file import HOST, NodeRecord, read_state
 from scripts.programs.other_commits import python_of
-
-if TYPE_CHECKING:
-    from kvp2p import Client
-    from kvp2p.core.data.operations import Operation, Outcome
 
 
 @dataclass(frozen=True)
@@ -81,15 +81,15 @@ class Node(LocalNode):
         """Return whether its supervisor exists. It may be paused."""
         return self.record.supervisor.is_alive()
 
-    def is_paused(self) -> bool:
-        return self.record.supervisor.is_paused()
-
     def pids(self) -> dict[str, Any]:
         """Return the ids of "supervisor", "node", "api", "gateways" and so on, or {}."""
-        with suppress(OSError, ValueError):
-            pids: dict[str, Any] = json.loads((self.directory / "pids.json").read_bytes())
-            if pids["supervisor"] == self.record.supervisor.pid:
-                return pids
+        deadline = time.monotonic() + WAIT_SECONDS
+        while (record := self.record).supervisor.is_alive() and time.monotonic() < deadline:
+            with suppress(OSError):
+                pids: dict[str, Any] = json.loads((self.directory / "pids.json").read_bytes())
+                if pids["supervisor"] == record.supervisor.pid:
+                    return pids
+            time.sleep(0.01)  # a node can be ready before its supervisor has written the file
         return {}
 
     def launch(
@@ -139,6 +139,11 @@ class Node(LocalNode):
         """Send `fields` to a path below /admin/v1/, and return the JSON. Raises CannotError."""
         return node_requests.administer(self.record, self.token, method, path, **fields)
 
+    def new_token(self, *permissions: str, name: str = "test", **fields: object) -> str:
+        """Create a token, and return its secret. Raises CannotError."""
+        made = self.administer("POST", "tokens", name=name, permissions=permissions, **fields)
+        return str(made["token"])
+
     def is_ready(self) -> bool:
         return node_requests.is_ready(self.record)
 
@@ -163,19 +168,32 @@ class Node(LocalNode):
 
     def client(self, **options: Any) -> Client:
         """Return a client, which the caller closes."""
-        from kvp2p import Client
-
         return Client(self.url, self.token, ca_file=self.is_https * self.ca_file, **options)
 
     def command(self, *arguments: object, **variables: str) -> subprocess.CompletedProcess[str]:
         """Run the command `kvp2p` of its checkout against it."""
         return run_kvp2p(self.checkout, arguments, {**self.environment, **variables})
 
+    @contextmanager
+    def running(
+        self, *arguments: object, output: int = subprocess.DEVNULL
+    ) -> Iterator[subprocess.Popen[str]]:
+        """Run a `command` until the block ends. stdout and stderr go to `output`."""
+        with subprocess.Popen(
+            [python_of(self.checkout), "-P", "-m", "kvp2p", *map(str, arguments)],
+            env={**os.environ, **self.environment},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
     def submit(self, *operations: Operation) -> Outcome:
         """Write through its unix socket, which also accepts system rows. Raises CannotError."""
-        from kvp2p.core.limits import WRITE_DEADLINE_MS
-        from kvp2p.runtime.ipc.messages import SubmitWrite
-
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * 1_000_000
         return node_requests.outcome_of(self.directory, SubmitWrite(1, deadline_ns, operations))
 
@@ -183,8 +201,6 @@ class Node(LocalNode):
         """Return the leader's clock at a monotonic time, as this node estimates it to decide which
         values have expired. Raises CannotError.
         """
-        from kvp2p.runtime.ipc.messages import ReadinessReport
-
         return at_ns // 1_000_000 + next(
             answer.clock_ahead_ms
             for answer in node_requests.converse(self.directory)

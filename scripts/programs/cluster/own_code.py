@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvp2p.core.errors import KvError
+from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.testing.control import create_directory
 from kvp2p.testing.node_requests import set_clock
 from kvp2p.version import CLUSTER_VERSIONS
@@ -35,8 +36,6 @@ def _create(
 
 
 def _restore(directory: Path, backup: str, *, leads_alone: bool) -> None:
-    from kvp2p.server.offline.restore_backup import restore_backup
-
     restore_backup(Path(backup), directory, leads_alone=leads_alone)
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from kvp2p.cli.failures import UNDONE
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
-from scripts.programs.commands import running_kvp2p
 from scripts.programs.demo.output import Summary, console, heading
 from scripts.programs.demo.steps import StepFailed
 
@@ -25,19 +24,17 @@ def show_rollout(cluster: Cluster, summary: Summary) -> None:
     heading("11  Two more shops keep their settings as files with `kvp2p sync`. Roll out a change")
     directory, kv = cluster.directory, cluster.client()
     kv.create_namespace("health")
-    token = kv.admin("POST", "/tokens", {"name": "demo", "permissions": ["read", "write"]})["token"]
+    token = cluster.leader().new_token("read", "write", name="demo")
     member = cluster.leader().with_token(token)
     with ExitStack() as stack:
         check = f"{shlex.quote(sys.executable)} -m json.tool {{}}/{FILE}"
         for shop, stage in STAGE_OF_SHOP.items():
             kv.create_namespace(stage)
             kv.put(stage, FILE, "{}")
-            edge = cluster.add_edge(read=[stage], write_only=["health"], site=shop).with_token(
-                token
-            )
+            edge = cluster.add_edge(read=[stage], write_only=["health"], site=shop)
             options = ("--to", directory / shop, "--check", check)
             reports = ("--reports", "health", "--name", f"till-{shop}")
-            stack.enter_context(running_kvp2p(edge, "sync", stage, *options, *reports))
+            stack.enter_context(edge.with_token(token).running("sync", stage, *options, *reports))
         _roll_out(directory, member, GOOD, expected_status=0)
         before = list(kv.list(STAGE_OF_SHOP["paris"]))
         heading("12  Roll out a file with a typing error")
@@ -56,7 +53,7 @@ def _roll_out(directory: Path, member: Node, text: str, expected_status: int) ->
     options += ["--reports", "health", "--bake", "1s"]
     console.print(f"  $ echo '{text}' > config/{FILE}")
     console.print(f"  $ kvp2p rollout config {' '.join(options)}")
-    with running_kvp2p(member, "rollout", source, *options, output=subprocess.PIPE) as rollout:
+    with member.running("rollout", source, *options, output=subprocess.PIPE) as rollout:
         for line in rollout.stdout or ():
             console.print(f"  {line.rstrip()}", markup=False)
         if rollout.wait() != expected_status:

@@ -59,8 +59,7 @@ class _Shop:
                 await create_namespace(title, [member])
             await _set_prices(member, OLD_PRICE)
             admin = await stack.enter_async_context(_client(self._cluster.members[0]))
-            seller = {"name": "till", "permissions": ["read", "write"]}
-            token = (await admin.admin("POST", "/tokens", seller))["token"]
+            token = self._cluster.members[0].new_token("read", "write", name="till")
             add = partial(self._cluster.add_edge, read=[PRICES], queue=[ORDERS], site="shop")
             edges = [await trio.to_thread.run_sync(add) for _ in range(EDGES)]
             self._edges = await open_clients(stack, edges, CLIENT)

@@ -5,17 +5,19 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
 import trio
 
 from kvp2p import AsyncClient
-from kvp2p.client import Found, KvError, Namespace, RequestFailed
+from kvp2p.client import Found, KvError, RequestFailed
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
-from scripts.programs.cluster_clients import config_for, open_clients
+from scripts.programs.cluster_clients import config_for, create_namespace, open_clients
 from scripts.programs.demo.output import Summary, console, heading, progress
+from scripts.programs.failures import first_error
 from scripts.programs.load_generator import percentile
 from scripts.programs.outcome_client import (
     Acked,
@@ -91,10 +93,8 @@ class Demo:
             f"2  Load {len(self.entries):,} translations in batches through {writer}, which is "
             "not the leader"
         )
-        made = await clients[writer].create_namespace(NAMESPACE)
-        if not isinstance(made, Namespace):
-            raise StepFailed(f"the namespace was not created: {made}")
-        console.print(f"  namespace {NAMESPACE!r} is {made.id}")
+        namespace_id = await create_namespace(NAMESPACE, [clients[writer]])
+        console.print(f"  namespace {NAMESPACE!r} is {namespace_id}")
         start = trio.current_time()
         self.newest = await self._load(self.entries, "written")
         seconds = trio.current_time() - start
@@ -237,9 +237,7 @@ async def in_parallel(works: Iterable[Callable[[], Awaitable[None]]]) -> None:
         ours, others = group.split((StepFailed, RequestFailed))
         if ours is None or others is not None:
             raise
-        failure: BaseException = ours
-        while isinstance(failure, BaseExceptionGroup):
-            failure = failure.exceptions[0]
+        failure = first_error(ours)
         raise StepFailed(str(failure)) from failure
 
 
@@ -272,14 +270,7 @@ async def compare(
 
             await in_parallel([work] * 4)
 
-        await in_parallel(
-            [
-                lambda name=name, client=client: read(  # type: ignore[misc]
-                    name, client
-                )
-                for name, client in clients.items()
-            ]
-        )
+        await in_parallel(partial(read, name, client) for name, client in clients.items())
     return compared, different
 
 
@@ -306,11 +297,11 @@ async def measure_visibility(
                     f"{name} answered a read with KV-Min-Version {version} with another value"
                 )
 
-        await in_parallel([lambda name=name: read(name) for name in clients])  # type: ignore[misc]
+        await in_parallel(partial(read, name) for name in clients)
         latencies_ms.append((trio.current_time() - acknowledged) * 1_000)
 
-    async def write(number: int, due: float) -> None:
-        await trio.sleep_until(due)
+    async def write(number: int) -> None:
+        await trio.sleep_until(start + number / MEASURED_PER_S)
         key = f"measured/{number}"
         value = f"{time.time_ns()}".encode()
         outcome = await writer.put(NAMESPACE, key, value)
@@ -319,14 +310,7 @@ async def measure_visibility(
         await read_everywhere(key, value, outcome.version, trio.current_time())
 
     start = trio.current_time()
-    await in_parallel(
-        [
-            lambda number=number: write(  # type: ignore[misc]
-                number, start + number / MEASURED_PER_S
-            )
-            for number in range(MEASURED_WRITES)
-        ]
-    )
+    await in_parallel(partial(write, number) for number in range(MEASURED_WRITES))
     return latencies_ms
 
 

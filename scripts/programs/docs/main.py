@@ -9,10 +9,8 @@ Exit status: 0 the site was built; 1 it was not built, or cannot be served; 2 wr
 
 from __future__ import annotations
 
-import argparse
 import json
 import shutil
-import subprocess
 import sys
 import tempfile
 import tomllib
@@ -23,8 +21,10 @@ from pathlib import Path
 from typing import Final
 
 from scripts.programs import ROOT
+from scripts.programs.command_line import program_parser
 from scripts.programs.docs.pages import copy_pages, read_navigation
 from scripts.programs.failures import CannotError
+from scripts.programs.release.programs import run
 from scripts.programs.third_party.installing import ZENSICAL, installed
 
 HERE: Final = Path(__file__).parent
@@ -40,10 +40,7 @@ def build_site(root: Path, site: Path) -> None:
         copy_pages(root, work / "docs")
         shutil.copy(HERE / "site.css", work / "docs")
         (work / "mkdocs.yml").write_text(json.dumps(settings))  # JSON is valid YAML
-        command = [str(installed(ZENSICAL) / "bin/zensical"), "build", "--strict"]
-        done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise CannotError(f"the generator has failed:\n{done.stdout}{done.stderr}")
+        run(installed(ZENSICAL) / "bin/zensical", "build", "--strict", cwd=work)
         shutil.rmtree(site, ignore_errors=True)
         shutil.copytree(work / "site", site)
 
@@ -58,14 +55,7 @@ def open_server(site: Path, port: int) -> ThreadingHTTPServer:
 
 
 def main() -> int:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog="scripts/docs",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser("docs", __doc__)
     parser.add_argument(
         "--serve", action="store_true", help="serve the site after the build, until Ctrl-C"
     )

@@ -13,13 +13,13 @@ Exit status: 0 the files are ready; 1 a step has failed; 2 wrong usage.
 
 from __future__ import annotations
 
-import argparse
 import shutil
 import sys
 import tempfile
 from pathlib import Path
 
 from scripts.programs import ROOT
+from scripts.programs.command_line import program_parser
 from scripts.programs.failures import CannotError
 from scripts.programs.release.building import CHECKSUMS_FILE, build_twice
 from scripts.programs.release.programs import run
@@ -49,14 +49,7 @@ def release(revision: str, pythons: list[Path] | None, work: Path) -> None:
 
 
 def main() -> int:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog="scripts/release",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser("release", __doc__)
     parser.add_argument("commit", nargs="?", default="HEAD", help="what to build (default: HEAD)")
     parser.add_argument(
         "--python",

@@ -1,4 +1,4 @@
-"""Runs the programs that build and try a release."""
+"""Runs the programs that build and try a release, and the generator of its documentation."""
 
 from __future__ import annotations
 

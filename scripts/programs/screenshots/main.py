@@ -9,23 +9,24 @@ Needs Chromium. Fails if a page is wider than its window, or if a script of the 
 
 from __future__ import annotations
 
-import argparse
 import math
 import random
 import sys
 import time
-from contextlib import closing
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 from playwright.sync_api import Page, Route, expect
 
+from kvp2p import Client
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
+from scripts.programs.command_line import program_parser
 from scripts.programs.failures import CannotError
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link, sign_in
-from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, Node, many_keys
+from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, many_keys
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 
 WINDOWS: Final = ((390, 800), (900, 800), (1400, 860))
@@ -68,25 +69,25 @@ class Camera:
         print(name, flush=True)
 
 
-def show_empty(camera: Camera, node: Node) -> None:
-    camera.page.goto(node.data_url)
+def show_empty(camera: Camera, node: Node, kv: Client) -> None:
+    camera.page.goto(node.url)
     camera.take("empty-sign-in", "Sign in to kvp2p")
-    sign_in(camera.page, node.data_url, node.token)
+    sign_in(camera.page, node.url, node.token)
     camera.take("empty-namespaces", "no namespaces")
     camera.visit("empty-cluster", "cluster", "Reads and writes of keys")
-    node.create_namespace("settings")
+    kv.create_namespace("settings")
     camera.visit("empty-keys", "keys/settings", "has no keys")
 
 
-def show_usual(camera: Camera, node: Node) -> None:
+def show_usual(camera: Camera, node: Node, kv: Client) -> None:
     page = camera.page
-    node.put("settings", "flags/checkout", '{"enabled": false}')
-    node.put_many("settings", USUAL.items())
+    kv.put("settings", "flags/checkout", '{"enabled": false}')
+    kv.put_many("settings", USUAL)
     checkout = USUAL["flags/checkout"]
-    node.put("settings", "flags/checkout", checkout, metadata='{"by":"ada"}', expires_in="259200")
-    node.create_namespace("sessions")
-    node.create_token("web", "read", namespaces=["settings"], requests_per_second=500)
-    node.create_token("deploy", "read", "write", expires_at=int(time.time()) + 86_400)
+    kv.put("settings", "flags/checkout", checkout, metadata={"by": "ada"}, expires_in_s=259_200)
+    kv.create_namespace("sessions")
+    node.new_token("read", name="web", namespaces=["settings"], requests_per_second=500)
+    node.new_token("read", "write", name="deploy", expires_at=int(time.time()) + 86_400)
     camera.visit("usual-namespaces", "keys", "sessions")
     camera.visit("usual-image", "keys/settings?key=images/logo.svg", "History")
     camera.visit("usual-hex", "keys/settings?key=keys/signing.bin&view=list", "History")
@@ -96,7 +97,7 @@ def show_usual(camera: Camera, node: Node) -> None:
     button(page, "Cancel").click()
     button(page, "Edit").click()
     camera.take("usual-editor", "Valid JSON")
-    node.put("settings", "flags/checkout", '{"enabled": false}')
+    kv.put("settings", "flags/checkout", '{"enabled": false}')
     button(page, "Save").click()
     camera.take("usual-conflict", "Nothing was written")
     camera.visit("usual-keys", "keys/settings", "theme")
@@ -110,7 +111,7 @@ def show_usual(camera: Camera, node: Node) -> None:
     button(page, "Delete").click()
     camera.take("usual-delete", "Delete 5 keys?")
     camera.visit("usual-search", "keys/settings?prefix=dark", "Found 1")
-    node.delete("settings", "banner")
+    kv.delete("settings", "banner")
     camera.visit("usual-deleted", "keys/settings?view=deleted&key=banner", "its last value")
     camera.visit("usual-cluster", "cluster", "Reads and writes of keys")
     camera.visit("usual-members", "members", "Fingerprint")
@@ -128,13 +129,13 @@ def show_edges(camera: Camera, node: Node, cluster: Cluster) -> None:
     edges = sample_mesh([node.name for node in cluster.members], 500, 20)
     usual = [edge for index, edge in enumerate(edges[:160]) if index % 20 < 7]
     usual.append(SampleEdge("kiosk", "kiosk", "n1", "n1"))
-    admit(cluster.members[0], usual)
-    node.admin("POST", "join-tokens", {"site": "oslo-1", "uses": 10})
+    admit(node, usual)
+    node.administer("POST", "join-tokens", site="oslo-1", uses=10)
     report(cluster.members, usual)
     camera.visit("usual-edges", "edges", "kiosk")
     camera.visit("usual-sites", "sites", "edges to oslo-1")
     camera.visit("usual-site", "edges/paris-1", "paris-1-till-7")
-    admit(cluster.members[0], [edge for edge in edges if edge not in usual])
+    admit(node, [edge for edge in edges if edge not in usual])
     report(cluster.members, edges)
     camera.visit("full-edges", "edges", "in 501 sites")  # with the kiosk
     report(cluster.members, edges[:80])
@@ -143,15 +144,15 @@ def show_edges(camera: Camera, node: Node, cluster: Cluster) -> None:
     camera.visit("full-site", "edges/oslo-1", "oslo-1-till-20")
 
 
-def show_full(camera: Camera, node: Node, cluster: Cluster, keys: int) -> None:
+def show_full(camera: Camera, node: Node, kv: Client, cluster: Cluster, keys: int) -> None:
     page = camera.page
     print(f"writing {keys} keys", flush=True)
-    node.create_namespace("big", HOSTILE)
-    node.put_many("big", many_keys(keys))
+    kv.create_namespace("big")
+    kv.put_many("big", {**HOSTILE, **many_keys(keys)})
     for title in ("<b>bold</b>", "W" * 512, *(f"tenant-{number:02}" for number in range(40))):
-        node.create_namespace(title)
-        node.create_token(title[:100], "read", namespaces=[title], addresses=["10.0.0.0/8"])
-    node.admin("POST", "accounts", {"name": "W" * 100})
+        kv.create_namespace(title)
+        node.new_token("read", name=title[:100], namespaces=[title], addresses=["10.0.0.0/8"])
+    node.administer("POST", "accounts", name="W" * 100)
     camera.visit("full-namespaces", "keys", "tenant-39")
     camera.visit("full-tokens", "tokens", "tenant-39")
     for name, begin in (("html", "<img"), ("long", "long"), ("deep", "deep")):
@@ -173,7 +174,7 @@ def show_full(camera: Camera, node: Node, cluster: Cluster, keys: int) -> None:
     cluster.kill(cluster.members[-1])
     camera.visit("full-cluster", "cluster", "Reads and writes of keys")
     camera.visit("full-members", "members", "Fingerprint")
-    page.route(f"{node.data_url}/**", lambda route: route.abort())
+    page.route(f"{node.url}/**", lambda route: route.abort())
     page.evaluate("location.hash = '/keys/settings'")  # a reload would get no page
     camera.take("full-unreachable", "does not answer")
 
@@ -200,14 +201,7 @@ def invent_traffic(route: Route) -> None:
 
 
 def main() -> int:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog="scripts/screenshots",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser("screenshots", __doc__)
     parser.add_argument(
         "--dir",
         type=Path,
@@ -236,11 +230,11 @@ def take_all(folder: Path, keys: int) -> list[str]:
     """Take all pictures, and return the faults of the pages."""
     with chromium() as browser, Cluster(3) as cluster:
         camera = Camera(browser.new_page(), folder)
-        with closing(Node(cluster.urls[0], cluster.token)) as node:
-            show_empty(camera, node)
-            show_usual(camera, node)
-            show_edges(camera, node, cluster)
-            show_full(camera, node, cluster, keys)
+        node, kv = cluster.members[0], cluster.client("n1")
+        show_empty(camera, node, kv)
+        show_usual(camera, node, kv)
+        show_edges(camera, node, cluster)
+        show_full(camera, node, kv, cluster, keys)
     return camera.faults
 
 

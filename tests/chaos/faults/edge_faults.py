@@ -29,7 +29,7 @@ async def pause_edge(target: TargetCluster, strike: Strike) -> Effect:
     node = target.cluster.node(*strike.nodes)
     async with changed(node.signal, to=signal.SIGSTOP, back=signal.SIGCONT):
         await trio.sleep(strike.hold_s)
-        is_felt, mending_at = node.is_paused(), trio.current_time()
+        is_felt, mending_at = node.record.supervisor.is_paused(), trio.current_time()
     return Effect(f"for {strike.hold_s:.1f} s" if is_felt else "", mending_at)
 
 

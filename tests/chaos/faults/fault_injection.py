@@ -14,8 +14,7 @@ from typing import Final, Protocol
 import trio
 
 from kvp2p.core.errors import KvError
-from scripts.programs.cluster_trial import first_error
-from scripts.programs.failures import CannotError
+from scripts.programs.failures import CannotError, first_error
 from tests.chaos.clients import namespace_commands
 from tests.chaos.faults import (
     bucket_faults,

@@ -8,7 +8,6 @@ in the bucket can be read.
 from __future__ import annotations
 
 import json
-import secrets
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -19,6 +18,7 @@ import trio
 from kvp2p.cli.failures import UNFINISHED
 from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.store.reads.replica import Replica
+from scripts.programs.cluster.cluster import master_key
 from scripts.programs.failures import CannotError
 from tests.chaos.clients.client_sessions import CONTESTED, LASTING
 from tests.chaos.clients.contending_sessions import ACCOUNTS
@@ -34,15 +34,6 @@ from tests.system.cluster.rig import in_thread
 _NEVER_REMOVED: Final = frozenset(key.encode().hex() for key in (*LASTING, *CONTESTED, *ACCOUNTS))
 
 
-def master_key(directory: Path) -> str:
-    """Return the setting `master_key` for the cluster in `directory`. Create the key if needed."""
-    file = directory.parent / "master.key"
-    if not file.exists():
-        file.touch(mode=0o600)
-        file.write_text(secrets.token_hex(32))
-    return f"file:{file}"
-
-
 async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
     """Encrypt the store of a node, or replace its keys."""
     node = target.cluster.node(*strike.nodes)
@@ -50,7 +41,7 @@ async def encrypt(target: TargetCluster, strike: Strike) -> Effect:
         "--dir",
         node.directory,
         "--master-key",
-        master_key(target.cluster.directory),
+        master_key(target.cluster.directory.parent),
         "--json",
     )
     done = await in_thread(node.command, "encrypt", *options)
@@ -85,7 +76,7 @@ async def backup(target: TargetCluster, strike: Strike) -> Effect:
                 "--from-backup",
                 str(file),
                 "--master-key",
-                master_key(target.cluster.directory),
+                master_key(target.cluster.directory.parent),
             )
             await target.objects.check_export(f"the backup of {name}", *options)
         state = await in_thread(_unpack, file, name)

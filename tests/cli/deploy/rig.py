@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import fcntl
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
 from scripts.programs.third_party.installing import CLIENTS
+from tests.programs import run_program
 
 
 def replaced(text: str, changes: Mapping[str, str]) -> str:
@@ -48,11 +48,7 @@ def _unpack(package: str, folder: Path) -> None:
             dpkg-deb --extract {package}_*.deb unpacked &&
             mkdir -p "$0" && mv unpacked/usr/bin/prom* "$0"
     """
-    done = subprocess.run(
-        ["sh", "-c", script, CLIENTS / "prometheus/usr/bin"],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        check=False,
+    done = run_program(
+        ["sh", "-c", script, CLIENTS / "prometheus/usr/bin"], cwd=folder, timeout=None
     )
     assert done.returncode == 0, f"put prometheus and promtool on PATH; apt failed: {done.stderr}"

@@ -3,7 +3,6 @@
 import json
 import re
 import shlex
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from tests.cli.command_tree import parse
 from tests.documents.test_documents import run_shell, shell_environment
+from tests.programs import KVP2P, run_program
 
 
 def test_list_has_every_file_of_the_folder() -> None:
@@ -26,8 +26,7 @@ def test_command_lists_and_prints_the_files(tmp_path: Path) -> None:
     listing = run_shell("kvp2p deploy; kvp2p deploy alerts.yml > a", tmp_path, environment)
     assert [line.split("\t")[0] for line in listing.splitlines()] == ["NAME", *FILES]
     assert (tmp_path / "a").read_bytes() == (FOLDER / "alerts.yml").read_bytes()
-    command = ["kvp2p", "deploy", "../config.py"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    done = run_program([*KVP2P, "deploy", "../config.py"])
     assert (done.returncode, done.stdout) == (2, "")
     assert "unknown file '../config.py'; the files are kvp2p.service, " in done.stderr
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +20,7 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
 from tests.cli.deploy.rig import prometheus_program, replaced
 from tests.documents.tables.metrics_table import alert_rules, metrics_in, unit_of
+from tests.programs import output_of, running_program
 from tests.system.cluster.rig import SECONDS_MAX, kvp2p_at, running_cluster
 from tests.waiting import wait_until
 
@@ -148,9 +149,7 @@ def input_series(case: Case) -> Iterator[dict[str, str]]:
 
 
 def promtool(*arguments: str | Path) -> None:
-    command = [prometheus_program("promtool"), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    output_of([prometheus_program("promtool"), *arguments])
 
 
 def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
@@ -239,12 +238,11 @@ def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
         f"--storage.tsdb.path={folder}/data",
         f"--web.listen-address={address}",
     ]
-    with subprocess.Popen(command) as server:
-        try:
-            with httpx.Client(base_url=f"http://{address}", timeout=SECONDS_MAX) as client:
-                yield client
-        finally:
-            server.terminate()
+    with (
+        running_program(command, ending=signal.SIGTERM),
+        httpx.Client(base_url=f"http://{address}", timeout=SECONDS_MAX) as client,
+    ):
+        yield client
 
 
 def query(prometheus: httpx.Client, text: str) -> list[Any]:

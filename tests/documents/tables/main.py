@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.cli.standard_streams import run_program
 from scripts.programs import ROOT
+from scripts.programs.command_line import program_parser
 from tests.documents.tables import limits_table, metrics_table, reference_tables
 from tests.system.bad_input import table as bad_input
 from tests.system.conformance import table as compatibility
@@ -64,14 +65,7 @@ TABLES: Final = {
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    summary, _, rest = (__doc__ or "").partition("\n")
-    parser = argparse.ArgumentParser(
-        prog="scripts/docs_tables",
-        description=summary,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
+    parser = program_parser("docs_tables", __doc__)
     parser.add_argument("tables", nargs="*", metavar="TABLE", help="which tables (default: all)")
     parser.add_argument(
         "--write",

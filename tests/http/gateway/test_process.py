@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -78,12 +78,9 @@ def directory(short_tmp_path: Path) -> Path:
 
 def read(port: int) -> bytes:
     """Return the value of the key k, read on a new connection."""
-    connection = HTTPConnection("127.0.0.1", port, timeout=WAIT_S)
-    try:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
         connection.request("GET", "/v1/words/k", headers={"Authorization": f"Bearer {ADMIN}"})
         return connection.getresponse().read()
-    finally:
-        connection.close()
 
 
 @pytest.mark.slow

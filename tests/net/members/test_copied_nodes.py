@@ -8,6 +8,7 @@ from kvp2p.net.members.handshake import NONCE_BYTES, Handshake, LocalIdentity
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.websocket_transport import upgrade_client
+from kvp2p.testing.faulty_links import Faults
 from tests.net.hosts import CLUSTER, KEY, Node, linked_by_proxy, node_id, running, start, until
 
 B = node_id("b")
@@ -62,7 +63,7 @@ async def test_process_that_was_paused_is_refused_after_another_one_has_replaced
     hasty = MeshSettings(handshake_timeout_ms=400, backoff_ms_min=10)
     peer, paused, new = Node("a", settings=hasty), Node("b"), Node("b")
     async with linked_by_proxy(paused, peer) as proxy, running(new):
-        proxy.is_dead = True
+        proxy.set(Faults(cut=True))
         new.mesh.connect(peer.id, peer.url)
         await new.host.until_up(peer.id)
         assert peer.host.copy is None, "the paused process may have ended"

@@ -26,6 +26,7 @@ from kvp2p.net.members.handshake import CHECKS, Refusal
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate
+from kvp2p.testing.faulty_links import Faults
 from kvp2p.testing.ports import choose_ports
 from kvp2p.version import CLUSTER_VERSIONS, VersionRange
 from tests.net.hosts import (
@@ -267,7 +268,7 @@ async def test_restarted_peer_replaces_its_dead_link_at_once(restarted: str, sta
         await nursery.start(proxy.run)
         old.mesh.connect(other.id, proxy.url)
         await other.host.until_up(old.id)
-        proxy.is_dead = True
+        proxy.set(Faults(cut=True))
         await old.stop()
         await trio.sleep(0.05)
         assert other.host.up == {old.id}
@@ -288,7 +289,7 @@ async def test_peer_that_noticed_a_dead_connection_first_gets_a_new_link() -> No
     )
     a, b = Node("a", settings=short_timeouts), Node("b", settings=short_timeouts)
     async with linked_by_proxy(b, a) as proxy:
-        proxy.is_dead = True
+        proxy.set(Faults(cut=True))
         # Node b dials this address, without the proxy, when it has noticed that the connection is
         # dead.
         b.mesh.connect(A, a.url)
@@ -305,7 +306,8 @@ async def test_large_message_arrives_over_a_slow_connection() -> None:
     async with linked_by_proxy(a, b) as proxy:
         links = a.mesh.links()[B], b.mesh.links()[A]
         await until(lambda: all(link.rtt_ms is not None for link in links))
-        proxy.rate_bytes = 6 * LINK_PROGRESS_BYTES_MIN  # three times the required rate
+        rate_bytes = 6 * LINK_PROGRESS_BYTES_MIN  # three times the required rate
+        proxy.set(Faults(rate_kbps=8 * rate_bytes // 1_000))
         began = trio.current_time()
         value = Put(NamespaceId(b"n" * 16), b"k", bytes(190_000))
         assert a.mesh.try_send(B, Forward(1, 1, time.monotonic_ns() + 60_000_000_000, (value,)))
@@ -323,7 +325,7 @@ async def test_both_nodes_notice_a_dead_connection() -> None:
         # A link that dies before its first pong is closed with another reason.
         links = a.mesh.links()[B], b.mesh.links()[A]
         await until(lambda: all(link.rtt_ms is not None for link in links))
-        proxy.is_dead = True
+        proxy.set(Faults(cut=True))
         await a.host.until_down(B)
         await b.host.until_down(A)
         assert a.host.reasons == b.host.reasons == ["the peer was silent for 0.3 s"]

@@ -39,10 +39,6 @@ class Member:
     client: Client
     namespace: NamespaceId
 
-    def create_token(self, **limits: Any) -> str:
-        fields = {"name": f"t{next(NUMBERS)}", "permissions": ["read", "write"], **limits}
-        return str(self.node.administer("POST", "tokens", **fields)["token"])
-
     def audit_lines(self, key: str) -> list[dict[str, Any]]:
         text = (self.node.directory / "audit.log").read_text()
         lines = map(json.loads, text.split("\n")[:-1])
@@ -158,9 +154,9 @@ async def test_stolen_edge_cannot_write_what_a_gateway_would_refuse(member: Memb
         assert (await till.write(good, seconds=-1)).code == "deadline_passed"
         empty = Put(member.namespace, b"empty", b"", to_bucket=True)  # no object can be empty
         assert (await till.write(empty)).code == ""
-        till.token = member.create_token(addresses=["10.0.0.0/8"])
+        till.token = member.node.new_token("read", "write", addresses=["10.0.0.0/8"])
         assert (await till.write(good)).code == "address_not_allowed"
-        till.token = member.create_token(bytes_per_second=100)
+        till.token = member.node.new_token("read", "write", bytes_per_second=100)
         assert (await till.write(Put(member.namespace, b"costly", bytes(30_000)))).code == ""
         assert (await till.write(good)).code == "rate_limited"
     assert member.client.get("menu", "refused") is None

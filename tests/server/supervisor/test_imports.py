@@ -1,13 +1,13 @@
 """The imports of a starting node, which cost processor time at each restart."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from kvp2p.server.offline.data_directory import create_cluster
+from tests.programs import run_program
 
 PROGRAM = """
 import json, sys
@@ -45,14 +45,9 @@ UNWANTED = {
 @pytest.mark.slow
 def test_supervisor_imports_only_modules_that_node_and_gateway_need(tmp_path: Path) -> None:
     directory = create_cluster(tmp_path / "n1", "n1").directory
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, str(directory)],
-        cwd=directory,  # the supervisor creates its sockets there
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
+    # The supervisor creates its sockets in its working directory.
+    done = run_program([sys.executable, "-c", PROGRAM, directory], cwd=directory)
+    assert done.returncode == 0, done.stderr
     assert done.stderr.count("serving") == 2
     imported, *can_import_later = json.loads(done.stdout)
     modules = {name.partition(".")[0] for name in imported}

@@ -5,7 +5,7 @@ import json
 import os
 import re
 import shutil
-import subprocess
+import signal
 import sys
 from pathlib import Path
 from unittest.mock import patch
@@ -17,25 +17,19 @@ from kvp2p.server.offline.data_directory import create_cluster, create_edge
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.server.supervisor.supervisor import STARTS_MAX, _is_missing
 from kvp2p.store.file_locks import lock_data_file, try_lock_out_others
-from kvp2p.testing.ports import choose_ports
 from tests.cli.test_local_node import EDGE_TOKEN, JOINED_EDGE
+from tests.programs import SUPERVISOR, run_program, running_program
+from tests.system.cluster.rig import free_ports
 from tests.waiting import WAIT_S, wait_until
 
 
 def serve(directory: Path) -> tuple[int, str]:
-    done = subprocess.run(
-        [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)],
-        capture_output=True,
-        text=True,
-        timeout=20,
-        check=False,
-    )
+    done = run_program([*SUPERVISOR, directory])
     return done.returncode, done.stderr
 
 
-def make_node(directory: Path, ports: list[int]) -> Path:
-    settings = {"data_port": ports[0], "mesh_port": ports[1]}
-    return create_cluster(directory, "n1", settings).directory
+def make_node(directory: Path) -> Path:
+    return create_cluster(directory, "n1", free_ports()).directory
 
 
 @pytest.mark.slow
@@ -50,7 +44,7 @@ def test_directory_without_a_node_is_refused_with_a_hint_to_init(tmp_path: Path)
 
 @pytest.mark.slow
 def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -> None:
-    directory = make_node(tmp_path / "d", choose_ports(2))
+    directory = make_node(tmp_path / "d")
     lock = lock_directory(directory / "lock")
     status, output = serve(directory)
     os.close(lock)
@@ -61,26 +55,17 @@ def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -
 
 @pytest.mark.slow
 def test_json_log_has_one_object_per_line() -> None:
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-c",
-            (
-                "import logging, structlog\n"
-                "from kvp2p.runtime import log_output\n"
-                "log = structlog.get_logger('kvp2p.node')\n"
-                "log_output.configure('info', 'json', 'node')\n"
-                "log.debug('not_shown')\n"
-                "log.info('peer_up', peer=bytes(2), lag_ms=3)\n"
-                "logging.getLogger('hypercorn').warning('from %s', 'a library')\n"
-            ),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=20,
-        check=True,
+    program = (
+        "import logging, structlog\n"
+        "from kvp2p.runtime import log_output\n"
+        "log = structlog.get_logger('kvp2p.node')\n"
+        "log_output.configure('info', 'json', 'node')\n"
+        "log.debug('not_shown')\n"
+        "log.info('peer_up', peer=bytes(2), lag_ms=3)\n"
+        "logging.getLogger('hypercorn').warning('from %s', 'a library')\n"
     )
-    assert done.stdout == ""
+    done = run_program([sys.executable, "-c", program])
+    assert (done.returncode, done.stdout) == (0, "")
     first, second = (json.loads(line) for line in done.stderr.splitlines())
     assert set(first) == {"event", "level", "timestamp", "process", "logger", "peer", "lag_ms"}
     assert (first["event"], first["process"], first["logger"]) == ("peer_up", "node", "kvp2p.node")
@@ -114,32 +99,28 @@ sys.exit(main())
 
 @pytest.mark.long
 def test_node_stops_while_its_name_server_is_silent(short_tmp_path: Path) -> None:
-    directory = make_node(short_tmp_path / "d", choose_ports(2))
+    directory = make_node(short_tmp_path / "d")
     file = directory / "kvp2p.toml"
     file.write_text('host = "auto"\njoin = ["wss://member.example:8789"]\n' + file.read_text())
-    with subprocess.Popen([sys.executable, "-c", SILENT_NAME_SERVER, directory]) as node:
-        try:
-            wait_until((directory / "searching").exists)
-            node.terminate()
-            assert node.wait(20) == 0
-        finally:
-            node.kill()
+    command = (sys.executable, "-c", SILENT_NAME_SERVER, directory)
+    with running_program(command, is_ready=(directory / "searching").exists) as node:
+        node.terminate()
+        assert node.wait(20) == 0
 
 
 @pytest.mark.long
 def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_path: Path) -> None:
-    directory, log = make_node(short_tmp_path / "d", choose_ports(2)), short_tmp_path / "log"
-    command = [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)]
+    directory, log = make_node(short_tmp_path / "d"), short_tmp_path / "log"
     lock = lock_data_file(directory / "store", readonly=False, shown=directory)
     assert try_lock_out_others(lock)
-    with log.open("w") as output, subprocess.Popen(command, stderr=output) as node:
-        try:
-            # A child that fails so often for another reason ends the node.
-            wait_until(lambda: len(re.findall("child_died.*=node", log.read_text())) > STARTS_MAX)
-            os.close(lock)
-            wait_until(lambda: "all_children_ready" in log.read_text())
-        finally:
-            node.terminate()
+    with (
+        log.open("w") as output,
+        running_program([*SUPERVISOR, directory], ending=signal.SIGTERM, stderr=output) as node,
+    ):
+        # A child that fails so often for another reason ends the node.
+        wait_until(lambda: len(re.findall("child_died.*=node", log.read_text())) > STARTS_MAX)
+        os.close(lock)
+        wait_until(lambda: "all_children_ready" in log.read_text())
     assert node.returncode == 0
 
 
@@ -147,20 +128,15 @@ def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_pa
 @pytest.mark.parametrize("is_edge", [False, True])
 def test_node_whose_directory_is_deleted_ends(short_tmp_path: Path, is_edge: bool) -> None:
     directory, log = short_tmp_path / "d", short_tmp_path / "log"
-    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
     if is_edge:
         with patch.object(data_directory, "join_as_edge", return_value=JOINED_EDGE):
-            create_edge(directory, "till", EDGE_TOKEN, ports)
+            create_edge(directory, "till", EDGE_TOKEN, free_ports())
     else:
-        create_cluster(directory, "n1", ports)
-    command = [sys.executable, "-m", "kvp2p.server.supervisor", str(directory)]
-    with log.open("w") as output, subprocess.Popen(command, stderr=output) as node:
-        try:
-            wait_until(lambda: "all_children_ready" in log.read_text())
-            shutil.rmtree(directory, ignore_errors=True)  # the node may add a file meanwhile
-            assert node.wait(WAIT_S) == 3
-        finally:
-            node.kill()
+        make_node(directory)
+    with log.open("w") as output, running_program([*SUPERVISOR, directory], stderr=output) as node:
+        wait_until(lambda: "all_children_ready" in log.read_text())
+        shutil.rmtree(directory, ignore_errors=True)  # the node may add a file meanwhile
+        assert node.wait(WAIT_S) == 3
     assert log.read_text().count("directory_deleted") == 1
 
 

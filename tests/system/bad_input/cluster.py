@@ -51,7 +51,7 @@ from tests.system.bad_input.certificates import AdmittedNodes
 from tests.system.bad_input.honest_client import CLIENTS
 from tests.system.bad_input.rows import Large, Message
 from tests.system.cluster.rig import in_thread
-from tests.waiting import WAIT_S, until, wait_until
+from tests.waiting import until, wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
 WORDS, OTHERS, HONEST = NamespaceId(b"w" * 16), NamespaceId(b"o" * 16), NamespaceId(b"h" * 16)
@@ -229,16 +229,14 @@ class Cluster:
         lies within the window.
         """
         until = max(until, since + WINDOW_S_MIN)
-        deadline = time.monotonic() + WAIT_S
-        while True:
-            rows = [
-                json.loads(line) for line in self.record.read_text(encoding="utf-8").splitlines()
-            ]
-            asked = [row for row in rows if row[0] != "memory"]
-            if {row[4] for row in asked if row[1] > until} == set(range(CLIENTS)):
-                break
-            assert time.monotonic() < deadline, "a client of the witness records no requests"
-            time.sleep(0.02)
+
+        def complete_record() -> list[Any] | None:
+            rows = list(map(json.loads, self.record.read_text(encoding="utf-8").splitlines()))
+            later = {row[4] for row in rows if row[0] != "memory" and row[1] > until}
+            return rows if later == set(range(CLIENTS)) else None
+
+        rows = wait_until(complete_record)
+        asked = [row for row in rows if row[0] != "memory"]
         samples = [row for row in rows if row[0] == "memory"]
         memory = [row[2] for row in samples if since <= row[1] <= until]
         within = [row for row in asked if row[1] <= until and row[1] + row[2] / 1_000 >= since]
@@ -430,8 +428,6 @@ def running_cluster(directory: Path) -> Iterator[Cluster]:
             "record": str(cluster.record),
         }
         command = [sys.executable, "-m", "tests.system.bad_input.honest_client", json.dumps(place)]
-        witness = subprocess.Popen(command, stdin=subprocess.PIPE, cwd=ROOT)
-        stack.callback(witness.wait)
-        assert witness.stdin is not None
-        stack.callback(witness.stdin.close)
+        # The witness ends when its stdin is closed.
+        stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, cwd=ROOT))
         yield cluster

@@ -17,6 +17,7 @@ import pytest
 
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_DEFAULT as THRESHOLD
 from kvp2p.core.limits import CHUNK_BYTES, HTTP_STREAMS_MAX, INLINE_VALUE_BYTES_MAX, UPLOADS_MAX
+from tests.system.cluster.rig import http_client
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import WAIT_S, wait_until
 
@@ -65,19 +66,13 @@ class Node:
         finally:
             os.kill(process, signal.SIGCONT)
 
-    def metric(self, name: str) -> float:
-        found = re.search(rf"^{name} (.*)$", self.http.get("/metrics").text, re.MULTILINE)
-        return float(found[1]) if found else 0
-
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     directory = tmp_path_factory.mktemp("bucket")
     (directory / "bucket").mkdir()
-    with edge_cluster() as cluster:
-        headers = {"Authorization": f"Bearer {cluster.member.token}"}
-        with httpx.Client(base_url=cluster.member.url, headers=headers, timeout=WAIT_S) as http:
-            yield Node(cluster, directory / "bucket", http)
+    with edge_cluster() as cluster, http_client(cluster.member) as http:
+        yield Node(cluster, directory / "bucket", http)
 
 
 @pytest.mark.parametrize(
@@ -218,11 +213,13 @@ def test_misses_leave_the_streams_to_hits_and_local_values(node: Node, is_bulk: 
     if is_bulk:
         head = b"POST /bulk/get HTTP/1.1\r\nX-KV-Namespace: menu"
         body = b'{"keys":["%b"]}' % key.encode()
-    before = node.metric("kvp2p_cache_misses_total")
+    before = node.cluster.member.metric("kvp2p_cache_misses_total")
     with ExitStack() as stack:
         with node.paused_bucket_process():
             readers = stack.enter_context(sent_on_many_connections(node, head, body, count))
-            wait_until(lambda: node.metric("kvp2p_cache_misses_total") >= before + count)
+            wait_until(
+                lambda: node.cluster.member.metric("kvp2p_cache_misses_total") >= before + count
+            )
             assert all(node.http.get(path).content == value for path in paths)
         assert {reader.recv(12) for reader in readers} == {b"HTTP/1.1 200"}
         assert all(node.http.get(path).content == value for path in paths)
@@ -253,10 +250,14 @@ def test_reader_gets_the_newer_value_if_the_one_that_it_waits_for_is_lost(node: 
     (stored,) = node.put("replaced", bytes(77_777))
     stored.unlink()
     with ThreadPoolExecutor(1) as pool:
-        before = node.metric("kvp2p_cache_miss_bytes_total")
+        before = node.cluster.member.metric("kvp2p_cache_miss_bytes_total")
         with node.paused_bucket_process():
             read = pool.submit(node.http.get, "/v1/menu/replaced")
-            wait_until(lambda: node.metric("kvp2p_cache_miss_bytes_total") >= before + 77_777)
+            wait_until(
+                lambda: (
+                    node.cluster.member.metric("kvp2p_cache_miss_bytes_total") >= before + 77_777
+                )
+            )
             node.put("replaced", b"newer")
         assert read.result().content == b"newer"
 
@@ -286,7 +287,7 @@ def test_write_that_meets_a_change_to_local_storage_is_stored_locally(
     value = os.urandom(size)
     namespace = node.cluster.admin.create_namespace(title).id
     node.set_storage(namespace, "bucket")
-    before = node.metric("kvp2p_bucket_uploads_total")
+    before = node.cluster.member.metric("kvp2p_bucket_uploads_total")
     head = f"PUT /v1/{title}/key HTTP/1.1"
     with ExitStack() as stack:
         with node.paused_bucket_process():
@@ -294,7 +295,7 @@ def test_write_that_meets_a_change_to_local_storage_is_stored_locally(
             node.put("later", bytes(100_000), "secrets")
             node.set_storage(namespace, "local")
         assert writer.recv(12) == b"HTTP/1.1 200"
-    wait_until(lambda: node.metric("kvp2p_bucket_uploads_total") > before)
+    wait_until(lambda: node.cluster.member.metric("kvp2p_bucket_uploads_total") > before)
     with node.without_bucket():
         read = node.http.get(f"/v1/{title}/key")
     assert (read.content, read.headers.get(STATUS)) == (value, None)

@@ -16,7 +16,7 @@ SETTINGS = {
 
 
 @pytest.fixture(scope="package")
-def cluster_with_faults() -> Iterator[Cluster]:
+def cluster() -> Iterator[Cluster]:
     """Run three nodes whose links and clocks can have faults."""
     with running_cluster(has_faults=True, settings=SETTINGS) as cluster:
         yield cluster

@@ -6,12 +6,13 @@ import json
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 from urllib.parse import urlsplit
 
+import httpx
 import trio
 
 from kvp2p.client import Namespace
@@ -21,21 +22,23 @@ from kvp2p.server.supervisor.process_group import group_members
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.history import chunked_row_in
 from kvp2p.store.tables.layout import HISTORY
+from kvp2p.testing.node_processes import exit_status
+from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster, are_equal
 from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import open_clients
 from scripts.programs.outcome_client import Acked, ClientConfig, OutcomeClient
 from tests.client.rig import CuttingProxy
 from tests.node_logs import folder_for_nodes
+from tests.programs import run_program
 from tests.simulator.observers.store_inspection import chunk_states
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 
 PROGRAM = (sys.executable, "-P", "-m", "scripts.programs.cluster.main")
 SECONDS_MAX = 60  # most conditions hold within 2 s, but the machine may be busy
-POLL_S = 0.05
 
 
 class Stored(NamedTuple):
@@ -81,7 +84,15 @@ def running_cluster(members: int = 3, **options: Any) -> Iterator[Cluster]:
     with folder_for_nodes() as folder:
         with Cluster(members, directory=folder / "c", **options) as cluster:
             yield cluster
-        assert not any(map(process_count, cluster.nodes))
+            running = [node for node in cluster.nodes if node.is_alive()]  # tests end the others
+        assert_clean_stops(cluster, running)
+
+
+def assert_clean_stops(cluster: Cluster, nodes: Iterable[Node]) -> None:
+    """Check that a stopped cluster has left no process, and that `nodes` have exited with 0."""
+    assert not any(map(process_count, cluster.nodes))
+    statuses = {node.name: exit_status(node.record.supervisor) for node in nodes}
+    assert set(statuses.values()) <= {0, None}, statuses  # None: this process has not started it
 
 
 def process_count(node: Node) -> int:
@@ -90,12 +101,34 @@ def process_count(node: Node) -> int:
     return pid and len(group_members(pid, node.directory))
 
 
+def free_ports() -> dict[str, object]:
+    """Return the settings for the ports of a new node."""
+    return dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
+
+
+def http_client(node: Node, path: str = "", **options: Any) -> httpx.Client:
+    """Return a client for paths below `path`. Unlike `Node.ask`, it streams and returns headers."""
+    return httpx.Client(
+        base_url=node.url + path,
+        headers={"Authorization": f"Bearer {node.token}"},
+        timeout=WAIT_S,
+        trust_env=False,
+        verify=False,  # noqa: S501  no TLS, and loading the authorities is slow
+        **options,
+    )
+
+
+def exchange(node: Node, method: str, path: str, **options: Any) -> httpx.Response:
+    """Send one request with a new `http_client`."""
+    with http_client(node) as http:
+        return http.request(method, path, **options)
+
+
 def script(
     cluster: Cluster, command: str, *arguments: str, status: int = 0
 ) -> subprocess.CompletedProcess[str]:
     """Run a command of `scripts/cluster`. This never ends if a node inherits its stdout."""
-    words = [*PROGRAM, command, "--dir", str(cluster.directory), *arguments]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+    done = run_program([*PROGRAM, command, "--dir", cluster.directory, *arguments])
     assert done.returncode == status, done.stderr
     return done
 
@@ -180,9 +213,7 @@ async def in_thread(
 
 async def until(condition: Callable[[], object]) -> None:
     """Wait until a blocking condition holds."""
-    with trio.fail_after(SECONDS_MAX):
-        while not await in_thread(condition):  # noqa: ASYNC110  nodes do not announce it
-            await trio.sleep(POLL_S)
+    await in_thread(wait_until, condition)
 
 
 async def until_equal(cluster: Cluster) -> list[dict[str, Any]]:

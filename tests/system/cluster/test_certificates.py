@@ -2,7 +2,6 @@
 
 import json
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from kvp2p.net.tls.contexts import client_context
 from kvp2p.server.offline.data_directory import create_member
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.cluster import Cluster
+from tests.programs import output_of
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import (
     clients_of,
@@ -142,17 +142,8 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
 
 @pytest.mark.long
 def test_traffic_contains_no_value_token_or_key() -> None:
-    command = ["unshare", "--map-root-user", "--net"]
-    done = subprocess.run(
-        [*command, sys.executable, "-m", "tests.system.cluster.captured_cluster"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=110,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout)
+    program = (sys.executable, "-m", "tests.system.cluster.captured_cluster")
+    found = json.loads(output_of(["unshare", "--map-root-user", "--net", *program], cwd=ROOT))
     assert found["works"], "the recording is empty"
     assert found["bytes"] > 1_000_000
     assert found["found"] == []

@@ -16,10 +16,10 @@ import pytest
 
 from kvp2p.runtime.config import edit_settings
 from tests.documents.test_documents import ROOT, code_blocks, shell_environment
+from tests.programs import KVP2P, SUPERVISOR, output_of, run_program
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
-KVP2P = (sys.executable, "-m", "kvp2p")
 # This program keeps a namespace alive. It reads requests, and prints the responses of the node.
 CLIENT = """import http.client, sys
 print(flush=True)
@@ -57,19 +57,10 @@ class Machine:
         stack.callback(self.stop)
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [*self.enter, *command],
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
+        return run_program([*self.enter, *command], env=self.environment)
 
     def must_run(self, *command: str) -> str:
-        done = self.run(*command)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        return output_of([*self.enter, *command], env=self.environment)
 
     def ip(self, *commands: str) -> None:
         for command in commands:
@@ -84,13 +75,7 @@ class Machine:
         edit_settings(self.directory / "kvp2p.toml", tomllib.loads(f'"{name}" = {value}'))
 
     def start(self) -> None:
-        command = [
-            *self.enter,
-            sys.executable,
-            "-m",
-            "kvp2p.server.supervisor",
-            str(self.directory),
-        ]
+        command = (*self.enter, *SUPERVISOR, str(self.directory))
         self._node = subprocess.Popen(command, env=self.environment)
 
     def stop(self) -> None:

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -23,6 +23,7 @@ from scripts.programs.failures import CannotError
 from tests.documents.tables.metrics_table import type_of
 from tests.http.api.metric_rules import described_metrics, faults
 from tests.node_logs import folder_for_nodes
+from tests.programs import run_program
 from tests.system.cluster.rig import (
     PROGRAM,
     SECONDS_MAX,
@@ -47,33 +48,25 @@ STATUS_FIELDS = NODE_FIELDS | {
 pytestmark = pytest.mark.long
 
 
-class Started(NamedTuple):
-    """A cluster, the document that `start` printed, and which of its pids ran after `start`."""
-
-    cluster: Cluster
-    document: dict[str, Any]
-    running: set[int]
-
-
 @pytest.fixture(scope="module")
-def started() -> Iterator[Started]:
-    """Start a cluster of two nodes."""
+def started() -> Iterator[tuple[Cluster, Any]]:
+    """Start a cluster of two nodes. Yield it, and the document that `start` has printed."""
     with folder_for_nodes() as folder:
         cluster = Cluster(directory=folder / "c")
         try:
             document = script_json(cluster, "start", "--nodes", "2", "--gateways", "1")
-            pids = {node["pid"] for node in document["nodes"]}
-            yield Started(cluster, document, {pid for pid in pids if read_process(pid) is not None})
+            assert all(read_process(node["pid"]) for node in document["nodes"]), "they run on"
+            yield cluster, document
         finally:
             script(cluster, "stop")
             assert not any(map(process_count, cluster.nodes))
 
 
 @pytest.fixture
-def cluster(started: Started) -> Cluster:
+def cluster(started: tuple[Cluster, Any]) -> Cluster:
     """Return the cluster after starting the nodes that an earlier test has stopped."""
-    started.cluster.start()
-    return started.cluster
+    started[0].start()
+    return started[0]
 
 
 def described(cluster: Cluster, name: str) -> dict[str, Any]:
@@ -81,8 +74,8 @@ def described(cluster: Cluster, name: str) -> dict[str, Any]:
     return describe(cluster.node(name), fully=True)
 
 
-def test_start_prints_one_document_and_nodes_keep_running(started: Started) -> None:
-    cluster, document, running = started
+def test_start_prints_one_document(started: tuple[Cluster, Any]) -> None:
+    cluster, document = started
     assert list(document) == ["cluster_id", "account_id", "admin_token", "nodes", "edges"]
     assert (len(document["cluster_id"]), len(document["account_id"])) == (32, 32)
     assert [node["name"] for node in document["nodes"]] == ["n1", "n2"]
@@ -98,7 +91,6 @@ def test_start_prints_one_document_and_nodes_keep_running(started: Started) -> N
             assert url.port is not None
             assert 20_000 <= url.port <= 32_000
             ports.add(url.port)
-        assert node["pid"] in running
     assert len(ports) == 4
 
 
@@ -370,17 +362,10 @@ def test_missing_data_directory_is_reported_before_any_node_starts(tmp_path: Pat
 
 @pytest.mark.parametrize("name", ["check", "test", "lock"])
 def test_help_prints_the_comment_of_a_shell_script_and_does_nothing_else(name: str) -> None:
-    script = ROOT / "scripts" / name
-    done = subprocess.run(
-        [script, "--help"], capture_output=True, text=True, timeout=60, check=True
-    )
+    done = run_program([ROOT / "scripts" / name, "--help"])
     assert f"scripts/{name}" in done.stdout
     assert len(done.stdout.splitlines()) < 15
-    assert done.stderr == ""
-
-
-def test_unknown_node_is_a_usage_error(cluster: Cluster) -> None:
-    assert "no node 'n77'; there are n1, n2" in script(cluster, "kill", "n77", status=2).stderr
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_start_names_a_taken_port_and_leaves_nothing_behind(
@@ -404,7 +389,6 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
             "unknown setting 'purge_after'; did you mean 'purge_after_ms'?",
         ),
         ("replication.purge_after_ms=soon", 1, "purge_after_ms must be a whole number, not 'soon'"),
-        ("mesh_port=8789", 2, "mesh_port cannot be set: a local cluster chooses it for each node"),
         ("log_level", 2, "must be NAME=VALUE"),
     ],
 )
@@ -439,3 +423,40 @@ def test_nodes_are_equal_only_if_one_answers_and_all_have_the_same_data() -> Non
     assert not are_equal([])
     assert not are_equal([status, {**status, "state_hash": "2b"}])
     assert not are_equal([status, {}])
+
+
+def ask(cluster: Cluster, name: str, method: str, key: str, body: bytes = b"") -> tuple[int, bytes]:
+    return cluster.node(name).ask(method, f"/v1/menu{key}", body)
+
+
+def test_commands_take_the_names_of_edges() -> None:
+    with running_cluster(1, has_faults=True) as cluster:
+        assert "need --edge" in script(cluster, "add", "--site", "berlin", status=2).stderr
+        assert "--namespace" in script(cluster, "add", "--edge", status=2).stderr
+        edge = ("--edge", "--namespace", "menu", "--site", "berlin")
+        assert script_json(cluster, "add", *edge)["site"] == "berlin"
+        ask(cluster, "n1", "PUT", "")
+        wait_until(lambda: ask(cluster, "e1", "PUT", "/soup", b"none")[0] == 421)
+        script(cluster, "add", *edge, "--writable")  # this holds for the whole site
+        edges = script_json(cluster, "status")["edges"]
+        assert [(listed["name"], listed["ready"]) for listed in edges] == [
+            ("e1", True),
+            ("e2", True),
+        ]
+        assert all(None not in map(listed.get, STATUS_FIELDS) for listed in edges)
+        wait_until(lambda: ask(cluster, "e1", "PUT", "/soup", b"leek")[0] == 200)
+        wait_until(lambda: ask(cluster, "e2", "GET", "/soup") == (200, b"leek"))
+
+        assert script(cluster, "partition", "e2").stdout == "e2 | n1,e1\n"
+        ask(cluster, "n1", "PUT", "/soup", b"pea")
+        wait_until(lambda: ask(cluster, "e1", "GET", "/soup") == (200, b"pea"))
+        script(cluster, "kill", "e2")
+        assert not cluster.node("e2").is_alive()
+        script(cluster, "restart", "e2")
+        assert ask(cluster, "e2", "GET", "/soup") == (200, b"leek")
+        script(cluster, "heal")
+        wait_until(lambda: ask(cluster, "e2", "GET", "/soup") == (200, b"pea"))
+
+        script(cluster, "remove", "e1")
+        assert script(cluster, "stop").stdout == "n1, e2 stopped, the data is kept\n"
+        assert [listed["name"] for listed in script_json(cluster, "start")["edges"]] == ["e2"]

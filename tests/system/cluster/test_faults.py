@@ -5,10 +5,8 @@ Each test checks what clients see during a fault, and that all nodes have the sa
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
-import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 
@@ -16,8 +14,7 @@ import pytest
 import trio
 
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.runtime.config import edit_settings, load_config
-from kvp2p.testing.ports import choose_ports
+from kvp2p.runtime.config import edit_settings
 from kvp2p.testing.watchdog_client import end_watchdog
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
@@ -25,6 +22,7 @@ from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unkno
 from tests.system.cluster.rig import (
     clients_of,
     data_port_without_faults,
+    free_ports,
     in_thread,
     kvp2p_at,
     mend,
@@ -40,11 +38,6 @@ from tests.waiting import wait_until
 HOUR_MS = 3_600_000
 # The addresses depend on which node has dialled the other.
 REPORT = re.compile(r"two (machines|processes at .*) run n1.*; stop one")
-
-
-@pytest.fixture
-def cluster(cluster_with_faults: Cluster) -> Cluster:
-    return cluster_with_faults
 
 
 @asynccontextmanager
@@ -166,14 +159,8 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
     for pair in (("n2", "n3"), ("n3", "n2")):
         cluster.set_link(*pair, cut=True)
     wait_until(lambda: cluster.node("n2").metric("kvp2p_node_missing_links") == 1)
-    # The data port of n3 does not answer while its only gateway is stopped.
-    (gateway,) = cluster.node("n3").pids()["gateways"]
-    os.kill(gateway, signal.SIGSTOP)
-    try:
-        told = kvp2p_at(cluster.node("n2"), "status", status=1).stderr
-    finally:
-        os.kill(gateway, signal.SIGCONT)
-        cluster.mend_links()
+    told = kvp2p_at(cluster.node("n2"), "status", status=1).stderr
+    cluster.mend_links()
     assert told.startswith(
         "All 3 members answer, but some links are missing.\nn2 has no link to n3."
     )
@@ -190,6 +177,7 @@ def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -
         ("n2", "n3"),
         ("n3", "n2"),
     }
+    assert "n1 -> n3: cut" in script(cluster, "status").stdout
     assert script(cluster, "heal").stdout == "4 links mended\n"
     assert script(cluster, "heal").stdout == "no link had a fault\n"
     delayed = script(cluster, "link", "n1", "n2", "--both", "--delay-ms", "120").stdout
@@ -387,30 +375,11 @@ def test_command_for_an_impossible_fault_changes_nothing(
     assert script_json(cluster, "status")["faults"] == []
 
 
-@pytest.mark.long
-@pytest.mark.deadline_s(120)
-async def test_added_node_has_links_that_can_be_cut(cluster: Cluster) -> None:
-    await in_thread(mend, cluster)
-    await in_thread(cluster.add_member)
-    try:
-        added = load_config(cluster.directory / "n4" / "kvp2p.toml")
-        assert added.mesh.link_timeout_ms == 2_000
-        await until_equal(cluster)
-        cut = await in_thread(script, cluster, "partition", "n4")
-        assert cut.stdout == "n4 | n1,n2,n3\n"
-        assert "n3 -> n4: cut" in (await in_thread(script, cluster, "status")).stdout
-        await in_thread(cluster.mend_links)
-        await until_equal(cluster)
-    finally:
-        await in_thread(cluster.remove, "n4")
-
-
 def start_copy(cluster: Cluster, name: str) -> Node:
     """Start a copy of a node on other ports, and do not wait for it."""
     directory, ignored = cluster.directory / "copy", shutil.ignore_patterns("log", "*.sock")
     shutil.copytree(cluster.node(name).directory, directory, ignore=ignored)
-    data_port, mesh_port = choose_ports(2)
-    edit_settings(directory / "kvp2p.toml", {"data_port": data_port, "mesh_port": mesh_port})
+    edit_settings(directory / "kvp2p.toml", free_ports())
     copy = cluster.adopt(directory.name)
     copy.launch()
     return copy

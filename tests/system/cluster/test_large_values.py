@@ -43,11 +43,6 @@ SLOW_KBPS = 16_000  # 2 MB per second, which is about eight chunks
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
 
 
-@pytest.fixture
-def cluster(cluster_with_faults: Cluster) -> Cluster:
-    return cluster_with_faults
-
-
 @asynccontextmanager
 async def clients(cluster: Cluster) -> AsyncIterator[dict[str, OutcomeClient]]:
     """Open a client for each node. At the end, delete all values, and check that no chunk stays."""

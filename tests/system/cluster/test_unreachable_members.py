@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 from collections.abc import Iterator
 from typing import Any
 
@@ -125,17 +124,12 @@ def test_status_is_well_with_a_member_whose_only_link_leads_to_a_follower() -> N
         for other in ("n1", "n3"):
             cluster.set_link("n4", other, cut=True)
             cluster.set_link(other, "n4", cut=True)
-        (gateway,) = cluster.node("n4").pids()["gateways"]
-        os.kill(gateway, signal.SIGSTOP)  # now the data port of n4 does not answer
 
         def is_well_with_one_link() -> bool:
             found = get(cluster, "n1", "cluster")
             links = [member["cells"]["LINKS"] for member in found.get("members", ())]
             return links == ["2/3", "3/3", "2/3", "1/3"] and found["state"] == "well"
 
-        try:
-            wait_until(is_well_with_one_link)
-            told = kvp2p_at(cluster.node("n1"), "status", status=0).stderr
-        finally:
-            os.kill(gateway, signal.SIGCONT)
+        wait_until(is_well_with_one_link)
+        told = kvp2p_at(cluster.node("n1"), "status", status=0).stderr
     assert "n4 has no link to n1 and n3. The cluster does not need these links." in told

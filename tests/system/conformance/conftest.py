@@ -73,7 +73,7 @@ def conformance_cluster() -> Iterator[Cluster]:
         for title in IN_THE_BUCKET:
             namespace_id = NAMESPACES[title].hex()
             set_storage(cluster, namespace_id, "bucket", BUCKET_THRESHOLD_BYTES_MIN)
-        assert cluster.wait_until_equal() is not None
+        cluster.wait_until_equal()
         for title in RUNNERS:
             assert (
                 first.submit(Put(NAMESPACES[title], b"expired", b"v", expires_in=60)).ending

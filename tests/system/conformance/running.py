@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import json
 import shutil
-import socket
+import signal
 import subprocess
-import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from scripts.programs.third_party.installing import workerd_program
+from tests.programs import is_listening, running_program
 from tests.system.conformance.binding_cases import BINDING_GROUPS
 
 HERE: Final = Path(__file__).resolve().parent
 COMPATIBILITY_DATE: Final = "2025-05-01"
-START_SECONDS_MAX: Final = 30
 
 
 class Place(NamedTuple):
@@ -114,38 +114,25 @@ def running_miniflare(
 
 
 @contextmanager
-def running(
-    command: Sequence[str],
-    port: int,
-    *,
-    cwd: Path | None = None,
-    env: Mapping[str, str] | None = None,
-) -> Iterator[str]:
+def running(command: Sequence[str], port: int, **options: Any) -> Iterator[str]:
     """Run a program that listens on a port, and return its URL."""
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, cwd=cwd, env=env)
-    assert process.stdin is not None
-    try:
-        _wait_for(process, port)
-        yield f"http://127.0.0.1:{port}"
-    finally:
-        process.stdin.close()  # tells Miniflare to stop its workerd and to end
+    listens = partial(is_listening, port)
+    with running_program(
+        command, is_ready=listens, ending=signal.SIGTERM, stdin=subprocess.PIPE, **options
+    ) as process:
         try:
-            process.wait(2)
-        except subprocess.TimeoutExpired:
-            process.terminate()
-            process.wait()
+            yield f"http://127.0.0.1:{port}"
+        finally:
+            with suppress(subprocess.TimeoutExpired):
+                process.communicate(timeout=2)  # without stdin, Miniflare stops its workerd
 
 
-def _wait_for(process: subprocess.Popen[bytes], port: int) -> None:
-    deadline = time.monotonic() + START_SECONDS_MAX
-    while True:
-        try:
-            socket.create_connection(("127.0.0.1", port), timeout=1).close()
-        except OSError:
-            assert process.poll() is None, (
-                f"{process.args!r} has ended with status {process.returncode}"
-            )
-            assert time.monotonic() < deadline, f"{process.args!r} does not listen"
-            time.sleep(0.02)
-        else:
-            return
+def wrangler_variables(home: Path) -> dict[str, str]:
+    """Return the variables with which wrangler stays offline, and stores its files in `home`."""
+    return {
+        "WRANGLER_SEND_METRICS": "false",
+        "WRANGLER_HIDE_BANNER": "true",  # the banner asks the npm registry for a newer version
+        "CI": "1",
+        "HOME": str(home),
+        "XDG_CONFIG_HOME": str(home),
+    }

@@ -7,12 +7,8 @@ They use HTTPS. The tests of bindings and SDKs in this folder use plain HTTP.
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-import subprocess
-import sys
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import product
@@ -27,16 +23,16 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
+from tests.documents.test_documents import ROOT, run_shell, shell_environment
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.conftest import NAMESPACES
-from tests.system.conformance.running import COMPATIBILITY_DATE, running
+from tests.system.conformance.running import COMPATIBILITY_DATE, running, wrangler_variables
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENT: Final = ROOT / "kvp2p/docs/guides/use/cloudflare.md"
 EXAMPLES: Final = (ROOT / "scripts/examples/README.md").read_text(encoding="utf-8")
-SECONDS_MAX: Final = 180  # the limit for one recipe, which starts wrangler several times
 SETTINGS: Final = NAMESPACES["recipes"].hex()
 
 
@@ -53,9 +49,8 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
     state = cluster.state
     ca_file = state.node(node).ca_file
     return {
-        **os.environ,
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "KVP2P_URL": f"https://127.0.0.1:{state.node(node).data_port}",
+        **shell_environment(),
+        "KVP2P_URL": https_url(cluster, node),
         **dict.fromkeys(("KVP2P_TOKEN", "CLOUDFLARE_API_TOKEN"), state.token),
         "CLOUDFLARE_ACCOUNT_ID": state.account_id,
         "NAMESPACE_ID": SETTINGS,
@@ -63,24 +58,8 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
     }
 
 
-def https_url(cluster: Cluster) -> str:
-    return f"https://127.0.0.1:{cluster.node('n2').data_port}"
-
-
-def run_shell(commands: str, variables: Mapping[str, str], folder: Path) -> str:
-    """Run commands in one shell, and return their output."""
-    done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", commands],
-        cwd=folder,
-        env=dict(variables),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+def https_url(cluster: Cluster, node: str = "n2") -> str:
+    return f"https://127.0.0.1:{cluster.node(node).data_port}"
 
 
 @contextmanager
@@ -103,14 +82,14 @@ def wait_for_text(client: httpx.Client, path: str, expected: str) -> None:
     It takes a moment until a write has reached another node, or until workerd has loaded a changed
     Worker.
     """
-    deadline = time.monotonic() + 60
-    text = ""
-    while text != expected:
-        assert time.monotonic() < deadline, text
-        time.sleep(0.02)
+
+    def has_text() -> bool:
         # workerd closes its connections when it loads a changed Worker.
         with suppress(httpx.TransportError):
-            text = client.get(path).text
+            return client.get(path).text == expected
+        return False
+
+    wait_until(has_text)
 
 
 @pytest.fixture
@@ -130,7 +109,7 @@ def test_worker_reads_from_a_node_and_is_loaded_again_after_a_change(
     with running_worker(command.replace("=settings", "=recipes"), variables, project) as worker:
         for theme in ("dark", "light"):
             run_shell(
-                f"kvp2p put recipes theme {theme}", environment(conformance_cluster, "n3"), project
+                f"kvp2p put recipes theme {theme}", project, environment(conformance_cluster, "n3")
             )
             wait_for_text(worker, "/theme", theme)
         text = (project / "worker.js").read_text()
@@ -145,7 +124,7 @@ def test_documented_workerd_service_is_the_one_that_kvp2p_dev_writes(
 ) -> None:
     variables = environment(conformance_cluster)
     variables["KVP2P_URL"] = variables["KVP2P_URL"].replace("https:", "http:")
-    printed = run_shell("kvp2p dev worker.js --bind KV=recipes --print-config", variables, project)
+    printed = run_shell("kvp2p dev worker.js --bind KV=recipes --print-config", project, variables)
     code = recipe("Workers", "capnp").replace(
         "127.0.0.1:8787", variables["KVP2P_URL"].removeprefix("http://")
     )
@@ -160,7 +139,7 @@ def test_namespace_with_its_own_port_or_socket_needs_no_headers(project: Path) -
     with running_cluster(1) as cluster:
         variables = environment(cluster, "n1")
         run_shell(
-            "kvp2p namespace create settings; kvp2p namespace create texts", variables, project
+            "kvp2p namespace create settings; kvp2p namespace create texts", project, variables
         )
         directory = str(cluster.node("n1").directory)
         cluster.node("n1").stop()
@@ -194,7 +173,7 @@ const main :Workerd.Worker = (
             serve = [workerd_program(project / "node_modules"), "serve", "config.capnp"]
             with running(serve, worker_port, cwd=project) as url:
                 assert httpx.get(url).text == "dark Farbe"
-            assert run_shell("kvp2p get texts theme", variables, project) == "Farbe"
+            assert run_shell("kvp2p get texts theme", project, variables) == "Farbe"
 
 
 @pytest.mark.long
@@ -202,9 +181,9 @@ def test_miniflare_writes_to_a_node(conformance_cluster: Cluster, project: Path)
     variables = environment(conformance_cluster)
     code = recipe("Miniflare", "js").replace("http://127.0.0.1:8787", variables["KVP2P_URL"])
     (project / "program.mjs").write_text(code.replace("/settings", "/recipes"))
-    run_shell("kvp2p put recipes theme light", variables, project)
+    run_shell("kvp2p put recipes theme light", project, variables)
     assert (
-        run_shell("node program.mjs; kvp2p get recipes theme", variables, project) == "dark\ndark"
+        run_shell("node program.mjs; kvp2p get recipes theme", project, variables) == "dark\ndark"
     )
 
 
@@ -214,21 +193,14 @@ def test_documented_wrangler_commands_write_to_a_node(
 ) -> None:
     state = conformance_cluster.state
     (project / "settings.json").write_text('[{"key": "of-wrangler", "value": "many"}]')
-    variables = {
-        **environment(conformance_cluster),
-        "WRANGLER_SEND_METRICS": "false",
-        "WRANGLER_HIDE_BANNER": "true",  # the banner asks the npm registry for a newer version
-        "CI": "1",
-        "HOME": str(project),
-        "XDG_CONFIG_HOME": str(project),
-    }
+    variables = environment(conformance_cluster) | wrangler_variables(project)
     code = recipe("wrangler").replace("http://127.0.0.1:8787", https_url(conformance_cluster))
     code = code.replace("ACCOUNT_ID=...", f"ACCOUNT_ID={state.account_id}").replace(
         "create labels", "create wranglers"
     )
-    run_shell(code.replace("--namespace-id ID", f"--namespace-id {SETTINGS}"), variables, project)
-    assert run_shell("kvp2p get recipes of-wrangler", variables, project) == "many"
-    assert run_shell("kvp2p get recipes theme", variables, project) == "dark"
+    run_shell(code.replace("--namespace-id ID", f"--namespace-id {SETTINGS}"), project, variables)
+    assert run_shell("kvp2p get recipes of-wrangler", project, variables) == "many"
+    assert run_shell("kvp2p get recipes theme", project, variables) == "dark"
 
 
 def test_python_sdk_reads_the_value_that_it_wrote(
@@ -238,7 +210,7 @@ def test_python_sdk_reads_the_value_that_it_wrote(
     (tmp_path / "program.py").write_text(code)
     python = installed("cloudflare-5") / "bin" / "python"
     assert (
-        run_shell(f"{python} program.py", environment(conformance_cluster), tmp_path) == "b'dark'\n"
+        run_shell(f"{python} program.py", tmp_path, environment(conformance_cluster)) == "b'dark'\n"
     )
 
 
@@ -260,7 +232,7 @@ for await (const space of client.kv.namespaces.list({ account_id: account }))
 for await (const listed of client.accounts.list()) console.log(listed.id === account);
 """
     (project / "program.mjs").write_text(code + more)
-    printed = run_shell("node program.mjs", environment(conformance_cluster), project)
+    printed = run_shell("node program.mjs", project, environment(conformance_cluster))
     assert printed == "dark\n{ a: 1 }\nrecipes\ntrue\n"
 
 
@@ -276,16 +248,16 @@ def test_moved_namespace_keeps_metadata_and_expiry(
     (tmp_path / "move.py").write_text(recipe("Moving your data", "python"))
     run_shell(
         "kvp2p put recipes moving here --metadata '[1]' --expires-at 4000000000",
-        variables,
         tmp_path,
+        variables,
     )
     odd = [{"key": key, "value": key} for key in ("a/../b", "a%20b ?#é+", "/", "a//./")]
     odd.append({"key": "empty", "value": ""})
     (tmp_path / "odd.json").write_text(json.dumps(odd))
     commands = recipe("Moving your data").replace("settings", "moved")
     commands = commands.replace("python ", f"{installed('cloudflare-5')}/bin/python ")
-    run_shell(f"kvp2p import recipes odd.json\n{commands}", variables, tmp_path)
-    moved = json.loads(run_shell("kvp2p export moved", variables, tmp_path))
+    run_shell(f"kvp2p import recipes odd.json\n{commands}", tmp_path, variables)
+    moved = json.loads(run_shell("kvp2p export moved", tmp_path, variables))
     assert {"key": "moving", "value": "here", "metadata": [1], "expiration": 4_000_000_000} in moved
     assert [entry for entry in odd if entry not in moved] == []
 
@@ -304,7 +276,7 @@ def example(name: str) -> tuple[list[str], str]:
 def running_example(name: str, cluster: Cluster) -> Iterator[httpx.Client]:
     data, run = example(name)
     variables = environment(cluster)
-    run_shell("\n".join(data), variables, ROOT)
+    run_shell("\n".join(data), ROOT, variables)
     program = workerd_program(installed(NPM) / "node_modules")
     with running_worker(f"{run} --workerd {program}", variables, ROOT) as client:
         yield client
@@ -356,13 +328,13 @@ def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
         variables = environment(conformance_cluster)
         etag = '"undefined"'
         for text in ("old", "new"):
-            run_shell(f"kvp2p put site put.html {text}", variables, ROOT)
+            run_shell(f"kvp2p put site put.html {text}", ROOT, variables)
             page = worker.get("/put.html", headers={"If-None-Match": etag})
             assert (page.text, page.headers["content-type"]) == (text, "text/html; charset=utf-8")
             etag = page.headers.get("etag", etag)
         (tmp_path / "-a b.txt").write_text("Café")
         upload = "scripts/examples/site/upload site"
-        run_shell(f"{upload} {tmp_path} && ! {upload} ''", variables, ROOT)
+        run_shell(f"{upload} {tmp_path} && ! {upload} ''", ROOT, variables)
         assert worker.get("/-a b.txt").headers["content-type"] == "text/plain; charset=utf-8"
 
 
@@ -375,9 +347,9 @@ def test_site_example_serves_more_than_its_node_holds(short_tmp_path: Path) -> N
     cluster = Cluster(directory=short_tmp_path / "big")
     files = short_tmp_path / "big-site"
     try:
-        run_shell(start, os.environ, ROOT)
+        run_shell(start, ROOT, shell_environment())
         variables = environment(cluster, "n1")
-        run_shell(upload, variables, ROOT)
+        run_shell(upload, ROOT, variables)
         program = workerd_program(installed(NPM) / "node_modules")
         with running_worker(f"{serve} --workerd {program}", variables, ROOT) as worker:
             for path in 2 * sorted(files.iterdir()):

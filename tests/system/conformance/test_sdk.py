@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import SDKS, installed
+from tests.programs import output_of
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import IN_THE_BUCKET, NAMESPACES, check_objects
 from tests.system.conformance.sdk_cases import OF_ONE_SDK, SDK_GROUPS
@@ -20,7 +20,6 @@ from tests.system.conformance.sdk_cases import OF_ONE_SDK, SDK_GROUPS
 pytestmark = pytest.mark.slow
 
 PROBE = Path(__file__).with_name("sdk_probe.py")
-SECONDS_MAX = 120
 SDK_OF = {sdk: sdk for sdk in SDKS} | {"sdk-5-bucket": "cloudflare-5"}  # by the namespace
 ALONE = {case.name: sdk for sdk, cases in OF_ONE_SDK.items() for case in cases}
 CASES = [
@@ -65,15 +64,8 @@ def results_of(
             "namespace": NAMESPACES[title].hex(),
             "titles": title,
         }
-        done = subprocess.run(
-            [str(installed(sdk) / "bin" / "python"), str(PROBE), str(folder), json.dumps(place)],
-            capture_output=True,
-            text=True,
-            timeout=SECONDS_MAX,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
-        results: dict[str, object] = json.loads(done.stdout)
+        printed = output_of([installed(sdk) / "bin" / "python", PROBE, folder, json.dumps(place)])
+        results: dict[str, object] = json.loads(printed)
         return results
 
     return run

@@ -17,7 +17,12 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.bench.peers import templates
 from scripts.programs.bench.peers.templates import Address, Template
 from scripts.programs.third_party.installing import NPM, installed
-from tests.system.conformance.running import Place, running_workerd, write_worker
+from tests.system.conformance.running import (
+    Place,
+    running_workerd,
+    wrangler_variables,
+    write_worker,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -134,10 +139,6 @@ def test_wrangler_sends_its_templates(recorder: Recorder, tmp_path: Path) -> Non
             *("node", program, "kv", "key", *words, "--namespace-id", NAMESPACE, "--remote"),
             cwd=tmp_path,
             CLOUDFLARE_API_BASE_URL=recorder.url,
-            WRANGLER_SEND_METRICS="false",
-            WRANGLER_HIDE_BANNER="true",  # the banner asks the npm registry for a newer version
-            CI="1",
-            HOME=str(tmp_path),
-            XDG_CONFIG_HOME=str(tmp_path),
+            **wrangler_variables(tmp_path),
         )
     recorder.expect(templates.WRANGLER_GET, templates.WRANGLER_PUT)

@@ -14,13 +14,14 @@ import pytest
 
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
+from tests.programs import run_program
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import NAMESPACES, check_objects
+from tests.system.conformance.running import wrangler_variables
 from tests.system.conformance.wrangler_cases import FILES, LONG, WRANGLER_GROUPS
 
 pytestmark = pytest.mark.long
 
-SECONDS_MAX = 60
 CASES = [case for group in WRANGLER_GROUPS.values() for case in group]
 Run = Callable[[str, str], subprocess.CompletedProcess[str]]
 
@@ -31,28 +32,12 @@ def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
     program = installed(NPM) / "node_modules" / "wrangler" / "bin" / "wrangler.js"
     for name, content in FILES.items():
         (tmp_path / name).write_text(json.dumps(content))
-    environment = {
-        **os.environ,
-        **conformance_cluster.environment,
-        "WRANGLER_SEND_METRICS": "false",
-        "WRANGLER_HIDE_BANNER": "true",  # the banner asks the npm registry for a newer version
-        "CI": "1",
-        "HOME": str(tmp_path),  # wrangler stores its settings and logs here
-        "XDG_CONFIG_HOME": str(tmp_path),
-    }
+    environment = os.environ | conformance_cluster.environment | wrangler_variables(tmp_path)
 
     def run(node: str, command: str) -> subprocess.CompletedProcess[str]:
         url = f"{conformance_cluster.node(node).url}/client/v4"
-        return subprocess.run(
-            ["node", str(program), *shlex.split(command)],
-            cwd=tmp_path,
-            env={**environment, "CLOUDFLARE_API_BASE_URL": url},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=SECONDS_MAX,
-            check=False,
-        )
+        variables = {**environment, "CLOUDFLARE_API_BASE_URL": url}
+        return run_program(["node", program, *shlex.split(command)], cwd=tmp_path, env=variables)
 
     return run
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from kvp2p import Client
 from kvp2p.cli.delivery.reports import SyncReport, parse_report
+from tests.programs import KVP2P, running_program
 from tests.waiting import WAIT_S, wait_until
 
 Files = Mapping[str, bytes]
@@ -89,19 +90,17 @@ class Fleet:
     def start(self, *arguments: object, dies_at: str = "") -> Running:
         """Start a command. `dying.py` explains `dies_at`."""
         log = self.folder / f"log-{next(_numbers)}"
-        program = [_DYING, dies_at] if dies_at else ["-m", "kvp2p"]
+        program = (sys.executable, _DYING, dies_at) if dies_at else KVP2P
         with log.open("ab") as output:
-            process = subprocess.Popen(
-                [sys.executable, *program, *map(str, arguments)],
+            started = running_program(
+                [*program, *map(str, arguments)],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 env=os.environ | self._variables,
                 cwd=self.folder,
             )
-        self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-        return Running(process, log)
+            return Running(self._stack.enter_context(started), log)
 
     def run(self, *arguments: object, status: int = 0) -> str:
         return self.start(*arguments).ends_with(status)

@@ -1,5 +1,6 @@
 """A git repository configures three real nginx servers, one stage after the other."""
 
+import signal
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p.testing.ports import choose_ports
+from tests.programs import running_program
 from tests.system.delivery.rig import Fleet, write_files
 from tests.system.edges.rig import EdgeCluster
 from tests.system.proxies.programs import PROGRAMS
@@ -77,14 +79,13 @@ def nginx_machine(fleet: Fleet, stage: str, port: int, url: str) -> Iterator[Non
     options = ("--url", url, "--mode", "644", "--template", "nginx.conf.j2")
     fleet.run("sync", stage, own, "--to", stage, "--once", *options)
     nginx = f"{NGINX} -p {folder} -c"
-    with subprocess.Popen([*nginx.split(), "nginx.conf"]) as server:
-        try:
-            wait_until((folder / "nginx.pid").exists)
-            check, reload = f"{nginx} {{}}/nginx.conf -t", f"{nginx} nginx.conf -s reload"
-            fleet.machine(stage, stage, own, *options, "--check", check, "--reload", reload)
-            yield
-        finally:
-            server.terminate()
+    has_started = (folder / "nginx.pid").exists
+    with running_program(
+        [*nginx.split(), "nginx.conf"], is_ready=has_started, ending=signal.SIGTERM
+    ):
+        check, reload = f"{nginx} {{}}/nginx.conf -t", f"{nginx} nginx.conf -s reload"
+        fleet.machine(stage, stage, own, *options, "--check", check, "--reload", reload)
+        yield
 
 
 def test_nginx_gets_only_good_changes_and_serves_them_offline(

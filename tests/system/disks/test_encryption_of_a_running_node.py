@@ -2,8 +2,6 @@
 
 import os
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,17 +46,14 @@ def test_no_write_is_lost_when_the_command_is_killed_again_and_again(
     node: Node, tmp_path: Path
 ) -> None:
     key = f"file:{new_key(tmp_path / 'first.key')}"
-    command = [sys.executable, "-m", "kvp2p", "encrypt", "--dir", str(node.directory)]
     writer = Writer(node)
     writer.start()
     try:
         wait_until(lambda: len(writer.shown) == KEYS)
         for delay_s in (0.0, 0.02, 0.05, 0.1, 0.2):
-            process = subprocess.Popen([*command, "--master-key", key])
-            wait_until(lambda: node.status()["encryption"]["is_encrypted"])
-            time.sleep(delay_s)
-            process.kill()
-            process.wait()
+            with node.running("encrypt", "--dir", node.directory, "--master-key", key):
+                wait_until(lambda: node.status()["encryption"]["is_encrypted"])
+                time.sleep(delay_s)
             check_old_values(node)
         for _ in range(2):
             assert "Restart the node" in encrypt(node, "--master-key", key, status=UNFINISHED)

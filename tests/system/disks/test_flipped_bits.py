@@ -106,5 +106,6 @@ def test_damaged_vote_stops_the_node_with_advice() -> None:
         n1 = cluster.node("n1")
         flip_bit(n1.data_file.parent, Flip(META, meta.TERM_VOTE.name, 80))
         assert scrub(n1)[0] == 1
-        wait_until(lambda: not (n1.directory / "pids.json").exists())
+        wait_until(lambda: not n1.is_alive())
+        assert not (n1.directory / "pids.json").exists()
         assert "replace this node by a new one" in n1.log.read_text()

@@ -1,6 +1,7 @@
 """Nodes whose disk is full refuse writes, serve reads, and recover when there is space again."""
 
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from kvp2p.testing.node_requests import NodeResponse
 from kvp2p.testing.ports import choose_ports
 from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
+from tests.programs import run_program
 from tests.system.disks.nodes import RESERVE_BYTES, cluster_with_things, damage_of, get, put
 from tests.waiting import WAIT_S, wait_until
 
@@ -164,20 +166,10 @@ def mounted(directory: Path, ports: list[int]) -> Iterator[FillingDisk]:
     """Run a node on a small file system, which is filled by writing another file to it."""
     place = directory / "disk"
     place.mkdir()
-    command = [
-        "unshare",
-        "-rm",
-        "sh",
-        "-c",
-        SMALL_DISK,
-        "sh",
-        str(place),
-        sys.executable,
-        *map(str, ports),
-    ]
+    script = ("sh", "-c", SMALL_DISK, "sh", str(place), sys.executable, *map(str, ports))
     pipe = subprocess.PIPE
     with subprocess.Popen(
-        command, cwd=ROOT, stdin=pipe, stdout=pipe, text=True, bufsize=1
+        ["unshare", "-rm", *script], cwd=ROOT, stdin=pipe, stdout=pipe, text=True, bufsize=1
     ) as shell:
         assert shell.stdin is not None
         assert shell.stdout is not None
@@ -212,12 +204,7 @@ def is_serving(disk: FillingDisk) -> bool:
 def ways_to_fill() -> list[Callable[[Path, list[int]], AbstractContextManager[FillingDisk]]]:
     """Return the ways that work here: not every machine lets a test mount a file system."""
     trial = ["unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", "/mnt"]
-    try:
-        is_allowed = (
-            subprocess.run(trial, capture_output=True, timeout=WAIT_S, check=False).returncode == 0
-        )
-    except OSError:
-        is_allowed = False
+    is_allowed = shutil.which("unshare") and run_program(trial).returncode == 0
     return [mounted, limited] if is_allowed else [limited]
 
 

@@ -14,8 +14,8 @@ import pytest
 from kvp2p.server.offline.encrypt_node import encrypt_node
 from kvp2p.store.tables.layout import META, ROWS, TABLE_NAMES
 from scripts.programs.cluster.bit_flips import flip_random_bit
+from scripts.programs.cluster.cluster import master_key
 from scripts.programs.cluster.node import Node
-from tests.chaos.faults.store_commands import master_key
 from tests.system.disks.nodes import cluster_with_things, damage_of, get
 from tests.waiting import wait_until
 
@@ -74,7 +74,7 @@ def test_random_flips_give_no_wrong_value_and_harm_no_other_node() -> None:
     random = Random(FLIPS)
     with cluster_with_things(3) as cluster:
         nodes = cluster.members
-        encrypt_node(nodes[1].directory, master_key(cluster.directory))
+        encrypt_node(nodes[1].directory, master_key(cluster.directory.parent))
         client = CheckingClient(nodes, random)
         for key in 2 * KEYS:
             client.change(key)

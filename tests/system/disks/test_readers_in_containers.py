@@ -3,6 +3,7 @@
 A container is a set of Linux namespaces. These tests make them with `unshare`.
 """
 
+import json
 import os
 import re
 import shlex
@@ -13,26 +14,26 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-import httpx
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.ids import NamespaceId
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.testing.ports import choose_ports
 from scripts.programs import ROOT
+from scripts.programs.cluster.node import Node
 from tests.documents.test_documents import code_blocks, is_ready
+from tests.programs import KVP2P, output_of, run_program, running_program
 from tests.store.batches import write
+from tests.system.cluster.rig import free_ports
+from tests.system.edges.rig import empty_cluster
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long
 
 THINGS = NamespaceId(b"t" * 16)
 KEYS = [b"%d" % number for number in range(200)]
-KVP2P = [sys.executable, "-m", "kvp2p"]
 OWN_PIDS = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
 # Waits inside a transaction. Then it prints the first byte of its values, and that of a new read.
 READER = f"""
@@ -51,29 +52,12 @@ print(*seen, replica.get("things", "0")[:1], flush=True)
 """
 
 
-class Node:
-    """A data directory, whose store the test itself may write."""
+def open_store(node: Node) -> LmdbStore:
+    return LmdbStore.open(node.directory / "store")
 
-    def __init__(self, parent: Path) -> None:
-        data_port, mesh_port = choose_ports(2)
-        settings = {"data_port": data_port, "mesh_port": mesh_port, "gateways": 1}
-        created = create_cluster(parent / "node", "n1", settings)
-        self.directory = created.directory
-        self.token = created.admin_token
-        self.account = created.account_id.hex()
-        self.url = f"http://127.0.0.1:{data_port}"
-        with self.open() as store:
-            write(store, CreateNamespace(THINGS, created.account_id, "things"))
-            rewrite(store, b"a")
 
-    def open(self) -> LmdbStore:
-        return LmdbStore.open(self.directory / "store")
-
-    def accepts_put(self, path: str, **body: Any) -> bool:
-        headers = {"Authorization": f"Bearer {self.token}"}
-        return (
-            httpx.put(self.url + path, headers=headers, timeout=WAIT_S, **body).status_code == 200
-        )
+def put(node: Node, path: str, body: bytes) -> None:
+    wait_until(lambda: node.ask("PUT", path, body).status == 200)
 
 
 def rewrite(store: LmdbStore, letters: bytes) -> None:
@@ -83,8 +67,14 @@ def rewrite(store: LmdbStore, letters: bytes) -> None:
 
 
 @pytest.fixture
-def node(short_tmp_path: Path) -> Node:
-    return Node(short_tmp_path)
+def node(short_tmp_path: Path) -> Iterator[Node]:
+    """A node that does not run, so the test itself may write its store."""
+    created = create_cluster(short_tmp_path / "node", "n1", {**free_ports(), "gateways": 1})
+    with empty_cluster(short_tmp_path, created.admin_token) as cluster:
+        with open_store(node := cluster.adopt("node")) as store:
+            write(store, CreateNamespace(THINGS, created.account_id, "things"))
+            rewrite(store, b"a")
+        yield node
 
 
 def mounting(*mounts: tuple[Path, Path, str]) -> list[str]:
@@ -112,35 +102,18 @@ def last_line(process: "subprocess.Popen[str]") -> str:
     return process.communicate("\n", WAIT_S)[0].strip()
 
 
-def run(command: Sequence[object], **environment: str) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(
-        list(map(str, command)),
-        cwd=ROOT,
-        env={**os.environ, **environment},
-        capture_output=True,
-        text=True,
-        timeout=WAIT_S,
-        check=False,
-    )
-
-
 @contextmanager
 def serving_in_a_container(node: Node) -> Iterator[list[str]]:
     """Run the node in its own PID namespace. Yield the start of a command that enters it."""
     command = [*OWN_PIDS, *KVP2P, "serve", "--dir", str(node.directory)]
-    with subprocess.Popen(command, cwd=ROOT) as process:
-        try:
-            wait_until(lambda: is_ready(node.url))
-            spaces = f"/proc/{process.pid}/ns"
-            yield [
-                *("nsenter", "--preserve-credentials"),
-                *(f"--user={spaces}/user", f"--pid={spaces}/pid_for_children"),
-            ]
-        finally:
-            process.kill()
-    wait_until(
-        lambda: run(["flock", "--nonblock", node.directory / "lock", "true"]).returncode == 0
-    )
+    with running_program(command, is_ready=partial(is_ready, node.url)) as process:
+        spaces = f"/proc/{process.pid}/ns"
+        yield [
+            *("nsenter", "--preserve-credentials"),
+            *(f"--user={spaces}/user", f"--pid={spaces}/pid_for_children"),
+        ]
+    lock = ("flock", "--nonblock", node.directory / "lock", "true")
+    wait_until(lambda: run_program(lock).returncode == 0)
 
 
 def test_every_reader_refuses_a_read_only_mount_and_names_the_file(node: Node) -> None:
@@ -148,14 +121,14 @@ def test_every_reader_refuses_a_read_only_mount_and_names_the_file(node: Node) -
     backup = node.directory.with_name("backup")
     read_only = mounting((directory, directory, "ro"))
     advice = f"Mount {directory}/store/lock.mdb writable"
-    with node.open():
+    with open_store(node):
         with reader(read_only, directory) as (_, line):
             assert advice in line
         for arguments in (("backup", directory, backup), ("scrub", "--dir", directory)):
-            done = run([*read_only, *KVP2P, *arguments])
+            done = run_program([*read_only, *KVP2P, *arguments])
             assert (done.returncode, done.stdout, advice in done.stderr) == (3, "", True), done
     assert not backup.exists()
-    done = run([*read_only, *KVP2P, "compact", "--dir", directory])
+    done = run_program([*read_only, *KVP2P, "compact", "--dir", directory])
     assert (done.returncode, "must not be mounted read-only" in done.stderr) == (3, True), done
 
 
@@ -163,7 +136,7 @@ def test_reader_with_a_lock_file_of_its_own_is_refused(node: Node) -> None:
     private = node.directory.with_name("private")
     private.touch()
     with (
-        node.open(),
+        open_store(node),
         reader(
             mounting((private, node.directory / "store/lock.mdb", "rw")), node.directory
         ) as refused,
@@ -172,7 +145,7 @@ def test_reader_with_a_lock_file_of_its_own_is_refused(node: Node) -> None:
 
 
 def test_reader_with_the_process_id_of_another_is_told_to_share_the_namespace(node: Node) -> None:
-    with node.open() as store, reader(OWN_PIDS, node.directory) as (first, line):
+    with open_store(node) as store, reader(OWN_PIDS, node.directory) as (first, line):
         assert line == "reading as 1"
         with reader(OWN_PIDS, node.directory) as (_, refusal):
             assert refusal.startswith("another process with the id 1 uses the store")
@@ -184,7 +157,7 @@ def test_reader_with_the_process_id_of_another_is_told_to_share_the_namespace(no
 
 
 def test_restarted_container_frees_the_slot_that_it_left_when_it_was_killed(node: Node) -> None:
-    with node.open() as store:
+    with open_store(node) as store:
         with reader(OWN_PIDS, node.directory) as (killed, _):
             children = Path(f"/proc/{killed.pid}/task/{killed.pid}/children").read_text()
             os.kill(int(children), signal.SIGKILL)
@@ -203,7 +176,7 @@ def test_node_starts_although_a_reader_has_the_id_of_its_first_child(node: Node)
     with reader(second_process, node.directory) as (process, line):
         assert line == "reading as 2"
         with serving_in_a_container(node):
-            wait_until(lambda: node.accepts_put("/v1/things/0", content=b"z"))
+            put(node, "/v1/things/0", b"z")
         assert last_line(process) == "b'a' b'z'"
 
 
@@ -223,18 +196,18 @@ def test_sidecars_of_the_document_read_while_the_node_rewrites_their_keys(node: 
         reader([*enter, *mounting((volume, seen, "rw"))], seen / "node") as (in_compose, _),
         reader([*enter, *read_only], seen / "node") as (in_pod, _),
     ):
+        (account,) = node.ask("GET", "/client/v4/accounts").document["result"]
         for letter in "bcdef":
             entries = [{"key": key.decode(), "value": letter * 500} for key in KEYS]
-            path = f"accounts/{node.account}/storage/kv/namespaces/{THINGS.hex()}/bulk"
-            wait_until(partial(node.accepts_put, f"/client/v4/{path}", json=entries))
+            path = f"accounts/{account['id']}/storage/kv/namespaces/{THINGS.hex()}/bulk"
+            put(node, f"/client/v4/{path}", json.dumps(entries).encode())
         for arguments in (
             ("scrub", "--dir", seen / "node"),
             ("backup", seen / "node", volume / "backup"),
         ):
-            done = run([*enter, *read_only, *KVP2P, *arguments])
-            assert done.returncode == 0, done
+            output_of([*enter, *read_only, *KVP2P, *arguments])
         assert (last_line(in_compose), last_line(in_pod)) == ("b'a' b'f'", "b'a' b'f'")
         # This command has the id 1, like the node. It must not take itself for the node.
         encrypt = ("encrypt", "--dir", node.directory, "--master-key", "environment:KEY")
-        done = run([*OWN_PIDS, *KVP2P, *encrypt], KEY="00" * 32)
+        done = run_program([*OWN_PIDS, *KVP2P, *encrypt], env=os.environ | {"KEY": "00" * 32})
         assert (done.returncode, "runs in another container" in done.stderr) == (2, True), done

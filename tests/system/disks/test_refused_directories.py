@@ -2,8 +2,6 @@
 
 import errno
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
@@ -17,9 +15,10 @@ from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
-from kvp2p.testing.ports import choose_ports
 from kvp2p.version import CLUSTER_VERSIONS, __version__
+from tests.programs import KVP2P, run_program
 from tests.store.disk_shim import shim_environment
+from tests.system.cluster.rig import free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -27,25 +26,12 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def directory(short_tmp_path: Path) -> Path:
     """Return the data directory of a leader that was never started."""
-    names = ("data_port", "mesh_port")
-    return create_cluster(
-        short_tmp_path / "n1", "n1", dict(zip(names, choose_ports(2), strict=True))
-    ).directory
+    return create_cluster(short_tmp_path / "n1", "n1", free_ports()).directory
 
 
 def serve(directory: Path, environment: dict[str, str] | None = None) -> str:
     """Run `kvp2p serve`, which must exit with 3, and return its stderr."""
-    command = [
-        sys.executable,
-        "-c",
-        "from kvp2p.cli.main import main; main()",
-        "serve",
-        "--dir",
-        str(directory),
-    ]
-    done = subprocess.run(
-        command, env=environment, capture_output=True, text=True, timeout=90, check=False
-    )
+    done = run_program([*KVP2P, "serve", "--dir", directory], env=environment)
     assert done.returncode == 3, done.stderr
     assert done.stdout == ""
     assert "Traceback" not in done.stderr

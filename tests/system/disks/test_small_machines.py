@@ -1,7 +1,7 @@
 """Under the limits of a small machine, kvp2p works, or it ends and names the limit."""
 
 import json
-import subprocess
+import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,25 +19,23 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
-from tests.documents.test_documents import is_ready, run_shell, shell_environment
+from tests.documents.test_documents import run_shell, serving, shell_environment
+from tests.programs import run_program
 from tests.store.batches import IDENTITY, NAMESPACES, write
 from tests.store.test_lmdb_store import READER, line_of, start_process
+from tests.system.cluster.rig import free_ports
 from tests.system.edges.rig import empty_cluster
-from tests.waiting import WAIT_S, wait_until
+from tests.waiting import wait_until
 
 GIBIBYTE = 1 << 30
 SPACE = NAMESPACES[0]
 
 
 @contextmanager
-def serving(limit: str, node: Node) -> Iterator[None]:
+def serving_with(limit: str, node: Node) -> Iterator[None]:
     script = f"{limit}; exec kvp2p serve --dir {node.directory}"
-    with subprocess.Popen(["bash", "-c", script], env=shell_environment()) as process:
-        try:
-            wait_until(lambda: process.poll() is not None or is_ready(node.url))
-            yield
-        finally:
-            process.terminate()
+    with serving(f"bash -c {shlex.quote(script)}", node.directory, node.url) as process:
+        yield
     assert process.returncode == 0
 
 
@@ -53,7 +51,7 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
     with empty_cluster(short_tmp_path, json.loads(created)["admin_token"]) as cluster:
         node = cluster.adopt("n1")  # only for requests
     large = bytes(25 << 20)
-    with serving(limit, node):
+    with serving_with(limit, node):
         wait_until(lambda: node.ask("PUT", "/v1/things").status in {200, 201})
         assert node.ask("PUT", "/v1/things/a", b"small").status == 200
         assert node.ask("PUT", "/v1/things/large", large).status == 200
@@ -69,28 +67,21 @@ def test_node_and_all_commands_work_with_little_address_space(short_tmp_path: Pa
         assert printed.count("small") == 2
         assert "is running; nothing was changed" in run("! kvp2p compact --dir n1 2>&1")
     assert "Compacted n1 from" in run("kvp2p compact --dir n1 --drop-history --yes 2>&1")
-    with serving(limit, node):
+    with serving_with(limit, node):
         wait_until(lambda: node.ask("PUT", "/v1/things/a", b"new").status == 200)
         assert node.ask("GET", "/v1/things/large").body == large
 
 
 @pytest.mark.long
 def test_node_whose_file_does_not_fit_into_the_address_space_ends(short_tmp_path: Path) -> None:
-    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-    directory = create_cluster(short_tmp_path / "n1", "n1", ports).directory
+    directory = create_cluster(short_tmp_path / "n1", "n1", free_ports()).directory
     with (directory / "store/data.mdb").open("r+b") as file:
         page_bytes = int.from_bytes(file.read(44)[40:], sys.byteorder)
         for meta_page in (0, page_bytes):  # claim 4 GiB: the number of the last page is at 136
             file.seek(meta_page + 136)
             file.write((4 * GIBIBYTE // page_bytes).to_bytes(8, sys.byteorder))
-    done = subprocess.run(
-        ["bash", "-c", f"ulimit -v 2097152; exec kvp2p serve --dir {directory}"],
-        env=shell_environment(),
-        capture_output=True,
-        text=True,
-        timeout=WAIT_S,
-        check=False,
-    )
+    script = f"ulimit -v 2097152; exec kvp2p serve --dir {directory}"
+    done = run_program(["bash", "-c", script], env=shell_environment())
     assert done.returncode == 3
     assert "Raise `ulimit -v`, or lower `map_bytes`" in done.stderr
     assert "address space (ulimit -v 2097152)" in done.stderr

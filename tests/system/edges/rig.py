@@ -14,7 +14,7 @@ from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.cluster.own_code import perform
 from tests.node_logs import folder_for_nodes
-from tests.system.cluster.rig import kvp2p_at
+from tests.system.cluster.rig import assert_clean_stops, free_ports, kvp2p_at
 from tests.waiting import wait_until
 
 DAY_MS = 86_400_000
@@ -24,7 +24,7 @@ class EdgeCluster(Cluster):
     """`member` has the namespaces `menu` and `secrets`. Edges hold those that match `menu*`.
 
     `limited_token` may read and write all namespaces, but is no admin token. The settings of the
-    cluster apply only to `member`.
+    cluster do not apply to edges.
     """
 
     def start(self, *, owner: int | None = None) -> None:
@@ -33,11 +33,7 @@ class EdgeCluster(Cluster):
         self.admin = self.client(self.member)
         self.menu = self.admin.create_namespace("menu").id
         self.secrets = self.admin.create_namespace("secrets").id
-        self.limited_token = self.new_token("read", "write")
-
-    def new_token(self, *permissions: str, **fields: object) -> str:
-        wanted = {"name": "test", "permissions": permissions, **fields}
-        return str(self.admin.admin("POST", "/tokens", wanted)["token"])
+        self.limited_token = self.member.new_token("read", "write")
 
     def join_edge(
         self,
@@ -60,7 +56,7 @@ class EdgeCluster(Cluster):
         if all(known.name != site for known in admin.sites()):
             admin.set_site(site, **{"write" if is_writable else "read": ["menu*"]})
         join_token = admin.admin("POST", "/join-tokens", {"site": site})["join_token"]
-        directory, settings = self.directory / name, {**_free_ports(), **(settings or {})}
+        directory, settings = self.directory / name, {**free_ports(), **(settings or {})}
         if checkout is None:
             create_edge(directory, name, join_token, settings, via=via)
         else:
@@ -73,10 +69,10 @@ class EdgeCluster(Cluster):
         return edge
 
     def join_member(self, name: str, through: Node) -> Node:
-        """Join and start a member with the address and the token of `through`."""
+        """Unlike `add_member`, join with the address and the token of `through`."""
         join_token = through.administer("POST", "join-tokens")["join_token"]
         directory = self.directory / f"{through.name}-{name}"
-        create_member(directory, name, join_token, {**_free_ports(), "gateways": 1})
+        create_member(directory, name, join_token, {**free_ports(), "gateways": 1})
         member = self.adopt(directory.name).with_token(through.token)
         member.start()
         return member
@@ -92,17 +88,13 @@ class EdgeCluster(Cluster):
         return self.adopt(name)
 
 
-def _free_ports() -> dict[str, object]:
-    return dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-
-
 @contextmanager
 def edge_cluster(settings: Mapping[str, object] | None = None) -> Iterator[EdgeCluster]:
     """Run an `EdgeCluster`, and check that its nodes stop cleanly."""
     with folder_for_nodes() as folder:
         with EdgeCluster(1, directory=folder, settings=settings) as cluster:
             yield cluster
-        _assert_clean_stops(cluster)
+        assert_clean_stops(cluster, cluster.nodes)
 
 
 @contextmanager
@@ -115,12 +107,7 @@ def empty_cluster(folder: Path, token: str) -> Iterator[Cluster]:
         yield cluster
     finally:
         cluster.stop()
-    _assert_clean_stops(cluster)
-
-
-def _assert_clean_stops(cluster: Cluster) -> None:
-    statuses = {node.name: node.stop() for node in cluster.nodes}
-    assert set(statuses.values()) <= {0, None}, statuses
+    assert_clean_stops(cluster, cluster.nodes)
 
 
 def rejected_write(edge: Node, key: str, value: bytes = b"1") -> str:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.programs import running_program
 from tests.system.cluster.test_changed_addresses import Machine
 from tests.system.edges import http_proxy
 from tests.waiting import wait_until
@@ -85,7 +86,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         with_files = (*router.enter, "unshare", "--mount", "sh", "-c", OWN_FILES, str(folder))
         log = stack.enter_context((folder / "proxy.log").open("w"))
         serve = (*with_files, sys.executable, "-P", http_proxy.__file__)
-        stack.callback(stack.enter_context(subprocess.Popen(serve, stdout=log)).kill)
+        stack.enter_context(running_program(serve, stdout=log))
 
         init = ("kvp2p", "init", "--gateways", "1", "--json", "--dir")
         created = json.loads(dc.must_run(*init, str(dc.directory), "--host", "dc.example"))

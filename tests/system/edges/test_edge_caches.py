@@ -1,13 +1,11 @@
 """Edges as caches, with real processes and a bucket in a directory."""
 
-import subprocess
-import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-import httpx
 import pytest
 
 from kvp2p import Replica
@@ -18,12 +16,12 @@ from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
-from kvp2p.testing.ports import choose_ports
-from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
+from tests.programs import SUPERVISOR, run_program
+from tests.system.cluster.rig import exchange, free_ports, kvp2p_at
 from tests.system.disks.nodes import new_key
 from tests.system.edges.rig import EdgeCluster, edge_cluster
-from tests.waiting import WAIT_S, wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 CACHE_BYTES = 2_000_000
@@ -57,20 +55,14 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def put(site: Site, path: str, size: int, through: Node | None = None) -> bytes:
     """Write a value, and wait until both edges show its row."""
     value = Random(f"{path} {size}").randbytes(size)
-    version = ask(through or site.cluster.member, "PUT", path, value).headers["KV-Version"]
-    edges = (site.first, site.second)
-    wait_until(lambda: {ask(x, "HEAD", path).headers.get("KV-Version") for x in edges} == {version})
+    version = (through or site.cluster.member).ask("PUT", f"/v1/{path}", value).document["version"]
+    heads = [partial(exchange, edge, "HEAD", f"/v1/{path}") for edge in (site.first, site.second)]
+    wait_until(lambda: all(head().headers.get("KV-Version") == version for head in heads))
     return value
 
 
-def ask(node: Node, method: str, path: str, body: bytes | None = None) -> httpx.Response:
-    url = f"{node.url}/v1/{path}"
-    headers = {"Authorization": f"Bearer {node.token}"}
-    return httpx.request(method, url, content=body, headers=headers, timeout=WAIT_S, verify=False)  # noqa: S501  no TLS
-
-
 def get(node: Node, path: str) -> tuple[bytes, str | None]:
-    answer = ask(node, "GET", path)
+    answer = exchange(node, "GET", f"/v1/{path}")
     assert answer.status_code == 200, answer.text
     return answer.content, answer.headers.get("CF-Cache-Status")
 
@@ -108,11 +100,8 @@ def test_export_from_the_backup_of_an_edge_refuses_a_cached_value(
 ) -> None:
     put(site, "menu/exported", 20_000)
     make_backup(site.first.directory, tmp_path / "backup")
-    export = ["export", "menu", "--from-backup", str(tmp_path / "backup")]
-    command = [sys.executable, "-m", "kvp2p", *export]
-    done = subprocess.run(command, capture_output=True, timeout=WAIT_S, check=False, cwd=ROOT)
-    assert done.returncode == 3
-    assert b"Use the backup of a member" in done.stderr
+    done = kvp2p_at(site.first, "export", "menu", "--from-backup", tmp_path / "backup", status=3)
+    assert "Use the backup of a member" in done.stderr
 
 
 def set_cached(edge: Node, old: str, new: str) -> None:
@@ -134,8 +123,7 @@ def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> 
     wait_until(lambda: get(edge, path) == (value, None))
     set_cached(edge, "nothing", "*-local")
     wait_until(lambda: get(edge, path) in cached)
-    scrub = edge.command("scrub", "--dir", str(edge.directory))
-    assert scrub.returncode == 0, scrub.stdout + scrub.stderr
+    kvp2p_at(edge, "scrub", "--dir", edge.directory)
 
 
 @pytest.mark.long
@@ -149,7 +137,7 @@ def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(s
         site.first.start()
         assert get(site.first, "menu/read") == (value, "HIT")
         wait_until(lambda: site.second.ask("GET", "/v1/menu/read").body == value)
-        answer = ask(site.second, "GET", "menu/unread")
+        answer = exchange(site.second, "GET", "/v1/menu/unread")
         assert (answer.status_code, "Retry-After" in answer.headers) == (503, True)
         assert "no neighbour has it, and no member is reached" in answer.text
     finally:
@@ -201,9 +189,7 @@ def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> 
 
 @pytest.mark.long
 def test_member_refuses_to_start_with_cached_namespaces(tmp_path: Path) -> None:
-    ports = dict(zip(("data_port", "mesh_port"), choose_ports(2), strict=True))
-    create_cluster(tmp_path / "n1", "n1", {**ports, "store.cached_namespaces": ["*"]})
-    command = [sys.executable, "-m", "kvp2p.server.supervisor", str(tmp_path / "n1")]
-    done = subprocess.run(command, capture_output=True, timeout=WAIT_S, check=False, cwd=ROOT)
+    create_cluster(tmp_path / "n1", "n1", {**free_ports(), "store.cached_namespaces": ["*"]})
+    done = run_program([*SUPERVISOR, tmp_path / "n1"])
     assert done.returncode != 0
-    assert b"cached_namespaces is only for edges" in done.stdout + done.stderr
+    assert "cached_namespaces is only for edges" in done.stdout + done.stderr

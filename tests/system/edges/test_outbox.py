@@ -7,7 +7,6 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.request import Request, urlopen
 
 import pytest
 
@@ -17,7 +16,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node import Node
-from tests.system.cluster.rig import kvp2p_at
+from tests.system.cluster.rig import exchange, kvp2p_at
 from tests.system.disks.nodes import new_key
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
@@ -50,8 +49,8 @@ class QueuingShop(NamedTuple):
     def value(self, path: str) -> bytes:
         return self.cluster.member.ask("GET", f"/v1/{path}").body
 
-    def with_token(self, *permissions: str, **fields: object) -> "QueuingShop":
-        till = self.till.with_token(self.cluster.new_token(*permissions, **fields))
+    def with_token(self, *permissions: str, **fields: Any) -> "QueuingShop":
+        till = self.till.with_token(self.cluster.member.new_token(*permissions, **fields))
         wait_until(lambda: till.ask("GET", "/outbox").status != 401)
         return QueuingShop(self.cluster, till)
 
@@ -175,11 +174,11 @@ def test_only_the_preference_respond_async_queues(
 
 @pytest.mark.long
 def test_location_of_the_202_tells_the_state(shop: QueuingShop) -> None:
-    headers = {"Authorization": f"Bearer {shop.till.token}", **ASYNC}
-    put = Request(f"{shop.till.url}/v1/menu/k", b"v", headers, method="PUT")  # noqa: S310  loopback
-    with urlopen(put) as answer:  # noqa: S310  loopback
-        assert answer.headers["Preference-Applied"] == "respond-async"
-        assert shop.settled(answer.headers["Location"])["state"] == "applied"
+    answer = exchange(
+        shop.till, "PUT", "/v1/menu/k", content=b"v", headers=ASYNC
+    ).raise_for_status()
+    assert answer.headers["Preference-Applied"] == "respond-async"
+    assert shop.settled(answer.headers["Location"])["state"] == "applied"
 
 
 @pytest.mark.long

@@ -29,10 +29,9 @@ def has_restored_data(edge: Node) -> bool:
 def test_restored_node_at_the_address_of_a_lost_member_stays_apart(tmp_path: Path) -> None:
     with edge_cluster() as cluster:
         original = cluster.member
-        lost = cluster.join_member("n2", cluster.member)
+        lost = cluster.add_member()
         cluster.admin.put("menu", "soup", "old")
-        with lost.client() as lost_admin:  # the token names the address of this member
-            join_token = lost_admin.admin("POST", "/join-tokens", {})["join_token"]
+        join_token = lost.administer("POST", "join-tokens")["join_token"]  # it has its address
         epoch = cluster.admin.edges().epoch
         restored = cluster.restore_copy("r1", lost.record.mesh_port)
         assert lost.stop() == 0

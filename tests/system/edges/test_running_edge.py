@@ -192,7 +192,7 @@ def test_write_needs_a_token_that_may_write(cluster: EdgeCluster, edge: Node) ->
     url = f"http://127.0.0.1:{public.port}/early"
     assert httpx.get(url).content == b"before the edge"
     assert httpx.put(url, content=b"x").status_code == 401
-    may_read = cluster.new_token("read")
+    may_read = cluster.member.new_token("read")
     wait_until(lambda: edge.with_token(may_read).ask("GET", "/v1/menu/early").status == 200)
     assert edge.with_token(may_read).ask("PUT", "/v1/menu/early", b"x").code == "forbidden"
     cluster.admin.admin("DELETE", f"/tokens/{hash_token(may_read).hex()[:16]}")
@@ -239,7 +239,7 @@ def test_tokens_for_a_prefix_and_for_metrics_have_their_limits_at_an_edge(
     options = ("-p", "read", "-p", "write", "--prefix", "own/")
     limited = cluster.member.command("token", "create", "till", *options).stdout.strip()
     assert "prefix 'own/'" in cluster.member.command("token", "list").stdout
-    metrics = cluster.new_token("metrics")
+    metrics = cluster.member.new_token("metrics")
     wait_until(lambda: edge.with_token(metrics).ask("GET", "/metrics").status == 200)
     for method, path, statuses in (
         ("PUT", "/v1/menu/own/k", [200, 403]),
@@ -258,7 +258,7 @@ def test_tokens_for_a_prefix_and_for_metrics_have_their_limits_at_an_edge(
 def test_disk_of_a_stolen_edge_has_nothing_but_its_own_namespaces(
     cluster: EdgeCluster, edge: Node
 ) -> None:
-    foreign = cluster.new_token("read", namespaces=["secrets"])
+    foreign = cluster.member.new_token("read", namespaces=["secrets"])
     with edge.client() as client:
         client.put("menu", "last", "so the edge has passed the new token")
     with (
@@ -304,7 +304,7 @@ def test_edge_stops_serving_a_deleted_namespace_and_serves_it_again_after_an_und
 ) -> None:
     namespace = cluster.admin.create_namespace("menu-old").id
     cluster.admin.put(namespace, "tea", "2.00")
-    own = cluster.new_token("read", namespaces=[namespace])
+    own = cluster.member.new_token("read", namespaces=[namespace])
     with Client(edge.url, own) as limited, edge.client() as client:
 
         def is_served() -> bool:

@@ -2,7 +2,6 @@
 
 import json
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from string import ascii_letters
 from subprocess import CompletedProcess
@@ -15,16 +14,10 @@ from kvp2p.core.errors import RequestError
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import kvp2p_at
-from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[EdgeCluster]:
-    with edge_cluster() as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +33,7 @@ def run_import(cluster: EdgeCluster, file: Path, *options: str) -> CompletedProc
 
 
 def test_till_writes_to_a_namespace_that_it_does_not_hold(cluster: EdgeCluster, till: Node) -> None:
-    token = cluster.new_token("write", namespaces=["secrets"], prefixes=["berlin/"])
+    token = cluster.member.new_token("write", namespaces=["secrets"], prefixes=["berlin/"])
     large = os.urandom(600_000)
     with Client(till.url, token) as client:
         wait_until(

@@ -24,18 +24,12 @@ from tests.net.tls.verifiers import (
     python,
     showing,
 )
-from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 BANK = "pay.bank.example"
 EACH_CLIENT = pytest.mark.parametrize("accepts", [own_client, python, curl, node])
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[EdgeCluster]:
-    with edge_cluster() as running:
-        yield running
 
 
 @pytest.fixture(scope="module")

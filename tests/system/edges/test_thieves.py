@@ -118,7 +118,7 @@ def test_each_row_of_the_table_is_played() -> None:
 
 
 def test_thief_of_a_token_loses_it_and_its_url_tokens(cluster: EdgeCluster) -> None:
-    stolen = cluster.new_token("read")
+    stolen = cluster.member.new_token("read")
     with Client(cluster.member.url, stolen) as thief:
         url = f"{thief.url}/v1/menu?token={thief.url_token('menu').token}"
     assert httpx.get(url, trust_env=False).status_code == 200
@@ -130,7 +130,7 @@ def test_thief_of_a_token_loses_it_and_its_url_tokens(cluster: EdgeCluster) -> N
 def test_thief_of_an_admin_token_loses_all_that_it_has_added(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
-    stolen = cluster.new_token("admin")
+    stolen = cluster.member.new_token("admin")
     widened = cluster.join_edge("widened")
     with Client(cluster.member.url, stolen) as thief:
         fields = {"name": "backup", "permissions": ["admin"]}
@@ -168,7 +168,7 @@ def test_thief_of_a_join_token_loses_its_machines(cluster: EdgeCluster, tmp_path
 
 def test_thief_of_an_edge_gets_no_more_data(cluster: EdgeCluster) -> None:
     edge = cluster.join_edge("till", site="shop")
-    seen = cluster.new_token("read")
+    seen = cluster.member.new_token("read")
     follow(cluster, "the disk of an edge", NAME="till", ID=id_of(seen))
     assert is_refused(cluster, seen)
     assert_cut_off(cluster, edge)
@@ -179,7 +179,7 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
     start_archive(cluster.member, tmp_path)
-    member = cluster.join_member("n2", cluster.member)
+    member = cluster.add_member()
     follow(cluster, "the disk or a backup of a member, not encrypted", NODE="n2")
     follow(cluster, "the key of the archive")
     assert_not_trusted(cluster, member)
@@ -190,7 +190,7 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
 @pytest.mark.exhaustive
 def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter() -> None:
     with edge_cluster() as cluster:
-        second, lost = (cluster.join_member(name, cluster.member) for name in ("n2", "n3"))
+        second, lost = cluster.add_member(), cluster.add_member()
         join_token = json.loads(run(cluster, "join-token create --json"))
         url = f"{cluster.member.url}/v1/menu?token={cluster.admin.url_token('menu').token}"
         stolen = cluster.member.token

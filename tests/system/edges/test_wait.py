@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,16 +11,10 @@ import trio
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Arrival, NotArrived
 from scripts.programs.cluster.node import Node
-from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[EdgeCluster]:
-    with edge_cluster() as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -34,8 +27,8 @@ def tills(cluster: EdgeCluster) -> list[Node]:
 @pytest.fixture(scope="module")
 def office(cluster: EdgeCluster, tills: list[Node]) -> Node:
     """The member that feeds no edge, with a token that is only for the menu."""
-    member = cluster.join_member("n2", cluster.member)
-    token = cluster.new_token("read", "write", namespaces=["menu"])
+    member = cluster.add_member()
+    token = cluster.member.new_token("read", "write", namespaces=["menu"])
     cluster.admin.wait("menu")
     return member.with_token(token)
 

@@ -34,6 +34,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from kvp2p.testing.ports import choose_ports
 from kvp2p.testing.state_file import HOST
 from scripts.programs.third_party.installing import AZURITE, S3_SERVERS, installed
+from tests.programs import running_program
 from tests.waiting import WAIT_S, wait_until
 
 _KEY_ID = f"GK{os.urandom(12).hex()}"
@@ -195,13 +196,10 @@ def _running(
     with (
         patch.dict(os.environ, variables),
         (folder / "server.log").open("wb") as log,
-        subprocess.Popen(command, stdout=log, stderr=log, cwd=folder) as server,
+        running_program(command, stdout=log, stderr=log, cwd=folder) as server,
     ):
-        try:
-            wait_until(answers)
-            yield
-        finally:
-            server.kill()
+        wait_until(answers)
+        yield
 
 
 def _write_certificates(folder: Path) -> None:

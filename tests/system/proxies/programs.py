@@ -8,10 +8,9 @@ from __future__ import annotations
 import datetime as dt
 import os
 import shutil
-import socket
-import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -22,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvp2p.testing.ports import choose_ports
 from tests.documents.test_documents import ROOT, code_blocks
-from tests.waiting import wait_until
+from tests.programs import is_listening, running_program
 
 DOCUMENT: Final = ROOT / "kvp2p/docs/guides/run/proxies.md"
 _SEARCHED: Final = f"{os.environ['PATH']}:/usr/sbin"
@@ -84,15 +83,6 @@ def running_proxy(name: str, folder: Path, ports: Sequence[int], ca_file: str) -
         "nginx": ("-e", "stderr", "-p", str(folder), "-c", "nginx.conf"),
         "haproxy": ("-db", "-f", "kvp2p.conf"),
     }
-    with subprocess.Popen([PROGRAMS[name] or name, *arguments[name]], cwd=folder) as process:
-
-        def listens() -> bool:
-            assert process.poll() is None, f"{name} has ended"
-            with socket.socket() as probe:
-                return probe.connect_ex(("127.0.0.1", port)) == 0
-
-        try:
-            wait_until(listens)
-            yield f"https://127.0.0.1:{port}/kv"
-        finally:
-            process.kill()
+    command = (PROGRAMS[name] or name, *arguments[name])
+    with running_program(command, is_ready=partial(is_listening, port), cwd=folder):
+        yield f"https://127.0.0.1:{port}/kv"

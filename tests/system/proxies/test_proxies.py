@@ -11,8 +11,6 @@ import os
 import random
 import re
 import ssl
-import subprocess
-import sys
 import threading
 import tomllib
 from collections.abc import Iterator
@@ -37,6 +35,7 @@ from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, Pip
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
 from tests.documents.test_documents import ROOT, code_blocks
+from tests.programs import KVP2P, output_of
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import kvp2p_at, running_cluster
 from tests.system.conformance.running import running
@@ -81,21 +80,10 @@ class Site:
         return os.environ | trusting | own
 
     def run(self, *command: str | Path, **variables: str) -> str:
-        done = subprocess.run(
-            command,
-            env=self.environment | variables,
-            cwd=Path(self.ca_file).parent,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        return output_of(command, env=self.environment | variables, cwd=Path(self.ca_file).parent)
 
     def kvp2p(self, *arguments: str | Path) -> str:
-        return self.run(sys.executable, "-m", "kvp2p", *arguments)
+        return self.run(*KVP2P, *arguments)
 
 
 @pytest.fixture(scope="module")
@@ -227,8 +215,7 @@ def test_documented_timeouts_exceed_the_longest_wait_of_a_node(name: str) -> Non
 def test_address_of_the_client_counts_and_cannot_be_forged(
     site: Site, cluster: Cluster, kv: Client, space: str
 ) -> None:
-    wish = {"name": space, "permissions": ["read", "write"], "addresses": ["127.0.0.7"]}
-    token = kv.admin("POST", "/tokens", wish)["token"]
+    token = cluster.node("n1").new_token("read", "write", name=space, addresses=["127.0.0.7"])
     cluster.wait_until_current()
     forgeries: list[dict[str, str]] = [
         {},

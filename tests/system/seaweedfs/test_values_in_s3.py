@@ -28,8 +28,8 @@ from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.seaweedfs import BUCKET, READER, SeaweedFs
 from tests.core.harness import SPACE
 from tests.store.batches import IDENTITY, write
-from tests.system.cluster.rig import running_cluster
-from tests.waiting import WAIT_S, wait_until
+from tests.system.cluster.rig import http_client, running_cluster
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -80,12 +80,7 @@ class Shop:
 def shop() -> Iterator[Shop]:
     with running_cluster(1) as cluster:
         cluster.run_json("bucket", "set", URL)
-        with httpx.Client(
-            base_url=f"{cluster.urls[0]}/v1/",
-            headers={"Authorization": f"Bearer {cluster.token}"},
-            timeout=WAIT_S,
-            trust_env=False,
-        ) as http:
+        with http_client(cluster.node("n1"), "/v1/") as http:
             http.put("local").raise_for_status()
             set_storage(cluster, http.put("assets").json()["id"], "bucket")
             yield Shop(cluster, http)

@@ -112,8 +112,7 @@ def shop(edges: int = EDGES) -> Iterator[Shop]:
         _put_behind(line, leader := running.leader())
         member = running.client()
         member.create_namespace(NAMESPACE)
-        wanted = {"name": "tills", "permissions": ["read", "write"]}
-        token = member.admin("POST", "/tokens", wanted)["token"]
+        token = leader.new_token("read", "write", name="tills")
         nodes = [running.add_edge(write=[NAMESPACE], site="shop") for _ in range(edges)]
 
         def has_one_root() -> bool:

@@ -96,13 +96,8 @@ def _namespace(running: Cluster, title: str, storage: str = "bucket") -> Namespa
     made = Namespace.create(status_of(running), title)
     if storage != "local":
         set_storage(running, made.address.namespace, storage)
-    _wait_until_equal(running)
+    running.wait_until_equal(_EQUAL_SECONDS_MAX)
     return made
-
-
-def _wait_until_equal(running: Cluster) -> None:
-    if running.wait_until_equal(_EQUAL_SECONDS_MAX) is None:
-        raise CannotMeasure(f"the members differ after {_EQUAL_SECONDS_MAX:g} s")
 
 
 def _for_each_key(
@@ -164,7 +159,7 @@ def _measure_capacity(effort: Effort) -> Part:
             began = time.monotonic()
             run(range(written, count), partial(_write, MB))
             speeds = {"put_mb_per_s": (count - written) / (time.monotonic() - began)}
-            _wait_until_equal(running)
+            running.wait_until_equal(_EQUAL_SECONDS_MAX)
             began = time.monotonic()
             run(range(count), partial(_check, MB))
             speeds["get_mb_per_s"], written = count / (time.monotonic() - began), count

@@ -197,7 +197,7 @@ class _Cuts:
 
     async def cut_and_heal(self, prefix: str, cut_s: float, after_s: float) -> CatchUp:
         """Cut the node off while writes go on, connect it again, and return what it received."""
-        await self._wait_until_equal()
+        await trio.to_thread.run_sync(self._running.wait_until_equal, EQUAL_SECONDS_MAX)
         self._acked.clear()
         await trio.to_thread.run_sync(self._running.partition, self._cut_off)
         await self.write(prefix, cut_s)  # to its end, even if the machine stalls
@@ -211,7 +211,7 @@ class _Cuts:
             await trio.to_thread.run_sync(self._running.mend_links)
             healed_at = trio.current_time()
             caught_up_s = await self._wait_until_covered(wanted, healed_at)
-        equal_s = await self._wait_until_equal()
+        equal_s = await trio.to_thread.run_sync(self._running.wait_until_equal, EQUAL_SECONDS_MAX)
         await trio.sleep(LATE_SECONDS)
         missed = {key: write for key, write in self._acked.items() if write[0] > had}
         at_heal = sum(version <= wanted for version, _ in missed.values())
@@ -257,12 +257,6 @@ class _Cuts:
                 return trio.current_time() - since
             await trio.sleep(POLL_SECONDS)
         raise CannotMeasure(f"the node has not caught up after {CAUGHT_UP_SECONDS_MAX:g} s")
-
-    async def _wait_until_equal(self) -> float:
-        seconds = await trio.to_thread.run_sync(self._running.wait_until_equal, EQUAL_SECONDS_MAX)
-        if seconds is None:
-            raise CannotMeasure(f"the nodes are not equal after {EQUAL_SECONDS_MAX:g} s")
-        return seconds
 
     async def _count_lost(self) -> int:
         """Read every acknowledged write at the node, and return how many it lacks."""

@@ -16,7 +16,6 @@ from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most, quantiles_ms
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
-from scripts.programs.commands import running_kvp2p
 from scripts.programs.process_usage import peak_mb
 
 FILES = 1_000
@@ -66,9 +65,9 @@ class _DeliveryBench:
         """Make a namespace, and return the node and the token of a machine that reads it."""
         self._kv.create_namespace(title)
         self._kv.put_many(title, values)
-        rights = {"namespaces": [title, "health"], "only_in": {"write": ["health"]}}
-        wanted = {"name": "bench", "permissions": ["read", "write"], **rights}
-        token = self._kv.admin("POST", "/tokens", wanted)["token"]
+        token = self._running.leader().new_token(
+            "read", "write", namespaces=[title, "health"], only_in={"write": ["health"]}
+        )
         self._kv.wait(title)
         return self._running.followers()[0].with_token(token)
 
@@ -85,7 +84,7 @@ class _DeliveryBench:
             _wait_until(lambda: (folder / name).read_bytes() == value)
             return (time.monotonic() - began) * 1_000 - QUIET_MS_DEFAULT
 
-        with running_kvp2p(node, "sync", title, "--to", folder):
+        with node.running("sync", title, "--to", folder):
             _wait_until((folder / names[0]).exists)
             runs = [[delay_ms() for _ in range(writes)] for _ in range(self._effort.repetitions)]
         budget = at_most(SWITCH_MS_MAX, "p99_ms")
@@ -97,7 +96,7 @@ class _DeliveryBench:
         self._effort.show(f"delivery: {title}")
         node = self._namespace(title, {str(at): random.randbytes(size) for at in range(count)})
         folder = self._running.directory / title
-        with running_kvp2p(node, "sync", title, "--to", folder) as process:
+        with node.running("sync", title, "--to", folder) as process:
             _wait_until((folder / "0").exists)
             return Row(f"memory, {title}", {"peak_mb": Spread.of([peak_mb(process.pid)])})
 
@@ -113,7 +112,7 @@ class _DeliveryBench:
                     self._effort.show(f"delivery: {number} of {machines} machines run")
                 stage, folder = STAGES[number % 3], self._running.directory / f"machine-{number}"
                 command = ("sync", stage, "--to", folder, *options)
-                stack.enter_context(running_kvp2p(nodes[stage], *command))
+                stack.enter_context(nodes[stage].running(*command))
                 _wait_until((folder / "app.conf").exists)
             _wait_until(lambda: len(reports) == machines)
             runs = [self._undo_once(source) for _ in range(self._effort.repetitions)]
@@ -137,7 +136,7 @@ class _DeliveryBench:
         with kv.mirror("health") as health, kv.mirror(STAGES[0], "app.conf") as keys:
             health.on_change(note_refusal)
             keys.on_change(lambda _: times.update(written=time.monotonic()))
-            with running_kvp2p(self._running.leader(), "rollout", source, *options) as rollout:
+            with self._running.leader().running("rollout", source, *options) as rollout:
                 status, ended = rollout.wait(), time.monotonic()
         if status != UNDONE or before != [list(kv.list(stage)) for stage in STAGES[1:]]:
             raise CannotMeasure(f"the bad change did not stop at the first stage: status {status}")

@@ -5,7 +5,6 @@ Both nodes run during the whole measurement, and are measured in turn.
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
@@ -17,7 +16,7 @@ from scripts.programs.bench.fill_keys import fill
 from scripts.programs.bench.peers.namespaces import Namespace, status_of
 from scripts.programs.bench.peers.templates import NATIVE_GET, NATIVE_PUT
 from scripts.programs.bench.results import Figure, Row, Spread
-from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.cluster import Cluster, master_key
 
 KEYS = 10_000
 VALUE_BYTES = 200
@@ -28,7 +27,7 @@ def measure(effort: Effort) -> Figure:
     seconds = effort.seconds / 4
     with ExitStack() as stack:
         plain, encrypted = (stack.enter_context(Cluster(1)) for _ in range(2))
-        _encrypt(encrypted)
+        encrypt_node(encrypted.leader().directory, master_key(encrypted.directory))
         pair = plain, encrypted
         namespaces = [fill(running.leader(), KEYS, b"v" * VALUE_BYTES) for running in pair]
         replicas = [stack.enter_context(Replica(running.leader().directory)) for running in pair]
@@ -76,13 +75,6 @@ def measure(effort: Effort) -> Figure:
         " client and the waits for the disk."
     )
     return Figure("encryption", method, effort.repetitions, tuple(rows))
-
-
-def _encrypt(running: Cluster) -> None:
-    key_file = running.directory / "master.key"
-    key_file.touch(mode=0o600)
-    key_file.write_text(secrets.token_hex(32))
-    encrypt_node(running.leader().directory, f"file:{key_file}")
 
 
 def _lister(replica: Replica, namespace: str) -> Callable[[], None]:

@@ -133,10 +133,10 @@ def _measure_once(names: Sequence[str], writes: int) -> Cells:
         status = status_of(running)
         queues = {name: _queue(Namespace.create(status, name), name, writes) for name in names}
         others = new_namespace(running, "others")
-        _wait_for_members(running)
+        running.wait_until_equal(DRAIN_SECONDS_MAX)
         term = running.leader().status()["term"]
         cells = run_async(_time_return, running, queues, others)
-        _wait_for_members(running)
+        running.wait_until_equal(DRAIN_SECONDS_MAX)
         for name in names:
             require_keys(admin, name, writes)
             if (count := int(admin.get(name, "count") or 0)) != writes // COUNTED_EVERY:
@@ -155,11 +155,6 @@ def _queue(namespace: Namespace, title: str, writes: int) -> list[_Write]:
         put = Put(owner, (KEY % number).encode(), value, is_atomic=True, by_title=title)
         queue.append((put,) if index % COUNTED_EVERY else (put, increment))
     return queue
-
-
-def _wait_for_members(running: Cluster) -> None:
-    if running.wait_until_equal(DRAIN_SECONDS_MAX) is None:
-        raise CannotMeasure(f"the members still differ after {DRAIN_SECONDS_MAX:g} s")
 
 
 async def _time_return(

@@ -20,6 +20,7 @@ from itertools import cycle, repeat
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvp2p.testing.control import wait_while
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.bench.peers import protocols
 from scripts.programs.bench.peers.load_client import Load
@@ -222,12 +223,8 @@ def _env() -> dict[str, str]:
 
 
 def _wait_for(port: int) -> None:
-    deadline = time.monotonic() + START_SECONDS_MAX
-    while time.monotonic() < deadline:
-        try:
-            socket.create_connection((HOST, port), 1).close()
-        except OSError:
-            time.sleep(0.05)
-        else:
-            return
-    raise CannotMeasure(f"no server listens on port {port}")
+    def obstacle() -> str:
+        with socket.socket() as probe:
+            return f"no server listens on port {port}" if probe.connect_ex((HOST, port)) else ""
+
+    wait_while(obstacle, START_SECONDS_MAX)
