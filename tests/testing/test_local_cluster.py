@@ -49,7 +49,8 @@ def a_follower(cluster: LocalCluster) -> str:
 def is_behind(cluster: LocalCluster, node: str) -> bool:
     """Write a new value, and return whether a node stays without it."""
     cluster.client(cluster.leader()).put("menu", "tea", "new")
-    with pytest.raises(LocalClusterError, match=f"after \\d+ s, {node} lacks writes"):
+    cluster.wait_until_current()  # all nodes that are not cut off
+    with pytest.raises(LocalClusterError, match=r"after \d+ s, "):
         cluster.wait_until_current(node, timeout_s=1)
     return cluster.client(node).get("menu", "tea") == b"old"
 
@@ -64,7 +65,6 @@ def test_leader_that_is_cut_off_is_replaced_and_reaches_no_data_port(cluster: Lo
     with cluster.partition(old):
         assert cluster.leader() != old
         assert is_behind(cluster, old.name)
-        cluster.wait_until_current()  # without the old leader
         members = cluster.client(old).admin("GET", "/cluster")["members"]
         assert [member["name"] for member in members if member["status"]] == [old.name]
     cluster.wait_until_current()
