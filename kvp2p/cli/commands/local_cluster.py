@@ -69,7 +69,7 @@ def start(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Start a cluster on 127.0.0.1, and return when it is ready.
+    """Start a cluster on 127.0.0.1. Return when it is ready.
 
     The nodes run on until `kvp2p local stop`, or until the process --owner ends.
     The output sets the variables for the other commands, wrangler and Cloudflare's SDKs.
@@ -182,7 +182,7 @@ def wait_until_current(
     timeout: Annotated[int, Option(min=0, help="Seconds to wait.")] = 60,
     as_json: Json = False,
 ) -> None:
-    """Wait until nodes have sent their queued writes, and show all writes.
+    """Wait until nodes show all writes. Edges must also have sent their queued ones.
 
     Example:
       kvp2p local heal && kvp2p local wait-until-current
@@ -204,7 +204,7 @@ def restart(node: Node, directory: Directory, as_json: Json = False) -> None:
 
 
 def kill(node: Node, directory: Directory, as_json: Json = False) -> None:
-    """Kill a node, as a crash would, until `restart` or `heal`.
+    """Kill a node, as a crash would. `restart` or `heal` starts it.
 
     Example:
       kvp2p local kill leader
@@ -253,7 +253,7 @@ def delay(
     ms: Annotated[int, Option(help="The delay in each direction, in milliseconds.")],
     as_json: Json = False,
 ) -> None:
-    """Delay the links between some nodes and all others until `heal`.
+    """Delay the links of some nodes to all others. `heal` ends this.
 
     Example:
       kvp2p local delay e1 --ms 150
@@ -270,7 +270,7 @@ def throttle(
     kbps: Annotated[int, Option(help="The rate of each link and direction, in kbit/s.")],
     as_json: Json = False,
 ) -> None:
-    """Limit the rate of the links between some nodes and all others until `heal`.
+    """Limit the rate from and to some nodes. `heal` ends this.
 
     Example:
       kvp2p local throttle e1 --kbps 32
