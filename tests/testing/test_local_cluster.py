@@ -1,20 +1,23 @@
 """What the guide promises about `LocalCluster`, as a user's test sees it."""
 
 import os
+import resource
 import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import httpx
 import pytest
 
 from kvp2p.client import ConfigError, RequestFailed
 from kvp2p.core.limits import CACHE_TTL_SECONDS_MIN
+from kvp2p.server.supervisor.process_group import group_members
 from kvp2p.testing import LocalCluster, LocalClusterError
-from kvp2p.testing.state_file import KnownProcess, read_state
+from kvp2p.testing.state_file import STATE_FILE, KnownProcess, read_state
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.slow
@@ -50,8 +53,8 @@ def is_behind(cluster: LocalCluster, node: str) -> bool:
     """Write a new value, and return whether a node stays without it."""
     cluster.client(cluster.leader()).put("menu", "tea", "new")
     cluster.wait_until_current()  # all nodes that are not cut off
-    with pytest.raises(LocalClusterError, match=r"after \d+ s, "):
-        cluster.wait_until_current(node, timeout_s=1)
+    with pytest.raises(LocalClusterError, match=rf"after \d+ s, {node} lacks writes"):
+        cluster.wait_until_current(node, timeout_s=3)
     return cluster.client(node).get("menu", "tea") == b"old"
 
 
@@ -91,7 +94,8 @@ def test_worker_at_a_cut_off_member_never_reads_from_the_other_side(cluster: Loc
 @pytest.mark.long
 def test_later_node_and_the_end_of_another_fault_do_not_bridge_a_cut(cluster: LocalCluster) -> None:
     with cluster.partition("e1"):
-        added = cluster.add_edge(write=["other"], site="shop")  # both still hold the menu
+        added = cluster.add_edge(write=["other"], site="shop")
+        assert cluster.client(added).get("menu", "tea") == b"old", "the site keeps its rights"
         assert added.log.read_text().startswith("{"), "it has the settings of the cluster"
         with cluster.partition("e1", direction="out"), cluster.delay("e1", ms=1):
             pass
@@ -122,7 +126,7 @@ def test_delay_and_thin_line_slow_down_a_write_through_a_follower(cluster: Local
     with cluster.delay(name, ms=200):
         assert seconds_of_a_put() >= 0.4
     with cluster.throttle(name, kbps=400):
-        assert seconds_of_a_put() >= 0.38  # the last piece does not wait for its own time
+        assert seconds_of_a_put() >= 0.38  # 0.4 s, less the time of the last piece
 
 
 def test_inner_block_restores_the_fault_of_the_outer_one(cluster: LocalCluster) -> None:
@@ -161,6 +165,10 @@ def test_full_disk_and_wrong_clock_outlast_a_restart() -> None:
                 cluster.restart("n1")
         client.put("menu", "tea", "1")
         assert client.status().clock_offset_ms == 0
+        node = read_state(cluster.directory).node("n1")
+        group = group_members(node.supervisor.pid, node.directory)
+        limits = {resource.prlimit(each.process_id, resource.RLIMIT_FSIZE)[0] for each in group}
+        assert limits == {resource.getrlimit(resource.RLIMIT_FSIZE)[1]}
 
 
 @pytest.mark.long
@@ -180,6 +188,18 @@ def test_fault_that_would_have_no_effect_is_refused(cluster: LocalCluster) -> No
             cluster.partition(*nodes)
     with pytest.raises(ConfigError, match=r"mesh\.dial_from cannot be set"):
         LocalCluster(settings={"mesh": {"dial_from": "127.0.0.1"}})
+
+
+def test_stop_of_a_copy_leaves_the_original_running(cluster: LocalCluster, tmp_path: Path) -> None:
+    shutil.copy(cluster.directory / STATE_FILE, tmp_path)
+    LocalCluster(directory=tmp_path).stop()
+    assert all(process.is_alive() for process in processes_of(cluster.directory))
+
+
+def test_directory_of_another_user_is_refused(tmp_path: Path) -> None:
+    as_another_user = patch.object(os, "geteuid", return_value=os.geteuid() + 1)
+    with as_another_user, pytest.raises(LocalClusterError, match="belongs to another user"):
+        LocalCluster(directory=tmp_path).start()
 
 
 def test_nodes_and_data_end_with_a_killed_owner_although_one_is_paused() -> None:

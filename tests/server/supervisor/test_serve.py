@@ -125,8 +125,8 @@ def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_edge", [False, True])
-def test_node_whose_directory_is_deleted_ends(short_tmp_path: Path, is_edge: bool) -> None:
+@pytest.mark.parametrize(("is_edge", "is_moved"), [(False, False), (True, False), (False, True)])
+def test_node_without_directory_ends(short_tmp_path: Path, is_edge: bool, is_moved: bool) -> None:
     directory, log = short_tmp_path / "d", short_tmp_path / "log"
     if is_edge:
         with patch.object(data_directory, "join_as_edge", return_value=JOINED_EDGE):
@@ -135,6 +135,8 @@ def test_node_whose_directory_is_deleted_ends(short_tmp_path: Path, is_edge: boo
         make_node(directory)
     with log.open("w") as output, running_program([*SUPERVISOR, directory], stderr=output) as node:
         wait_until(lambda: "all_children_ready" in log.read_text())
+        if is_moved:
+            directory.rename(short_tmp_path / "moved")
         shutil.rmtree(directory, ignore_errors=True)  # the node may add a file meanwhile
         assert node.wait(WAIT_S) == 3
     assert log.read_text().count("directory_deleted") == 1
