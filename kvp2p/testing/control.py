@@ -100,7 +100,7 @@ class ClusterControl:
         except BaseException:
             self._undo_start([node.name for node in stopped], is_new=is_new)
             if had_directory:
-                self.directory.mkdir(exist_ok=True)
+                self.directory.mkdir(0o700, exist_ok=True)
             raise
 
     def stop(self) -> None:
@@ -174,10 +174,9 @@ class ClusterControl:
         rights: Mapping[str, Sequence[str]] | None = None,
         site: str | None = None,
         ports: Sequence[int] = (),
-        name: str = "",
     ) -> str:
         """Create a member, or with `rights` an edge, but do not start it. Return its name."""
-        node = self.new_record(ports, is_edge=rights is not None, name=name)
+        node = self.new_record(ports, is_edge=rights is not None)
         site = (site or node.name) if node.is_edge else None
         if rights:
             sites = self._administer("GET", "sites")["sites"]
@@ -266,7 +265,7 @@ class ClusterControl:
 
         wait_while(obstacle, timeout_s)
 
-    def wait_for_leader(self, *, spare_voters: int = 0, timeout_s: float = WAIT_SECONDS) -> None:
+    def wait_for_leader(self, *, spare_voters: int = 0) -> None:
         """Wait until a member takes writes, and would still do so without `spare_voters`."""
 
         def obstacle() -> str:
@@ -275,7 +274,7 @@ class ClusterControl:
                 return "no member leads"
             return "" if status["spare_voters"] >= spare_voters else f"{name} has too few voters"
 
-        wait_while(obstacle, timeout_s)
+        wait_while(obstacle, WAIT_SECONDS)
 
     def leader(self, timeout_s: float = WAIT_SECONDS) -> str:
         """Wait until a majority confirms that a member leads, and return its name."""
@@ -303,7 +302,7 @@ class ClusterControl:
         with changing(self.directory) as state:
             self.require_faults(state)
             for rule in removed:
-                with suppress(ValueError):  # `heal` has removed it
+                with suppress(ValueError):  # `kvp2p local heal` has removed it already
                     state.rules.remove(rule)
             state.rules += added
         update_proxy(self.directory)
@@ -371,7 +370,7 @@ def create_directory(
         created = create_cluster(directory, directory.name, settings)
     else:
         join = create_edge if parse_join_token(join_token).is_for_edges else create_member
-        with ThreadPoolExecutor() as threads:  # a join runs trio, and so may the caller
+        with ThreadPoolExecutor() as threads:  # the caller may be inside `trio.run` already
             created = threads.submit(join, directory, directory.name, join_token, settings).result()
     return created.cluster_id.hex(), created.account_id.hex(), created.admin_token
 
