@@ -21,15 +21,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX, MEMBERS_MAX
 from kvp2p.testing.control import WAIT_SECONDS, ClusterControl, ClusterPlan, wait_while
-from kvp2p.testing.node_processes import (
-    log_tail,
-    signal_node,
-    stop_nodes,
-)
-from kvp2p.testing.node_requests import (
-    administer,
-    status_of,
-)
+from kvp2p.testing.node_processes import log_tail, signal_node, stop_nodes
+from kvp2p.testing.node_requests import administer, status_of
 from kvp2p.testing.state_file import (
     ClusterState,
     LinkRule,

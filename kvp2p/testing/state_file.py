@@ -112,7 +112,7 @@ class LinkRule(Struct, frozen=True):
 class ClusterState(Struct, kw_only=True):
     """The content of the file. Of two `rules` with the same fault, the later one counts."""
 
-    directory: str = ""  # in which the file was written
+    directory: str = ""  # where the file was written; in a copy, this is the original
     cluster_id: str = ""
     account_id: str = ""
     token: str = ""

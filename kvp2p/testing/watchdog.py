@@ -87,8 +87,8 @@ async def _watch(directory: Path) -> None:
             except LocalClusterError:
                 is_deleted = not await trio.Path(directory, STATE_FILE).exists()
             else:
-                is_deleted = found.watchdog != own.watchdog  # a new cluster has the same path
-                is_orphan = has_ended and found.owner == own.owner  # it may have let go before
+                is_deleted = found.watchdog != own.watchdog  # a new cluster took over this path
+                is_orphan = has_ended and found.owner == own.owner  # a start may set a new owner
                 own = own if is_deleted else found
         nursery.cancel_scope.cancel()
     for node in own.nodes.values():

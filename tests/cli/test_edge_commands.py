@@ -68,7 +68,7 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
     assert "No edge has the site 'paris'" in cli("edge", "list", "--site", "paris").err
     wait_until(lambda: cli("status").status == 0)
     assert "3 edges in 1 site: 1 current, 1 behind, 1 " in cli("status").err
-    assert cli.cluster.node("n2").pids()["publisher"] is None  # n2 answers without a publisher
+    assert cli.cluster.node("n2").pids()["publisher"] is None, "status must not start a publisher"
     assert cli("status", "--json", node="n1").document["edges"]["unanswered"] == []
     assert cli.cluster.node("n1").metric("kvp2p_cluster_edge_lag_seconds") == 12
 

@@ -270,7 +270,7 @@ def throttle(
     kbps: Annotated[int, Option(help="The rate of each link and direction, in kbit/s.")],
     as_json: Json = False,
 ) -> None:
-    """Limit the rate from and to some nodes. `heal` ends this.
+    """Limit the bandwidth between some nodes and all others. `heal` ends this.
 
     Example:
       kvp2p local throttle e1 --kbps 32
@@ -322,7 +322,7 @@ def heal(directory: Directory, as_json: Json = False) -> None:
 
 
 def _cluster_in(directory: Path) -> LocalCluster:
-    """Return the cluster in a directory. Raises LocalClusterError if there is none."""
+    """Return the cluster in a directory. Raises LocalClusterError if it has no cluster."""
     from kvp2p.testing.cluster import LocalCluster
     from kvp2p.testing.state_file import read_state
 
@@ -336,7 +336,7 @@ def _name(cluster: LocalCluster, node: str) -> str:
 
 
 def parse_settings(settings: list[str] | None) -> dict[str, object]:
-    """Parse each NAME=VALUE. A VALUE that is not valid TOML is a text."""
+    """Parse each NAME=VALUE. A VALUE that is not valid TOML is read as a string."""
     import tomllib
 
     parsed: dict[str, object] = {}

@@ -152,7 +152,7 @@ class Node(LocalNode):
         return node_requests.status_of(self.record, self.token, timeout_s)
 
     def quick_status(self) -> dict[str, Any]:
-        """Return `status` of a node that may hang."""
+        """Return `status`, but wait only briefly, because the node may hang."""
         return self.status(ANSWER_SECONDS)
 
     def metric(self, sample: str) -> int:
@@ -162,7 +162,7 @@ class Node(LocalNode):
 
     @property
     def environment(self) -> dict[str, str]:
-        """The variables that lead the command `kvp2p` to this node."""
+        """The variables that point the command `kvp2p` to this node."""
         trust = {"KVP2P_CA_FILE": self.ca_file} if self.is_https else {}
         return {"KVP2P_URL": self.url, "KVP2P_TOKEN": self.token, **trust}
 

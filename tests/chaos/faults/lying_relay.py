@@ -22,14 +22,7 @@ from msgspec import structs
 from kvp2p.core.data.row import Kind, encode_row, row_version
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.events import Arrived, CloseLink, Dial, Transmit
-from kvp2p.core.edges.messages import (
-    Announce,
-    Delta,
-    EdgeMessage,
-    Push,
-    decode_signed,
-    encode_body,
-)
+from kvp2p.core.edges.messages import Announce, Delta, EdgeMessage, Push, decode_signed, encode_body
 from kvp2p.core.edges.signatures import SIGNATURE_BYTES
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.net.clocks import WallClock

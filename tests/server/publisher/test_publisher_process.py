@@ -49,7 +49,7 @@ class Member:
 def member() -> Iterator[Member]:
     with running_cluster(1, settings={"audit.keys": "writes"}) as cluster:
         node = cluster.node("n1")
-        assert node.pids()["publisher"] is None  # no edge has connected yet
+        assert node.pids()["publisher"] is None, "the publisher must wait for the first edge"
         assert node.metric("kvp2p_publisher_links") == 0
         with node.client() as client:
             namespace = NamespaceId(bytes.fromhex(client.create_namespace("menu").id))

@@ -127,7 +127,7 @@ def exchange(node: Node, method: str, path: str, **options: Any) -> httpx.Respon
 def script(
     cluster: Cluster, command: str, *arguments: str, status: int = 0
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command of `scripts/cluster`. This never ends if a node inherits its stdout."""
+    """Run a command of `scripts/cluster`. It times out if a node inherits its stdout."""
     done = run_program([*PROGRAM, command, "--dir", cluster.directory, *arguments])
     assert done.returncode == status, done.stderr
     return done

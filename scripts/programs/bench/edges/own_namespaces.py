@@ -30,13 +30,7 @@ from scripts.programs.bench.edges.crowd import (
 )
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.peers.templates import VALUE_BYTES
-from scripts.programs.bench.results import (
-    Row,
-    Spread,
-    at_most,
-    quantiles_ms,
-    run_async,
-)
+from scripts.programs.bench.results import Row, Spread, at_most, quantiles_ms, run_async
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.process_usage import cpu_seconds
