@@ -141,6 +141,11 @@ AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
 AUDIT_REFUSALS_PER_MINUTE_MAX: Final = 60
 # Lines of one event that requests may cause in the ordinary log of a process. Guess.
 LOG_EVENTS_PER_MINUTE_MAX: Final = 60
+# Lines of the ordinary log of one process that are not written yet. Guess: some thousand lines.
+LOG_BUFFER_BYTES_MAX: Final = 1024 * 1024
+# A process, a disk or a log is stuck after this time without progress. Guess: a write that had
+# waited for it has failed by then.
+STUCK_MS: Final = 5_000
 # The history of a key looks for its authors in this much of the file: the last 200 000 lines.
 AUDIT_SEARCH_BYTES_MAX: Final = 64 * 1024 * 1024
 AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 s (measured)

@@ -1,4 +1,4 @@
-"""A process under the supervisor: it reports when it is ready, and finishes its work on SIGTERM.
+"""A process under the supervisor: it reports that it is ready and runs, and drains on SIGTERM.
 
 Keeps true: when the supervisor ends, even by SIGKILL, its children end within a second. Each child
 reads from a pipe whose writing end only the supervisor holds. So the child reads end of file when
@@ -16,7 +16,8 @@ import os
 import signal
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,6 +26,7 @@ import trio
 
 from kvp2p.net.tcp import NameLookups
 from kvp2p.runtime import log_output
+from kvp2p.runtime.heartbeat import BEAT_SECONDS, ProcessHeartbeat
 
 # These signals stop a node. Ctrl-C and Ctrl-\ send SIGINT and SIGQUIT to all its processes, but
 # only the supervisor reacts to these two.
@@ -68,12 +70,21 @@ class ChildProcess:
 
     Reading from `parent_fd` returns end of file when the supervisor has ended. The child writes one
     byte to `ready_fd` when it is ready to serve. It ends with `exit_status` unless it raises.
+    `heartbeats` has those of all processes of the node, by name.
     """
 
     name: str
     parent_fd: int
     ready_fd: int
+    heartbeats: Mapping[str, ProcessHeartbeat] = field(
+        default_factory=lambda: defaultdict(ProcessHeartbeat)
+    )
     exit_status: int = 0
+
+    @property
+    def node_heartbeat(self) -> ProcessHeartbeat:
+        """The heartbeat of the node process."""
+        return self.heartbeats["node"]
 
     def show_in_ps(self, node: str) -> None:
         """Show the names of the node and of this process in `ps`, as in `kvp2p n1 gateway-2`.
@@ -115,7 +126,8 @@ class ChildProcess:
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[Drain]:
         """Set `Drain.requested` when SIGTERM arrives while the body of the `async with` runs. Log
-        signals that have no effect. Look up names in threads of their own. Collect garbage.
+        signals that have no effect. Keep up the heartbeat. Look up names in threads of their own.
+        Collect garbage.
 
         This works only in the main thread.
         """
@@ -124,6 +136,7 @@ class ChildProcess:
         with trio.open_signal_receiver(signal.SIGTERM, *IGNORED_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_handle_signals, signals, drain)
+                nursery.start_soon(_beat, self.heartbeats[self.name])
                 nursery.start_soon(_collect_garbage)
                 yield drain
                 nursery.cancel_scope.cancel()
@@ -145,6 +158,12 @@ async def _handle_signals(signals: AsyncIterator[int], drain: Drain) -> None:
             drain.requested.set()
         else:
             log_ignored_signal(number)
+
+
+async def _beat(heartbeat: ProcessHeartbeat) -> None:
+    while True:
+        heartbeat.beat()
+        await trio.sleep(BEAT_SECONDS)
 
 
 async def _collect_garbage() -> None:

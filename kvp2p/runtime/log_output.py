@@ -5,8 +5,9 @@ fields. And which warnings and errors `status` and the metrics repeat: all but _
 Keeps true: each event is one write, so that events of several processes do not mix. It is one line,
 except that a traceback in text form has several. No line contains a token. Clients cannot fill the
 disk: an event that requests can cause has at most LOG_EVENTS_PER_MINUTE_MAX lines a minute.
-In and out: each process calls `configure` once. All modules log with
-`structlog.get_logger("kvp2p.gateway")` and fixed event words.
+In and out: each process calls `configure` once. In a node, stderr neither blocks nor fails
+(`log_stream.py`). All modules log with `structlog.get_logger("kvp2p.gateway")` and fixed event
+words.
 """
 
 from __future__ import annotations
@@ -186,12 +187,8 @@ class _LineLogger:
         self.name = name
 
     def msg(self, message: str) -> None:
-        try:
-            self._stream.write(hide_secrets(message) + "\n")
-            self._stream.flush()
-        except (OSError, ValueError):
-            # The output may be a closed pipe or a file on a full disk. That must not end the node.
-            return
+        self._stream.write(hide_secrets(message) + "\n")
+        self._stream.flush()
 
     debug = info = warning = error = critical = log = msg
 

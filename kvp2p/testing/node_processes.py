@@ -22,8 +22,8 @@ from kvp2p.server.supervisor.process_group import (
     POLL_SECONDS,
     Process,
     group_members,
-    read_process,
     signal_group,
+    thread_states,
     wait_for_group,
 )
 from kvp2p.testing.state_file import KnownProcess, LocalClusterError, NodeRecord, changing
@@ -152,11 +152,7 @@ def _may_have_sockets(process: Process) -> bool:
     Linux closes its sockets last: after it has left its directory, and after its first thread has
     become a zombie. Until then, a client can still send a write, whose outcome is unknown.
     """
-    try:
-        threads = list(Path(f"/proc/{process.process_id}/task").iterdir())
-    except OSError:
-        return False
-    return any(read_process(int(thread.name)) for thread in threads)
+    return bool(thread_states(process.process_id))
 
 
 def limit_files(node: NodeRecord) -> None:

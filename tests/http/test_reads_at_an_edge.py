@@ -17,6 +17,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.state.apply import write_alone
 from kvp2p.http.api import server
 from kvp2p.runtime.config import CONFIG_FILE, load_config
+from kvp2p.runtime.ipc.member_client import EdgeClient
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.runtime.tokens.token_limits import SharedRates
@@ -97,7 +98,7 @@ def test_api_process_ends_when_idle_but_not_during_a_request(created: Created) -
             server.serve,
             config,
             replica,
-            socket_path="no.sock",
+            node=EdgeClient("no.sock", "api"),
             listener=listener,
             announce_ready=lambda: None,
             stop=trio.Event(),

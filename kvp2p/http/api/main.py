@@ -28,6 +28,7 @@ from kvp2p.http.api.refusal import refuse_all
 from kvp2p.runtime import log_output
 from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess, Drain
 from kvp2p.runtime.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
+from kvp2p.runtime.ipc.member_client import client_for_writes
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.runtime.own_address import end_at_new_address
 from kvp2p.runtime.running_release import LibraryReplaced
@@ -79,7 +80,9 @@ async def _run(
             process.show_in_ps(replica.node_name)
             ready = process.announce_ready
             stop = drain.requested
-            await serve(config, replica, SOCKET_FILE, listener, ready, stop, rates, idle_s)
+            heartbeat = process.node_heartbeat
+            node = client_for_writes(SOCKET_FILE, "api", heartbeat, is_edge=replica.is_edge)
+            await serve(config, replica, node, listener, ready, stop, rates, idle_s)
         if not drain.requested.is_set():
             process.exit_status = EXIT_UNNEEDED
 

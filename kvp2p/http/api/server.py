@@ -34,7 +34,6 @@ from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.config import NodeConfig
-from kvp2p.runtime.ipc.member_client import client_for_writes
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.log_output import problem_samples
 from kvp2p.runtime.tokens.token_limits import SharedRates
@@ -50,7 +49,7 @@ _ADDED_HEAD_BYTES_MAX: Final = 1_024  # the rest of the request line, and the he
 async def serve(
     config: NodeConfig,
     replica: Replica,
-    socket_path: str,
+    node: NodeClient,
     listener: socket.socket,
     announce_ready: Callable[[], None],
     stop: trio.Event,
@@ -59,11 +58,10 @@ async def serve(
 ) -> None:
     """Serve until `stop` is set, or the process is idle for `idle_s`. Then close `listener`.
 
-    `announce_ready` is called when the process accepts connections. The gateways of the node use
-    the same `rates`.
+    This runs `node`. `announce_ready` is called when the process accepts connections. The gateways
+    of the node use the same `rates`.
     """
     with closing(AuditLog(config.audit, config.directory, replica.node_name)) as audit:
-        node = client_for_writes(socket_path, "api", is_edge=replica.is_edge)
         replica.use_clock(ExpiryClock(node, replica.leader_time_from_file).now)
         certificate = PortCertificate(client_port_context(), config.http, replica)
         certificate.refresh()

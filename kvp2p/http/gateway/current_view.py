@@ -142,7 +142,7 @@ def assume_stored_lag(node: NodeClient, replica: Replica) -> None:
 def node_lag_s(node: NodeClient) -> float:
     """Return the lag in seconds, or 0 if it is below LAG_SHOWN_MS_MIN.
 
-    While the node process is down, this node receives no writes. So that time counts, too.
+    While the node process is down or silent, this node receives no writes. So that time counts.
     """
     behind_since_ms = node.readiness.behind_since_ms
     lost_ms = node.lost_ms()

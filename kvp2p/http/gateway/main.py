@@ -61,7 +61,9 @@ async def _serve(
     audit: AuditLog,
     rates: SharedRates,
 ) -> None:
-    node = client_for_writes(SOCKET_FILE, "gateway", is_edge=replica.is_edge)
+    node = client_for_writes(
+        SOCKET_FILE, "gateway", process.node_heartbeat, is_edge=replica.is_edge
+    )
     assume_stored_lag(node, replica)
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         listeners = [

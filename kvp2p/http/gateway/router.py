@@ -53,7 +53,6 @@ Handler = Callable[[Exchange], Response | None]
 _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
 _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _WITHOUT_CORS: Final = REST | {Route.ADMIN}
-_NO_NODE: Final = "the node process of this machine is not running"
 _NO_ROUTE: Final = (
     "this port serves /v1, /wait, /outbox, /flags, /ofrep, /client/v4, /admin/v1, /console/, "
     "/metrics, /healthz and /readyz"
@@ -247,7 +246,7 @@ class Router:
         reason = node.readiness.reason
         wanted = parse_query(exchange.query, frozenset({b"for"})).get(b"for")
         if wanted == b"writes":
-            reason = node.readiness.write_refusal if node.connected else _NO_NODE
+            reason = node.outage() or node.readiness.write_refusal
             is_ready = not reason
         elif wanted is not None:
             raise RequestError("bad_query", "the query parameter `for` must be `writes`")

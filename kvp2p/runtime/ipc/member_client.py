@@ -27,6 +27,7 @@ from kvp2p.core.limits import (
     EDGE_WRITE_SECONDS_MAX,
 )
 from kvp2p.runtime.config import BUCKET_SOCKET_FILE
+from kvp2p.runtime.heartbeat import ProcessHeartbeat
 from kvp2p.runtime.ipc.messages import SubmitWrite
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import MS, OutcomeCallback, PendingRequest
@@ -34,9 +35,11 @@ from kvp2p.runtime.ipc.pending_requests import MS, OutcomeCallback, PendingReque
 _START_MS_MAX: Final = 15_000  # guess: for a machine that is very busy
 
 
-def client_for_writes(path: str, role: str, *, is_edge: bool) -> NodeClient:
+def client_for_writes(
+    path: str, role: str, heartbeat: ProcessHeartbeat, *, is_edge: bool
+) -> NodeClient:
     """Return the client for the node process at `path`."""
-    return EdgeClient(path, role) if is_edge else MemberClient(path, role)
+    return (EdgeClient if is_edge else MemberClient)(path, role, heartbeat)
 
 
 class EdgeClient(NodeClient):
@@ -69,8 +72,8 @@ class _BucketClient(NodeClient):
 class MemberClient(NodeClient):
     """The connections to the node process and to the bucket process of a member."""
 
-    def __init__(self, path: str, role: str) -> None:
-        super().__init__(path, role)
+    def __init__(self, path: str, role: str, heartbeat: ProcessHeartbeat | None = None) -> None:
+        super().__init__(path, role, heartbeat)
         self._bucket = _BucketClient(str(Path(path).with_name(BUCKET_SOCKET_FILE)), role)
         self._bucket.on_ended = lambda: self.on_ended()  # noqa: PLW0108  the owner sets it later
 

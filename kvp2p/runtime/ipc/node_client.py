@@ -8,6 +8,7 @@ Keeps true:
 * I9. The queued bytes and the open requests are limited.
 * If there is no connection, a new request or upload first tries to connect. So it succeeds as soon
   as the node process listens again.
+* While the node process hangs, new requests are refused, so that their callers try another node.
 * Chunks of large values are sent one at a time, and only when no other message waits. So a small
   write waits for one chunk at most.
 In and out: `submit` and its faster form `submit_nowait`, `read_index`, `await_version`, `query` and
@@ -54,6 +55,7 @@ from kvp2p.core.limits import (
     WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
+from kvp2p.runtime.heartbeat import ProcessHeartbeat
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
     Hello,
@@ -72,7 +74,6 @@ from kvp2p.runtime.ipc.messages import (
 from kvp2p.runtime.ipc.pending_requests import (
     MS,
     NOT_REACHED,
-    NOT_RUNNING,
     TOO_LATE,
     TOO_MANY,
     UPLOAD_LOST,
@@ -115,10 +116,12 @@ class NodeClient:
     """The connection to this machine's node process.
 
     `path` is the path of the node's socket. Pass a relative path, because the system allows at most
-    107 bytes. `role` says what the local process is, such as `gateway` or `api`.
+    107 bytes. `role` says what the local process is, such as `gateway` or `api`. `heartbeat` is
+    that of the node process.
     """
 
-    def __init__(self, path: str, role: str) -> None:
+    def __init__(self, path: str, role: str, heartbeat: ProcessHeartbeat | None = None) -> None:
+        self._heartbeat = heartbeat or ProcessHeartbeat()
         self._path = path
         self._role = role
         self._queue: deque[PendingRequest] = deque()
@@ -156,8 +159,15 @@ class NodeClient:
         return self._stream is not None
 
     def lost_ms(self) -> int:
-        """Return for how many ms there has been no connection, or 0 if there is one."""
-        return 0 if self._stream is not None else int((time.monotonic() - self._lost_at) * 1000)
+        """Return for how many ms the node process has been disconnected or silent, or 0."""
+        unconnected_s = 0 if self._stream is not None else time.monotonic() - self._lost_at
+        return max(int(unconnected_s * 1_000), self._heartbeat.late_ms())
+
+    def outage(self) -> str:
+        """Return why the node process cannot take a request now, or ""."""
+        if hung_ms := self._heartbeat.hung_ms():
+            return f"the node process of this machine has been silent for {hung_ms // 1_000} s"
+        return "" if self.connected else "the node process of this machine is not running"
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Connect, serve the connection, and reconnect, until cancelled."""
@@ -206,7 +216,7 @@ class NodeClient:
         This client refuses the write in the following cases, and then calls the callback before
         this method returns. The code of the outcome is:
 
-        * `node_unavailable` if it cannot connect, or if `upload` is not open on the present
+        * `node_unavailable` during an `outage`, or if `upload` is not open on the present
           connection,
         * `overloaded` if too many requests are open,
         * `bad_request` if the write is too large.
@@ -356,8 +366,8 @@ class NodeClient:
 
     def _enqueue(self, request: PendingRequest) -> None:
         stream = self._connect()
-        if stream is None:
-            request.end_unsent("node_unavailable", NOT_RUNNING)
+        if stream is None or self._heartbeat.hung_ms():
+            request.end_unsent("node_unavailable", f"{self.outage()}; nothing was sent; retry")
             return
         table, table_max = (
             (self._waits, LOCAL_VERSION_WAITS_MAX)

@@ -38,7 +38,6 @@ from kvp2p.runtime.ipc.messages import (
 MS = 1_000_000
 TOO_LATE = "the node process was too busy to accept the request; nothing was sent; retry"
 TOO_MANY = "this node has too many open requests; nothing was sent; retry later"
-NOT_RUNNING = "the node process of this machine is not running; nothing was sent; retry"
 NOT_REACHED = "this process has not reached the node process yet"
 UPLOAD_LOST = (
     "the connection to the node process ended during the upload; nothing was stored; retry"

@@ -84,7 +84,7 @@ def run(config: NodeConfig, process: ChildProcess, wanted: int) -> None:
 
 
 async def _serve(process: ChildProcess, store: LmdbStore) -> None:
-    node = NodeClient(SOCKET_FILE, "archiver")
+    node = NodeClient(SOCKET_FILE, "archiver", process.node_heartbeat)
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         await nursery.start(node.run)
         host = ArchiverHost(nursery, store, node)

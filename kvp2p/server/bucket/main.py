@@ -57,7 +57,7 @@ async def _serve(
     write_listener: socket.socket,
     read_listener: socket.socket,
 ) -> None:
-    node = NodeClient(SOCKET_FILE, "bucket")
+    node = NodeClient(SOCKET_FILE, "bucket", process.node_heartbeat)
     objects = BucketObjects(replica.store)
     clock_s = ExpiryClock(node, replica.leader_time_from_file).now
     source = BucketSource(objects).fetch

@@ -86,7 +86,7 @@ def run(
 async def _serve(
     process: ChildProcess, replica: Replica, policy: RequestPolicy, handover: EdgeHandover
 ) -> None:
-    node = MemberClient(SOCKET_FILE, "publisher")
+    node = MemberClient(SOCKET_FILE, "publisher", process.node_heartbeat)
     async with process.supervised() as drain, trio.open_nursery() as nursery:
         host = PublisherHost(nursery, replica, node, policy)
         await nursery.start(node.run)

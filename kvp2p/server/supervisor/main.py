@@ -33,6 +33,7 @@ from kvp2p.runtime.config import (
     NodeConfig,
 )
 from kvp2p.runtime.listeners import open_cache_listener, open_unix_listener
+from kvp2p.runtime.log_stream import THREAD_NAME, stderr_without_waiting
 from kvp2p.runtime.own_address import with_address
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.server.supervisor import startup_checks
@@ -57,6 +58,7 @@ CHILD_MODULES = {
 }
 
 
+@stderr_without_waiting()
 def serve(config: NodeConfig) -> int:
     """Run a node in the foreground. Return 0 after a drain, 3 if it cannot run any longer.
 
@@ -199,4 +201,5 @@ def _import_before_fork(module: str) -> None:
         gc.enable()
     # Garbage collections in the children now skip these objects, so their memory stays shared.
     gc.freeze()
-    assert threading.active_count() == 1, "threads do not survive a fork"
+    others = [thread for thread in threading.enumerate() if thread.name != THREAD_NAME]
+    assert len(others) == 1, "threads do not survive a fork"

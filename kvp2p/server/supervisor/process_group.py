@@ -1,4 +1,4 @@
-"""Finds the processes of a node, and signals them, from another process.
+"""Finds the processes of a node, examines them and signals them, from another process.
 
 Keeps true: a reused process id is never mistaken for a process of the node. A supervisor is
 identified by its id and start time, its children by their process group and their working
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 POLL_SECONDS = 0.02
+RUNNABLE, WAITS_FOR_DISK = "R", "D"  # two states of a thread
 
 
 class Process(NamedTuple):
@@ -48,6 +49,32 @@ def read_process(process_id: int) -> Process | None:
     if fields[0] in "ZXx":
         return None
     return Process(process_id, int(fields[2]), fields[0], int(fields[19]))
+
+
+def thread_states(process_id: int) -> set[str]:
+    """Return the states of the living threads of a process."""
+    try:
+        threads = [int(path.name) for path in Path(f"/proc/{process_id}/task").iterdir()]
+    except OSError:
+        return set()
+    return {thread.state for thread in map(read_process, threads) if thread is not None}
+
+
+def process_name(process_id: int) -> str:
+    """Return the short name of a process. Its command line is not used: it may have secrets."""
+    try:
+        return Path(f"/proc/{process_id}/comm").read_text(encoding="ascii", errors="replace")[:-1]
+    except OSError:
+        return "unknown"
+
+
+def processor_seconds(process_id: int) -> float:
+    """Return the processor time that a process has used, or 0 if it is unknown."""
+    clock = ~process_id << 3 | 2  # what clock_getcpuclockid(3) returns; Python lacks that call
+    try:
+        return time.clock_gettime(clock)
+    except OSError:
+        return 0.0
 
 
 def group_members(group: int, directory: Path) -> list[Process]:

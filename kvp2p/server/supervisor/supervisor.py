@@ -4,11 +4,12 @@ Decides: when a child is restarted, and in which order the children end.
 Keeps true:
 * A child that ends is restarted after 0.1 s. The delay doubles with each restart, up to 5 s. When a
   child has lived for 10 s, its next delay is 0.1 s again. The log names the signal or exit status.
+* A child that has had no heartbeat for RESTART_SECONDS is killed, and then restarted.
 * A child with `starts_on` costs nothing until it is needed. The node is ready without it.
 * When a child ends with EXIT_FATAL, the node ends with exit status 3. All commands of `kvp2p` use
   this status for *refused*.
 * The node also ends in this way when a child fails STARTS_MAX times before the node was ever ready.
-  Failures of the disk do not count. A fork that fails is a failure of the child.
+  Failures of the disk and hangs do not count. A fork that fails is a failure of the child.
 * It also ends in this way when its directory is deleted or moved.
 * Draining first ends the other children, so that no new requests reach the node
   process. Then it ends the node process. Children that still run after STOP_SECONDS are killed.
@@ -16,7 +17,8 @@ Keeps true:
   ignored, because service managers signal first the supervisor, and then its whole process group.
 * IGNORED_SIGNALS are only logged. Exception: SIGHUP drains the node if its terminal was closed,
   unless `nohup` started it.
-* The supervisor has one thread and no event loop, and opens no store, so it can fork at any time.
+* The supervisor has no event loop and opens no store, so it can fork at any time. Only its log has
+  a second thread, which a fork cannot harm.
 In and out: child specs in; processes, `pids.json` and log events out.
 """
 
@@ -29,9 +31,8 @@ import resource
 import select
 import signal
 import socket
-import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -58,7 +59,10 @@ from kvp2p.runtime.child_process import (
     ChildProcess,
     log_ignored_signal,
 )
+from kvp2p.runtime.heartbeat import BEAT_SECONDS, RESTART_SECONDS, SUPERVISOR, ProcessHeartbeat
+from kvp2p.runtime.log_stream import STDERR
 from kvp2p.runtime.running_release import LibraryReplaced
+from kvp2p.server.supervisor.silence import Silence
 
 BACKOFF_SECONDS_MIN = 0.1
 BACKOFF_SECONDS_MAX = 5.0
@@ -67,7 +71,6 @@ STARTS_MAX = 5  # guess; the delays between them add up to 1.5 s
 SECOND_SIGNAL_SECONDS = 0.5
 # How long to wait for children after SIGKILL. A child takes longer only if the kernel blocks it.
 REAP_SECONDS = 2.0
-CHECK_SECONDS = 1.0  # between two checks whether the directory was deleted; guess
 EXIT_REFUSED = 3
 # A restart cannot solve these errors, so they lead to EXIT_FATAL.
 FATAL = (ConfigError, StoreFormatError, StoreBeyondRepair, MasterKeyError)
@@ -79,6 +82,8 @@ class _Child:
     process_id: int | None = None
     ready_fd: int | None = None
     is_ready: bool = False
+    silence: Silence | None = None  # of its process
+    is_killed: bool = False  # because it was silent
     started: float = 0.0
     restart_at: float | None = 0.0
     failures: int = 0
@@ -98,6 +103,8 @@ class Supervisor:
     ) -> None:
         self.must_start_again = False
         self._children = [_Child(spec) for spec in specs]
+        names = (SUPERVISOR, *(spec.name for spec in specs))
+        self._heartbeats = {name: ProcessHeartbeat() for name in names}
         self._pids_file = pids_file
         self._own_files = own_files
         self._log = log_output.get_logger("kvp2p.supervisor")
@@ -135,6 +142,7 @@ class Supervisor:
                     self._wait()
                 self._stop_if_deleted()
                 self._reap()
+                self._check_heartbeats()
         finally:
             self._signal(self._children, signal.SIGKILL)
             signal.set_wakeup_fd(-1)
@@ -194,12 +202,14 @@ class Supervisor:
             child.process_id, child.ready_fd = fork_child(
                 child.spec,
                 self._parent_reader,
+                self._heartbeats,
                 (self._parent_writer, self._wake_reader, self._wake_writer, *ready_fds),
             )
         except OSError as error:
             self._log.error("child_failed", child=child.spec.name, reason=f"fork: {error.strerror}")
             self._handle_exit(child, EXIT_FAILED)
             return
+        child.silence = Silence(child.process_id, self._heartbeats[child.spec.name])
         self._poll.register(child.ready_fd, select.POLLIN)
         self._log.info("child_started", child=child.spec.name, pid=child.process_id)
 
@@ -215,7 +225,7 @@ class Supervisor:
             ]
         now = time.monotonic()
         waits = [max(0, at - now) for at in wake_at if self._stop_at is None or at > now]
-        for descriptor, _ in self._poll.poll(min([CHECK_SECONDS, *waits]) * 1_000 + 1):
+        for descriptor, _ in self._poll.poll(min([BEAT_SECONDS, *waits]) * 1_000 + 1):
             if descriptor == self._wake_reader:
                 self._read_signals()
             elif descriptor in self._unneeded:
@@ -275,6 +285,26 @@ class Supervisor:
 
     # --- deaths
 
+    def _check_heartbeats(self) -> None:
+        self._heartbeats[SUPERVISOR].beat()
+        for child in self._children:
+            if child.silence is None:
+                continue
+            # Go on measuring after a kill, because a hung disk may delay the end of the process.
+            silent_s = child.silence.measure(is_ready=child.is_ready)
+            if silent_s >= RESTART_SECONDS and not child.is_killed:
+                child.is_killed = True
+                self._heartbeats[child.spec.name].count_restart()
+                self._signal([child], signal.SIGKILL)
+                self._log.error(
+                    "child_silent",
+                    child=child.spec.name,
+                    pid=child.process_id,
+                    silent_ms=round(1_000 * silent_s),
+                    check="it is killed and restarted. If this happens again, check the disk and"
+                    " the memory of this machine",
+                )
+
     def _reap(self) -> None:
         has_changed = False
         for child in self._children:
@@ -294,8 +324,10 @@ class Supervisor:
         process_id, child.process_id, child.is_ready = child.process_id, None, False
         self._close_ready(child)
         about = {"child": child.spec.name, "pid": process_id, "lived_ms": lived_ms, **how}
-        if not self._was_ready and code != EXIT_STORE_FAILED:
+        if not (self._was_ready or code == EXIT_STORE_FAILED or child.is_killed):
             child.failed_starts += 1
+        child.silence, child.is_killed = None, False
+        self._heartbeats[child.spec.name].end()
         if self._stop_at is not None:
             self._log.info("child_ended", **about)
         elif code == EXIT_UNNEEDED and child.spec.starts_on is not None:
@@ -443,17 +475,20 @@ class ChildSpec:
     starts_on: int | None = None
 
 
-def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> tuple[int, int]:
+def fork_child(
+    spec: ChildSpec,
+    parent_fd: int,
+    heartbeats: Mapping[str, ProcessHeartbeat],
+    close_fds: tuple[int, ...],
+) -> tuple[int, int]:
     """Fork a child. Return its process id, and the pipe through which it reports that it is ready.
 
     `parent_fd` is the reading end of a pipe that closes when the supervisor ends. It tells the
     child to end too. `close_fds` are descriptors that only the supervisor needs, so the child
-    closes them. It also drops the supervisor's signal handlers. The caller must have only one
-    thread and no event loop, because other threads and event loops do not survive a fork.
+    closes them. It also drops the supervisor's signal handlers. The caller must have no event
+    loop, and no other thread than that of STDERR, because these do not survive a fork.
     """
     ready_reader, ready_writer = os.pipe()
-    sys.stdout.flush()
-    sys.stderr.flush()
     # Python reports signals to the supervisor through a pipe, and after the fork the child has this
     # pipe too. So block signals until the child has stopped using it. Otherwise the supervisor
     # would handle a signal that was sent to the child.
@@ -473,15 +508,12 @@ def fork_child(spec: ChildSpec, parent_fd: int, close_fds: tuple[int, ...]) -> t
         return process_id, ready_reader
     status = EXIT_FAILED
     try:
-        status = _run(
-            spec, ChildProcess(spec.name, parent_fd, ready_writer), (*close_fds, ready_reader)
-        )
+        process = ChildProcess(spec.name, parent_fd, ready_writer, heartbeats)
+        status = _run(spec, process, (*close_fds, ready_reader))
     finally:
+        STDERR.finish()
         # End with os._exit: sys.exit would run the supervisor's clean-up code, which the fork has
         # copied.
-        with suppress(OSError, ValueError):
-            sys.stdout.flush()
-            sys.stderr.flush()
         os._exit(status)
 
 

@@ -19,6 +19,8 @@ from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.config import API_SOCKET_FILE, CONFIG_FILE, SOCKET_FILE, NodeConfig, load_config
+from kvp2p.runtime.heartbeat import ProcessHeartbeat
+from kvp2p.runtime.ipc.member_client import client_for_writes
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.listeners import open_listener, open_unix_listener
 from kvp2p.runtime.tokens.token_limits import SharedRates
@@ -52,8 +54,11 @@ async def running_api(
 
     async with trio.open_nursery() as nursery:
         with patch.object(server, "Api", make_api):
+            node = client_for_writes(
+                node_socket, "api", ProcessHeartbeat(), is_edge=replica.is_edge
+            )
             nursery.start_soon(
-                server.serve, config, replica, node_socket, listener, ready.set, stop, rates
+                server.serve, config, replica, node, listener, ready.set, stop, rates
             )
             await ready.wait()
         try:

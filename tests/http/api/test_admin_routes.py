@@ -39,6 +39,7 @@ from kvp2p.core.state.batches import JournalTrim, NodeStateBatch
 from kvp2p.core.state.store_port import Identity
 from kvp2p.http.api import server
 from kvp2p.runtime.config import load_config
+from kvp2p.runtime.ipc.member_client import MemberClient
 from kvp2p.runtime.ipc.messages import (
     LocalDecoder,
     LocalForceLeader,
@@ -528,7 +529,7 @@ async def test_request_to_a_starting_api_process_waits_and_is_not_refused(
                 server.serve,
                 config,
                 replica,
-                str(socket),
+                MemberClient(str(socket), "api"),
                 listener,
                 ready.set,
                 stop,

@@ -40,6 +40,7 @@ from kvp2p.core.limits import (
     LIST_KEYS_MAX,
     LIST_ROWS_SCANNED_MAX,
     LIST_VALUES_BYTES_MAX,
+    STUCK_MS,
 )
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.gateway.current_view import READ, CurrentView
@@ -118,9 +119,14 @@ class HistoryHandler:
             self._searches.require(holder, AUDIT_SEARCHES_MAX, "searches of the audit log")
             self._searches.add(holder)
             try:
-                authors = await trio.to_thread.run_sync(
-                    find_authors, self.audit_file, page.members, limiter=self._one_search
-                )
+                with trio.move_on_after(STUCK_MS / 1_000):  # the disk of the log may hang
+                    authors = await trio.to_thread.run_sync(
+                        find_authors,
+                        self.audit_file,
+                        page.members,
+                        abandon_on_cancel=True,
+                        limiter=self._one_search,
+                    )
             finally:
                 self._searches.release(holder)
         by = {

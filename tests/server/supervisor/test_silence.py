@@ -1,0 +1,73 @@
+"""Which time counts as the silence of a child."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from kvp2p.runtime import heartbeat
+from kvp2p.runtime.heartbeat import RESTART_SECONDS, ProcessHeartbeat
+from kvp2p.server.supervisor import silence
+from kvp2p.server.supervisor.silence import Silence
+
+
+@dataclass
+class Child:
+    """The clocks and the state of a process, as its supervisor finds them."""
+
+    now: float = 100.0
+    processor_s: float = 0.0
+    states: str = "S"
+
+    def watch(self) -> None:
+        self.heartbeat = ProcessHeartbeat()
+        self.heartbeat.beat()
+        self.silence = Silence(1, self.heartbeat)
+
+    def spend(self, seconds: int, states: str, share: float = 0, *, is_ready: bool = True) -> float:
+        """Let time pass without a heartbeat, with a share of a processor. Return the silence."""
+        self.states = states
+        silent_s = 0.0
+        for _ in range(seconds):
+            self.now += 1
+            self.processor_s += share
+            silent_s = self.silence.measure(is_ready=is_ready)
+        return silent_s
+
+
+@pytest.fixture
+def child(monkeypatch: pytest.MonkeyPatch) -> Child:
+    child = Child()
+    monkeypatch.setattr(silence, "monotonic", lambda: child.now)
+    monkeypatch.setattr(heartbeat, "monotonic_ns", lambda: int(child.now * 1e9))
+    monkeypatch.setattr(silence, "processor_seconds", lambda _: child.processor_s)
+    monkeypatch.setattr(silence, "thread_states", lambda _: set(child.states))
+    child.watch()
+    return child
+
+
+@pytest.mark.parametrize(("states", "share"), [("T", 0), ("S", 0), ("DS", 0), ("RS", 1)])
+def test_stopped_blocked_or_looping_child_is_silent(
+    child: Child, states: str, share: float
+) -> None:
+    assert child.spend(20, states, share) == RESTART_SECONDS
+    assert child.heartbeat.hung_ms() == child.heartbeat.late_ms() == 20_000
+    child.heartbeat.beat()
+    assert child.heartbeat.hung_ms() == child.heartbeat.late_ms() == 0
+    assert child.spend(1, "S") == 0
+
+
+def test_child_that_waits_for_a_processor_is_late_but_not_hung(child: Child) -> None:
+    assert child.spend(120, "RS", 0.02) < 3
+    assert (child.heartbeat.late_ms(), child.heartbeat.hung_ms()) == (120_000, 0)
+
+
+def test_pause_of_the_whole_node_hardly_counts(child: Child) -> None:
+    child.now += 3_600
+    assert child.spend(1, "T") <= 2
+    assert child.heartbeat.hung_ms() == 0
+
+
+def test_starting_child_may_work_for_long_but_not_stand_still(child: Child) -> None:
+    assert child.spend(600, "R", 1, is_ready=False) == 0
+    assert child.spend(600, "D", is_ready=False) == 0
+    assert child.spend(20, "T", is_ready=False) == RESTART_SECONDS
