@@ -13,9 +13,9 @@ Keeps true:
 In and out: operations that have ended in, lines out. `require_room` rejects further operations
 while the log cannot be written, if the settings say so.
 
-A thread writes the lines. So a full disk, a slow disk or a blocked pipe delays no request. A line
-is written a moment after its operation has ended. If the process is killed in this moment, the line
-is lost.
+A thread writes the lines. So a full disk, a slow disk or a blocked pipe delays no request. It
+counts as a failure after WAIT_SECONDS_MAX. A line is written a moment after its operation has
+ended. If the process is killed in this moment, the line is lost.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ LINE_BYTES_MAX: Final = 4_096
 # requests for Python's global lock: a logged read took 245 µs instead of 190 µs (measured).
 COLLECT_SECONDS: Final = 0.02
 RETRY_SECONDS: Final = 1.0
+# A line that waits for longer counts as a failure, although the output has reported none. Guess.
+WAIT_SECONDS_MAX: Final = 2.0
 WARNING_SECONDS: Final = 60.0  # between two warnings that the log cannot be written
 CLOSE_SECONDS: Final = 0.5  # how long the end of a process may wait for the last lines
 _LINES_PER_WRITE: Final = 1_000  # guess
@@ -62,10 +64,14 @@ _DENIED_STATUSES: Final = frozenset({401, 403, 429})
 _JSON = json.JSONEncoder(separators=(",", ":"))
 
 
-class _RefusalLine(bytes):
-    """A line about a refusal. `attempts` includes the omitted ones that it reports."""
+class _Line(NamedTuple):
+    """A line that waits since `added_at`. `refusals` is the number of refused attempts that it
+    reports, with the omitted ones, or 0 if it is no refusal itself.
+    """
 
-    attempts = 1
+    text: bytes
+    added_at: float
+    refusals: int
 
 
 class AuditLog:
@@ -101,11 +107,11 @@ class AuditLog:
         self._thread: threading.Thread | None = None
         # The thread and the other methods share the fields below.
         self._changed = threading.Condition()
-        self._lines: deque[bytes] = deque()
+        self._lines: deque[_Line] = deque()
         self._buffered_bytes = 0
         self._omitted = 0  # refused attempts without a line, since the last line
         self._is_closing = False
-        self._failure = ""  # why the last write failed
+        self._error = ""  # why the last write failed
         self._written = 0
         self._dropped = 0
         self._is_failure_reported = False
@@ -169,12 +175,9 @@ class AuditLog:
                 fields.pop(optional, None)
                 document = _encode(fields)
         line = self._output.encode(now, operation.name, document, is_refused=outcome == "refused")
-        if is_refusal:
-            line = _RefusalLine(line)
-            line.attempts += omitted
-        elif operation.revokes:
+        if operation.revokes and not is_refusal:
             (_LOG.warning if self._is_full else _LOG.info)("access_revoked", **fields)
-        self._add(line)
+        self._add(_Line(line, monotonic(), 1 + omitted if is_refusal else 0))
 
     def _time(self) -> str:
         """Return the current time with microseconds. The rest is formatted once a second."""
@@ -199,18 +202,26 @@ class AuditLog:
         # While the log cannot be written, keep the buffer for operations that were carried out.
         return self._refusals <= AUDIT_REFUSALS_PER_MINUTE_MAX and not self._failure
 
-    def _add(self, line: bytes) -> None:
+    def _add(self, line: _Line) -> None:
         with self._changed:
-            if self._buffered_bytes + len(line) > AUDIT_BUFFER_BYTES_MAX:
+            if self._buffered_bytes + len(line.text) > AUDIT_BUFFER_BYTES_MAX:
                 self._dropped += 1
                 return
             if not self._lines:
                 self._changed.notify()
             self._lines.append(line)
-            self._buffered_bytes += len(line)
+            self._buffered_bytes += len(line.text)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="audit-log", daemon=True)
             self._thread.start()
+
+    @property
+    def _failure(self) -> str:
+        """Why the log cannot be written, or ""."""
+        with self._changed:
+            waited_s = monotonic() - self._lines[0].added_at if self._lines else 0.0
+        is_stuck = waited_s > WAIT_SECONDS_MAX
+        return self._error or (f"a line has waited for {waited_s:.0f} s" if is_stuck else "")
 
     @property
     def _is_full(self) -> bool:
@@ -229,6 +240,8 @@ class AuditLog:
             )
 
     def samples(self) -> dict[str, int]:
+        """Return the metrics. Also log a failure, because the thread may be blocked."""
+        self._report_failure()
         return {
             "kvp2p_audit_lines_total": self._written,
             "kvp2p_audit_dropped_lines_total": self._dropped,
@@ -255,44 +268,44 @@ class AuditLog:
             if not lines:
                 continue
             try:
-                count = self._output.write(lines)
+                count = self._output.write([line.text for line in lines])
                 failure = ""
             except OSError as error:
                 count = 0
                 failure = error.strerror or str(error)
             with self._changed:
                 for _ in range(count):
-                    self._buffered_bytes -= len(self._lines.popleft())
+                    self._buffered_bytes -= len(self._lines.popleft().text)
                 self._written += count
-                self._failure = failure
-            self._report_failure()  # without the lock, because writing to stderr may block
+                self._error = failure
+            self._report_failure()
             if failure:
                 with self._changed:
                     if self._changed.wait_for(lambda: self._is_closing, RETRY_SECONDS):
                         break
         self._output.close()
 
-    def _without_surplus_refusals(self, lines: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    def _without_surplus_refusals(self, lines: tuple[_Line, ...]) -> tuple[_Line, ...]:
         """Drop the refusals that the output has no room for. `lines` are the first of `_lines`."""
-        if not any(isinstance(line, _RefusalLine) for line in lines):
+        if not any(line.refusals for line in lines):
             return lines
         room = self._output.room_for_refusals()
         kept = []
         omitted = 0
         for line in lines:
-            if isinstance(line, _RefusalLine) and len(line) > room:
-                omitted += line.attempts
+            if line.refusals and len(line.text) > room:
+                omitted += line.refusals
             else:
                 kept.append(line)
-                room -= len(line)
+                room -= len(line.text)
         with self._changed:
             self._omitted += omitted
             for _ in lines:
-                self._buffered_bytes -= len(self._lines.popleft())
+                self._buffered_bytes -= len(self._lines.popleft().text)
             self._lines.extendleft(reversed(kept))
-            self._buffered_bytes += sum(map(len, kept))
+            self._buffered_bytes += sum(len(line.text) for line in kept)
             if not self._lines:
-                self._failure = ""  # no later write would clear it
+                self._error = ""  # no later write would clear it
         return tuple(kept)
 
     def _wait_for_lines(self) -> bool:
@@ -310,17 +323,18 @@ class AuditLog:
     def _report_failure(self) -> None:
         """Warn when the log cannot be written, and say when it can be written again."""
         now = self._clock()
-        if self._failure and now >= self._warn_at:
+        failure = self._failure
+        if failure and now >= self._warn_at:
             self._warn_at = now + WARNING_SECONDS
             self._is_failure_reported = True
             _LOG.error(
                 "audit_log_failed",
-                reason=self._failure,
+                reason=failure,
                 effect="operations that must be logged are refused"
                 if self._stops_writes
                 else "lines are dropped when the buffer in memory is full",
             )
-        elif self._is_failure_reported and not self._failure:
+        elif self._is_failure_reported and not failure:
             self._is_failure_reported = False
             _LOG.warning("audit_log_works_again", lines_dropped=self._dropped)
 

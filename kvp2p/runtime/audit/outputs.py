@@ -29,6 +29,7 @@ _FACILITY: Final = 13
 _WARNING: Final = 4
 _INFORMATIONAL: Final = 6
 _HOST_CHARS_MAX: Final = 255
+_SEND_SECONDS_MAX: Final = 1.0  # a syslog server that stops reading blocks its socket; guess
 
 
 class Output(Protocol):
@@ -202,6 +203,7 @@ class SyslogOutput:
         if kind == "udp":
             family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
         connected = socket.socket(family, socket.SOCK_DGRAM)
+        connected.settimeout(_SEND_SECONDS_MAX)
         try:
             connected.connect(address)
         except OSError:

@@ -8,6 +8,7 @@ import select
 import socket
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -101,7 +102,7 @@ def test_line_says_who_did_what_with_which_outcome(tmp_path: Path) -> None:
 def test_line_is_short_ascii_json_whatever_the_names_are(
     key: bytes, namespace: str, token_name: str, subject: str
 ) -> None:
-    lines: list[bytes] = []
+    lines: list[audit_log._Line] = []
     log = AuditLog(AuditSettings(), Path(), "n" * 63)
     vars(log)["_add"] = lines.append
     for logged_key in (key, b"\0" * KEY_BYTES_MAX):
@@ -116,7 +117,7 @@ def test_line_is_short_ascii_json_whatever_the_names_are(
             status=507,
         )
     log.record(GET_KEY, "refused", key=b"\0" * 8_000, status=401)
-    for line in lines:
+    for line, *_ in lines:
         assert len(line) <= LINE_BYTES_MAX
         assert line.isascii()
         assert line.count(b"\n") == 1
@@ -261,11 +262,11 @@ def test_failure_is_reported_once_a_minute_and_when_it_is_over(tmp_path: Path) -
         return [line["event"] for line in logs]
 
     assert events() == []
-    log._failure = "the disk is full"
+    log._error = "the disk is full"
     assert [events(), events()] == [["audit_log_failed"], []]
     now = 61.0
     assert events() == ["audit_log_failed"]
-    log._failure = ""
+    log._error = ""
     assert [events(), events()] == [["audit_log_works_again"], []]
 
 
@@ -277,10 +278,25 @@ def test_changes_stop_when_half_of_the_buffer_is_used(tmp_path: Path) -> None:
             log.require_room()
 
 
+def test_changes_stop_while_a_write_to_the_file_does_not_return(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_log, "WAIT_SECONDS_MAX", 0.05)
+    with (tmp_path / "audit.log").open("ab") as holder:
+        fcntl.flock(holder, fcntl.LOCK_EX)
+        with opened(tmp_path, when_full="stop_writes") as log:
+            wait_until(lambda: log.samples()["kvp2p_audit_failing_processes"])
+            with pytest.raises(RequestError, match="cannot write its audit log"):
+                log.require_room()
+            fcntl.flock(holder, fcntl.LOCK_UN)
+            wait_until(lambda: not log.samples()["kvp2p_audit_failing_processes"])
+            log.require_room()
+
+
 def test_buffer_is_limited(tmp_path: Path) -> None:
     with opened(tmp_path, to="file:/dev/full") as log:
-        log._add(b"x" * AUDIT_BUFFER_BYTES_MAX)
-        log._add(b"y")
+        log._add(audit_log._Line(b"x" * AUDIT_BUFFER_BYTES_MAX, time.monotonic(), 0))
+        log._add(audit_log._Line(b"y", time.monotonic(), 0))
         assert log.samples()["kvp2p_audit_dropped_lines_total"] == 1
 
 
