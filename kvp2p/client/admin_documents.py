@@ -220,6 +220,7 @@ class NodeStatus(Struct, kw_only=True):
     ready_reason: str = ""  # why the node is not ready, or else a warning
     disk_full: str = ""
     copied_nodes: dict[str, str] = {}  # a description for each id that two processes use
+    stuck_parts: dict[str, str] = {}  # a description for each, such as `disk` or `process`
     audit_log: str = ""
     problems: list[str] = []  # other things that the operator should correct
     logged_problems: list[str] = []  # problems that were logged within the last hour

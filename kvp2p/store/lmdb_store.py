@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from time import monotonic
 from typing import Any, Self, cast
 
 import lmdb
@@ -52,6 +53,7 @@ from kvp2p.store.tables.meta import Decoded
 from kvp2p.store.tables.records import intact_value, is_key_intact
 from kvp2p.store.tables.store_format import FORMAT_KEY, check_format
 from kvp2p.store.tables.upgrade_steps import known_tables
+from kvp2p.store.write_times import WriteTimes
 from kvp2p.store.write_transaction import StoreWriteTransaction, WriteCache, initialize_store
 
 
@@ -76,6 +78,7 @@ class LmdbStore:
         self._is_replica = is_replica
         self._usable_format = b""  # the last stored record that has passed `check_format`
         self._reserve = Reserve()
+        self.write_times = WriteTimes()
         self.decoded: Decoded = {}  # all read transactions share this cache
         # The number of the only transaction that may use a cache, and that cache. Both are in one
         # attribute, so that a thread that has just committed cannot mix them with those of another.
@@ -280,6 +283,7 @@ class LmdbStore:
         """
         if not may_use_reserve:
             self._reserve.require_more(self, self.environment.handle)
+        self.write_times.begin()
         try:
             transaction = self.begin(write=True)
             is_open = True
@@ -302,13 +306,18 @@ class LmdbStore:
                 yield writer
                 cache = writer.flush()
                 is_open = False  # a failed commit also ends the transaction
+                sync_began_at = monotonic()
                 transaction.commit()
+                if tables.has_changes:
+                    self.write_times.add_sync(sync_began_at)
                 self._cache = (number + 1 if tables.has_changes else number), cache
             finally:
                 if is_open:
                     transaction.abort()
         except lmdb.Error as error:
             raise self.translated(error) from error
+        finally:
+            self.write_times.end()
 
     def _backlog_limit(self, kept: int) -> int:
         """Return how large a backlog of `kept` bytes may be. It must not fill the disk, so it may

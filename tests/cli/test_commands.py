@@ -20,7 +20,7 @@ from kvp2p.cli.standard_streams import Stdout
 from kvp2p.client.admin_documents import Finalization, MemberInfo, NodeStatus
 from kvp2p.client.client import Client
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S
-from kvp2p.client.status.report import is_edge_well, remarks_about_edge
+from kvp2p.client.status.report import remarks_about_edge
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.cli.test_leader import add_members
 
@@ -495,10 +495,15 @@ def test_status_reports_a_repair(
 
 def test_edge_with_an_upstream_is_not_well_while_it_is_behind_or_damaged() -> None:
     edge = partial(NodeStatus, name="e1", role="edge", ready=True, upstream="n1")
-    assert is_edge_well(edge(lag_ms=0))
-    assert not is_edge_well(edge(repair="running"))
-    assert not is_edge_well(edge(lag_ms=35_000))
-    assert "e1 is behind" in " ".join(remarks_about_edge(edge(lag_ms=35_000)))
+
+    def faults(**fields: Any) -> str:
+        remarks = remarks_about_edge(edge(**fields))
+        return " ".join(remark.text for remark in remarks if remark.is_fault)
+
+    assert not faults(lag_ms=0)
+    assert "e1 is repairing its store" in faults(repair="running")
+    assert "e1 is behind" in faults(lag_ms=35_000)
+    assert "e1 gets no writes" in faults(upstream=None)
 
 
 def test_status_says_when_nodes_have_different_data(kvp2p: Run, node: Node) -> None:
@@ -674,7 +679,7 @@ def test_status_reports_a_problem_of_the_audit_log(kvp2p: Run, node: Node) -> No
 def test_status_says_that_two_machines_run_one_node(kvp2p: Run, node: Node) -> None:
     node.members = [{"name": "n1", "data_url": node.url, "node_id": "1" * 32}]
     node.says = {"copied_nodes": {"3" * 32: "two machines run n3: 10.0.0.1 and 10.0.0.9; stop one"}}
-    assert "\nTwo machines run n3: 10.0.0.1 and 10.0.0.9; stop one.\n" in kvp2p("status").err
+    assert "\nFault: Two machines run n3: 10.0.0.1 and 10.0.0.9; stop one.\n" in kvp2p("status").err
 
 
 @pytest.mark.slow

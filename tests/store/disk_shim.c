@@ -7,7 +7,8 @@
  *                       to it.
  *     DISK_SHIM_FAULTS  optional: a file with lines `CALL ERRNO`, such as `sync 5`. While it
  *                       exists, these calls fail without any effect. CALL is open (for writing),
- *                       write or sync.
+ *                       write or sync. With the line `sync_ms N` or `stderr_ms N`, each sync or
+ *                       each write to stderr first waits for N ms, or until the line is gone.
  *
  * A record in the trace begins with 24 bytes in native byte order: call (4 bytes), is_synced (4),
  * offset (8) and length (8). The bytes of a write follow. `call` is 1 for write, 2 for sync and 3
@@ -59,6 +60,12 @@ static int fault(const char *call) {
         if (!strcmp(name, call)) found = number;
     fclose(file);
     return found;
+}
+
+static void delay(const char *call) {
+    int before = errno;
+    for (int waited_ms = 0; waited_ms < fault(call); waited_ms += 20) usleep(20000);
+    errno = before;
 }
 
 static void record(
@@ -152,6 +159,7 @@ ssize_t writev(int fd, const struct iovec *parts, int count) {
 }
 
 ssize_t write(int fd, const void *bytes, size_t length) {
+    if (fd == STDERR_FILENO) delay("stderr_ms");
     if (!is_file(fd)) return REAL(write)(fd, bytes, length);
     return writev(fd, &(struct iovec){(void *)bytes, length}, 1);
 }
@@ -159,6 +167,7 @@ ssize_t write(int fd, const void *bytes, size_t length) {
 static int synced(int fd, int (*call)(int)) {
     int result, number = is_file(fd) ? fault("sync") : 0;
     if (number) { errno = number; return -1; }
+    if (is_file(fd)) delay("sync_ms");
     result = call(fd);
     if (is_file(fd) && !result) record(SYNC, fd, 0, NULL, 0, 0);
     return result;

@@ -1,5 +1,5 @@
 """Compiles the library `disk_shim.c`, and reads its traces. The library records the system calls of
-LMDB, or makes them fail.
+LMDB, or makes them fail or wait.
 """
 
 import os

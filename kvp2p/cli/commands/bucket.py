@@ -150,8 +150,8 @@ def _show(session: Session, found: BucketStatus) -> None:
         print_json(found)
         return
     sys.stdout.writelines(f"{name:<10} {text}\n" for name, text in describe_bucket(found))
-    for text, _ in bucket_remarks(found):
-        say(text)
+    for remark in bucket_remarks(found):
+        say(remark.text)
 
 
 def wait_for_move(session: Session, namespace_id: str) -> None:

@@ -35,7 +35,6 @@ from kvp2p.client.status.report import (
     COLUMNS,
     EDGE_COLUMNS,
     State,
-    is_edge_well,
     remarks_about,
     remarks_about_edge,
     row_of,
@@ -71,15 +70,14 @@ def status(session: Session) -> None:
     POSITION  term and last digits of the last write that the member has applied
     HASH      hash of all data. Members at the same position must have the same hash
 
-    Problems are explained below the table. --json prints all fields. Edges are only counted,
-    and do not change the exit code: `kvp2p edge list` shows them.
+    Below the table, "Fault:" marks a part that does not work now, and "Warning:" something else
+    that needs attention. --json prints all fields. Edges are only counted, and cause no fault:
+    `kvp2p edge list` shows them.
 
-    An edge shows only itself, to each token that may read there. It exits with 1 if it is not
-    ready, gets no writes, is 10 s or more behind, or repairs its store.
+    An edge shows only itself, to each token that may read there.
 
-    Exit codes: 0 all members are ready and accept writes; 1 writes are possible, but a member
-    has a problem, or lacks a link that is needed; 6 no node accepts writes;
-    3 no answer, so the state is unknown.
+    Exit codes: 0 there is no fault; 1 there is a fault, but writes are possible; 6 no node
+    accepts writes; 3 no answer, so the state is unknown. An edge with a fault exits with 1.
 
     Example:
       kvp2p status
@@ -104,7 +102,7 @@ def status(session: Session) -> None:
             ]
             print_table((*COLUMNS, "DATA") if is_wide else COLUMNS, rows, folds="NODE")
             for remark in remarks_about(results, edges):
-                say(remark.text)
+                say(str(remark))
             say(f"The console is at {session.url}{CONSOLE_PATH}")
     raise SystemExit(code)
 
@@ -113,14 +111,14 @@ def _show_edge(session: Session) -> NoReturn:
     """Show the edge that the session talks to. It knows nothing of the other nodes."""
     edge = session.status()
     remarks = list(remarks_about_edge(edge))
-    code = 0 if is_edge_well(edge) else NOT_WELL
+    code = NOT_WELL if any(remark.is_fault for remark in remarks) else 0
     with exit_code_kept(code, "the status of the edge could not be printed"):
         if session.as_json:
             print_json({"cluster_id": edge.cluster_id, "edge": edge})
         else:
             print_table(EDGE_COLUMNS, [row_of_edge(edge)], folds="NODE")
             for remark in remarks:
-                say(remark)
+                say(str(remark))
     raise SystemExit(code)
 
 

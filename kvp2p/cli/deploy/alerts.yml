@@ -26,7 +26,7 @@ groups:
       - alert: Kvp2pNoSpareVoter
         expr: |
           kvp2p_node_spare_voters == 0
-          and kvp2p_node_voters > 1
+          and kvp2p_node_voters > 2
           and kvp2p_node_leads == 1
         for: 10m
         labels: {severity: critical}
@@ -208,6 +208,21 @@ groups:
           description: >-
             Start the node: it catches up by itself. If it runs, read its log, and the error on
             the page Targets of Prometheus.
+
+      # The parts that are left out have alerts of their own.
+      - alert: Kvp2pPartFails
+        expr: |
+          kvp2p_node_faults{
+            part!~"ready|lag|disk_space|data|master_key|audit_log|values|outbox"
+          } == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A part of {{ $labels.instance }} is stuck or unfinished"
+          description: >-
+            The label `part` names it: a silent process, a log that is not read, a disk that is
+            slow or hangs, a program that is paused within a read, a repair, or an encryption.
+            `kvp2p status` has the details, and says what to do.
 
       - alert: Kvp2pNodeNotReady
         expr: kvp2p_node_ready == 0

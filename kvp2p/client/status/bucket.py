@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvp2p.client.admin_documents import BucketStatus
-from kvp2p.client.status.wording import counted, listed, shown_duration, shown_size, shown_time
+from kvp2p.client.status.wording import (
+    Remark,
+    counted,
+    fact,
+    fault,
+    listed,
+    shown_duration,
+    shown_size,
+    shown_time,
+)
 
 
 def shown_storage(threshold_bytes: int) -> str:
@@ -18,16 +27,16 @@ def shown_move(bucket: BucketStatus) -> str:
     return f"{counted(bucket.moved_values, 'value')} ({shown_size(bucket.moved_bytes)}) so far"
 
 
-def bucket_remarks(bucket: BucketStatus) -> Iterator[tuple[str, bool]]:
-    """Yield sentences about the bucket, each with whether it names a problem."""
+def bucket_remarks(bucket: BucketStatus) -> Iterator[Remark]:
+    """Yield remarks about the bucket."""
     if bucket.problem:
-        yield f"The work on the bucket is stuck: {bucket.problem}.", True
+        yield fault(f"The work on the bucket is stuck: {bucket.problem}.")
     if bucket.is_copying:
         copied = counted(bucket.copied_objects, "object")
         text = f"This epoch still copies the objects that it has inherited: {copied} so far."
-        yield f"{text} Keep the folders of earlier epochs in {bucket.url}.", False
+        yield fact(f"{text} Keep the folders of earlier epochs in {bucket.url}.")
     if moving := [repr(namespace.title) for namespace in bucket.namespaces if namespace.is_moving]:
-        yield f"The values of {listed(moving)} are moving: {shown_move(bucket)}.", False
+        yield fact(f"The values of {listed(moving)} are moving: {shown_move(bucket)}.")
 
 
 def describe_bucket(bucket: BucketStatus) -> Iterator[tuple[str, str]]:

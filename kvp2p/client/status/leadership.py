@@ -15,7 +15,7 @@ from typing import Final
 
 from kvp2p.client.admin_documents import MemberReport, NodeStatus
 from kvp2p.client.status.members import Answer, unlinked_pairs
-from kvp2p.client.status.wording import counted, listed
+from kvp2p.client.status.wording import Remark, counted, fact, fault, listed
 from kvp2p.core.ids import Version, version_stamp
 from kvp2p.core.limits import VOTERS_MAX
 
@@ -43,8 +43,8 @@ def has_moved(answered: Sequence[Answer]) -> bool:
     return any(answer.status.moved_from for answer in answered)
 
 
-def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) -> Iterator[str]:
-    """Yield the lines about the leader and the voters, and about members that take no writes.
+def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) -> Iterator[Remark]:
+    """Yield the remarks about the leader and the voters, and about members that take no writes.
 
     `names` has the names of all members by their ids.
     """
@@ -54,9 +54,10 @@ def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) ->
     # Prefer the status of a leader that takes writes.
     best = max(main.answered, key=_knowledge_of_leader, default=None)
     if best is not None and best.status.takes_writes:
-        yield _what_writes_survive(best.status, main.answered, names)
+        text = _what_writes_survive(best.status, main.answered, names)
+        yield fault(text) if _has_lost_spare_voters(best.status) else fact(text)
     elif main.answered and not main.has_leader:
-        yield from _why_no_node_leads(main.answered, names)
+        yield from map(fault, _why_no_node_leads(main.answered, names))
     refusals: defaultdict[str, list[str]] = defaultdict(list)
     for answer in answered:
         refusal = answer.status.write_refusal
@@ -64,7 +65,12 @@ def describe_leadership(answered: Sequence[Answer], names: Mapping[str, str]) ->
             refusals[refusal].append(answer.name)
     for refusal, refusing in refusals.items():
         verb = "takes" if len(refusing) == 1 else "take"
-        yield f"{listed(refusing)} {verb} no writes: {refusal}."
+        yield fault(f"{listed(refusing)} {verb} no writes: {refusal}.")
+
+
+def _has_lost_spare_voters(status: NodeStatus) -> bool:
+    """Return what the alert Kvp2pNoSpareVoter checks. One or two voters never have a spare one."""
+    return status.leader and len(status.voters) > 2 and status.spare_voters <= 0
 
 
 def _knowledge_of_leader(answer: Answer) -> tuple[bool, bool, int]:

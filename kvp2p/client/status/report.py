@@ -1,19 +1,19 @@
 """The report of `kvp2p status`: the state of a cluster, and what needs attention.
 
-Decides: the table of members, the sentences below it, their order, which of them describe a
-problem, and the state of the whole cluster. Commands in a sentence stand between backticks.
+Decides: the table of members, the sentences below it, their order, and which of them are faults.
+Keeps true: a cluster is well exactly if no sentence is a fault. So exit code and text agree.
+Commands in a sentence stand between backticks.
 """
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
-from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from itertools import starmap
+from typing import Final
 
-from kvp2p.client.admin_documents import EdgeTotals, EncryptionStatus, MemberReport, NodeStatus
+from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
 from kvp2p.client.status.archive import archive_problem
 from kvp2p.client.status.bucket import bucket_remarks
@@ -29,39 +29,33 @@ from kvp2p.client.status.members import (
     show_links,
     unlinked_pairs,
 )
+from kvp2p.client.status.node_health import remarks_about_node
 from kvp2p.client.status.quotas import describe_quotas
 from kvp2p.client.status.releases import describe_releases
-from kvp2p.client.status.wording import counted, listed, shown_duration
+from kvp2p.client.status.wording import (
+    Remark,
+    counted,
+    fact,
+    fault,
+    listed,
+    shown_day,
+    shown_duration,
+    warning,
+)
 from kvp2p.core.ids import Version, version_stamp, version_term
-from kvp2p.core.limits import LAG_SHOWN_MS_MIN
-from kvp2p.net.addresses import is_loopback
 
-# A node renews its certificate when 7 days are left. With fewer days, something is wrong.
-EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 EDGE_COLUMNS: Final = ("NODE", "ROLE", "SITE", "READY", "UPSTREAM", "LAG", "KEYS", "POSITION")
 _REMOVAL: Final = " To remove a member that is lost for good, run `kvp2p member remove NODE`."
-_DAMAGE: Final = frozenset(("value_damaged", "store_salvaged", "store_failed", "store_unreadable"))
 
 
 class State(StrEnum):
     """The state of a whole cluster."""
 
-    WELL = "well"  # all members are ready and accept writes
-    NOT_WELL = "not_well"  # writes are possible, but a member has a problem, or lacks a link
+    WELL = "well"  # there is no fault
+    NOT_WELL = "not_well"  # writes are possible, but there is a fault
     READ_ONLY = "read_only"  # no node accepts writes
     UNKNOWN = "unknown"  # no member answers
-
-
-class Remark(NamedTuple):
-    """A few sentences about the cluster. If `is_problem`, they need the operator's attention."""
-
-    text: str
-    is_problem: bool = True
-
-
-def _fact(text: str) -> Remark:
-    return Remark(text, is_problem=False)
 
 
 def state_of(results: Sequence[MemberReport]) -> State:
@@ -71,18 +65,8 @@ def state_of(results: Sequence[MemberReport]) -> State:
         return State.UNKNOWN
     if not are_writes_possible(answered):
         return State.READ_ONLY
-    are_well = len(answered) == len(results) and all(
-        answer.status.takes_writes
-        and answer.status.ready
-        and not answer.status.disk_full
-        and not answer.status.diverged
-        and answer.status.repair == "none"
-        and not answer.status.copied_nodes
-        and not any(_encryption_problems(answer.name, answer.status.encryption))
-        for answer in answered
-    )
-    are_one = len(epochs_of(answered)) == 1 and not _are_different(_hashes(answered))
-    return State.WELL if are_well and are_one and not needed_links(answered) else State.NOT_WELL
+    has_fault = any(remark.is_fault for remark in remarks_about(results))
+    return State.NOT_WELL if has_fault else State.WELL
 
 
 def remarks_about(
@@ -102,35 +86,37 @@ def remarks_about(
     }
     unseen = sorted({node for answer in answered for node in answer.status.unseen_members})
     yield from _answers(results, answered, lacks_links=bool(missing))
-    yield from map(
-        Remark, (*copied.values(), *map(_unseen, unseen), *_namesakes(results), *missing)
-    )
-    yield from map(Remark, link_problems(answered, harmless))
+    yield from map(fault, copied.values())
+    yield from map(warning, (*map(_unseen, unseen), *_namesakes(results)))
+    yield from map(fault, missing)
+    yield from map(warning, link_problems(answered, harmless))
     if harmless:
-        yield _fact(f"{' '.join(cuts(answered, harmless))} The cluster does not need these links.")
+        yield fact(f"{' '.join(cuts(answered, harmless))} The cluster does not need these links.")
     if answered:
-        yield Remark(*describe_releases(results))
-    yield from map(Remark, leadership.describe_epochs(answered, names))
-    are_writes_at_risk = any(_are_writes_at_risk(answer.status) for answer in answered)
-    for line in leadership.describe_leadership(answered, names):
-        yield Remark(line, is_problem=are_writes_at_risk)
+        yield _warning_if(*describe_releases(results))
+    yield from map(fault, leadership.describe_epochs(answered, names))
+    yield from leadership.describe_leadership(answered, names)
     for answer in originals:
-        yield from map(Remark, _remarks_of(answer.name, answer.status))
-    yield from map(Remark, leadership.describe_journals(answered))
+        yield from remarks_about_node(answer.name, answer.status)
+    yield from map(warning, leadership.describe_journals(answered))
     for answer in sorted(answered, key=lambda answer: answer.status.position)[-1:]:
-        yield from (Remark(*line) for line in describe_quotas(answer.status.accounts))
+        yield from starmap(_warning_if, describe_quotas(answer.status.accounts))
         if (archive := answer.status.archive) is not None:
             problem = archive_problem(archive)
             age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
-            yield Remark(problem or f"The archive in {archive.url} {age}.", bool(problem))
+            yield fault(problem) if problem else fact(f"The archive in {archive.url} {age}.")
         if (bucket := answer.status.bucket) is not None:
-            yield from (Remark(*line) for line in bucket_remarks(bucket))
-    yield from _disk_encryption(answered)
-    yield from map(_fact, _next_expiry(answered))
+            yield from bucket_remarks(bucket)
+    yield from map(fact, (*_disk_encryption(answered), *_next_expiry(answered)))
     if answered and not are_writes_possible(answered):
-        yield Remark("No node accepts writes. Reads still work.")
+        yield fault("No node accepts writes. Reads still work.")
     yield from _comparison(originals, are_all=len(originals) == len(results))
-    yield from (Remark(*line) for line in describe_edges(edges or EdgeTotals()))
+    # Edges are not trusted, so their reports must not stop the maintenance of the members.
+    yield from starmap(_warning_if, describe_edges(edges or EdgeTotals()))
+
+
+def _warning_if(text: str, needs_attention: bool) -> Remark:
+    return warning(text) if needs_attention else fact(text)
 
 
 def _answers(
@@ -140,7 +126,7 @@ def _answers(
     for report in results:
         if report.error is not None:
             where = f", {report.data_url}" if report.error == ANOTHER else ""
-            yield Remark(f"{report.name} ({report.node_id[:8]}): {report.error}{where}.")
+            yield fault(f"{report.name} ({report.node_id[:8]}): {report.error}{where}.")
     silent = len(results) - len(answered)
     nodes = counted(len(results), "member")
     if silent:
@@ -152,29 +138,22 @@ def _answers(
         }
         runs = [report.name for report in results if not report.status and report.node_id in linked]
         is_lost = len(runs) < silent and are_writes_possible(answered) and not has_moved(answered)
-        yield Remark(
+        yield fault(
             f"{silent} of {nodes} {'does' if silent == 1 else 'do'} not answer."
             + (_REMOVAL if is_lost else "")
         )
         if runs:
-            yield Remark(
+            yield fault(
                 f"Other members have links to {listed(runs)}. So that member runs. It may still be "
                 "starting, one of its processes may hang, or its line may be overloaded. If this "
                 "lasts, see its log."
             )
     elif len(results) == 1:
-        yield _fact("The only member answers.")
+        yield fact("The only member answers.")
     elif lacks_links:
-        yield Remark(f"All {nodes} answer, but some links are missing.")
+        yield fault(f"All {nodes} answer, but some links are missing.")
     else:
-        yield _fact(f"All {nodes} answer.")
-
-
-def _are_writes_at_risk(node_status: NodeStatus) -> bool:
-    """Return whether a node takes no writes, or is a voter that has lost all its spare voters."""
-    is_voter = node_status.node_id in node_status.voters  # others need no links to the voters
-    has_no_spare = is_voter and len(node_status.voters) > 1 and node_status.spare_voters <= 0
-    return has_no_spare or not node_status.takes_writes
+        yield fact(f"All {nodes} answer.")
 
 
 def _is_refused_copy(node_status: NodeStatus) -> bool:
@@ -189,41 +168,22 @@ def _next_expiry(answered: Sequence[Answer]) -> Iterator[str]:
     expires_at, name = min((end for end in ends if end[0]), default=(0, ""))
     if expires_at:
         yield (
-            f"The certificate of {name} expires first, on {_day(expires_at)}. Certificates of the "
-            "cluster renew themselves; `status` warns if one is late."
+            f"The certificate of {name} expires first, on {shown_day(expires_at)}. Certificates "
+            "of the cluster renew themselves; `status` warns if one is late."
         )
 
 
-def _day(seconds: int) -> str:
-    return time.strftime("%Y-%m-%d", time.gmtime(seconds))
-
-
-def _disk_encryption(answered: Sequence[Answer]) -> Iterator[Remark]:
-    """Yield remarks about encrypted stores, if there are any."""
+def _disk_encryption(answered: Sequence[Answer]) -> Iterator[str]:
+    """Yield a line about encrypted stores, if there are any."""
     states = {answer.name: answer.status.encryption for answer in answered}
-    encrypted = [name for name, state in states.items() if _is_encrypted(state)]
+    encrypted = [
+        name for name, state in states.items() if state.is_encrypted and not state.bytes_left
+    ]
     plain = states.keys() - encrypted
     if encrypted:
-        yield _fact(
+        yield (
             f"The store is encrypted on {listed(encrypted)}"
             + (f", but not on {listed(plain)}." if plain else ".")
-        )
-    for name, state in states.items():
-        yield from map(Remark, _encryption_problems(name, state))
-
-
-def _is_encrypted(state: EncryptionStatus) -> bool:
-    return state.is_encrypted and not state.bytes_left
-
-
-def _encryption_problems(name: str, state: EncryptionStatus) -> Iterator[str]:
-    if state.problem:
-        yield f"{name}: {state.problem}."
-    if state.bytes_left:
-        yield (
-            f"The encryption of {name} is unfinished: old values may still be readable on its "
-            "disk. Unless `kvp2p encrypt` is still at work there, run it again, and follow its "
-            "advice."
         )
 
 
@@ -244,89 +204,6 @@ def _namesakes(results: Sequence[MemberReport]) -> Iterator[str]:
             yield f"{len(same)} members have the name {name}: {', '.join(sorted(same))}."
 
 
-def _damage(name: str, node_status: NodeStatus) -> Iterator[str]:
-    if node_status.diverged:
-        yield f"{name} and a peer have the same writes, but other data."
-    if node_status.repair == "running":
-        yield f"{name} is repairing its store."
-    elif node_status.repair == "waiting" and node_status.role == "edge":
-        yield f"{name} will repair its store when it reaches its cluster."
-    elif node_status.repair == "waiting":
-        yield (
-            f"{name} cannot repair its store: it finds no intact copy that it can trust. Nodes "
-            "that need the damaged data from it stay behind. Start any member that is missing. If "
-            "none is, run `kvp2p scrub` on all, and follow its advice for the damaged node."
-        )
-    if node_status.repaired_rows and "repaired" in node_status.logged_problems:
-        rows = counted(node_status.repaired_rows, "damaged row")
-        what = "its store" if node_status.role == "edge" else rows  # an edge counts whole runs
-        yield f"{name} has repaired {what} since its start. Check its disk."
-
-
-def _remarks_of(name: str, node_status: NodeStatus) -> Iterator[str]:
-    """Yield a line for each problem of a node."""
-    if node_status.waiting:
-        yield f"{name} is to become the leader, but is {node_status.waiting}."
-    yield from _traffic_encryption(name, node_status)
-    if node_status.ready and node_status.ready_reason:
-        yield f"{name}: {node_status.ready_reason}."
-    for problem in filter(None, (node_status.audit_log, *node_status.problems)):
-        yield f"{name}: {problem}."
-    if events := node_status.logged_problems:
-        scrub = (
-            " Check its store with `kvp2p scrub --dir DIR`." if _DAMAGE.intersection(events) else ""
-        )
-        yield f"{name} has logged {listed(events)} within the last hour. See its log.{scrub}"
-    yield from _damage(name, node_status)
-    yield from _new_address(name, node_status)
-    if node_status.disk_full:
-        yield f"The disk of {name} is full: {node_status.disk_full}"
-    if not (node_status.ready or node_status.disk_full):
-        yield f"{name} is not ready: {node_status.ready_reason}."
-    if node_status.pending_values:
-        yield (
-            f"{name} still lacks parts of {node_status.pending_values} large values, and shows "
-            "the previous values until they arrive."
-        )
-
-
-def _new_address(name: str, node_status: NodeStatus) -> Iterator[str]:
-    """Yield how the other members can find a member that has moved."""
-    if not node_status.moved_from or len(node_status.members) < 2:
-        return
-    for member in node_status.members:
-        if member.node_id != node_status.node_id:
-            continue
-        if is_loopback(urlsplit(member.mesh_url).hostname or ""):
-            yield (
-                f"{name} has moved from {node_status.moved_from} to {member.mesh_url}, which other "
-                "machines cannot reach. Check its network."
-            )
-        else:
-            yield (
-                f"{name} has moved from {node_status.moved_from} to {member.mesh_url}, and has "
-                "reached no member since. If the others have moved too, set "
-                f'`join = ["{member.mesh_url}"]` in their kvp2p.toml, and restart them.'
-            )
-
-
-def _traffic_encryption(name: str, node_status: NodeStatus) -> Iterator[str]:
-    """Yield a line for each part of the traffic that is not encrypted, or will soon not be."""
-    if node_status.plain_http:
-        yield (
-            f"{name} answers plain HTTP from other machines, so tokens and values may travel "
-            'without encryption. When all clients use https, remove plain_http = "always".'
-        )
-    if node_status.certificate_problem:
-        yield f"{name} cannot use its new certificate: {node_status.certificate_problem}."
-    expires_at = node_status.certificate_expires_at
-    if expires_at and expires_at - time.time() < EXPIRY_WARNING_SECONDS:
-        yield (
-            f"A certificate of {name} expires on {_day(expires_at)}. If you have set "
-            "certificate_file, replace that file. Otherwise see the log of the node."
-        )
-
-
 def _hashes(answered: Sequence[Answer]) -> dict[tuple[str, str], set[str]]:
     """Return the state hashes of the members, by their epochs and positions."""
     hashes: dict[tuple[str, str], set[str]] = {}
@@ -339,28 +216,23 @@ def _hashes(answered: Sequence[Answer]) -> dict[tuple[str, str], set[str]]:
     return hashes
 
 
-def _are_different(hashes: dict[tuple[str, str], set[str]]) -> bool:
-    """Return whether members at the same position have different data."""
-    return any(len(same_position) > 1 for same_position in hashes.values())
-
-
 def _comparison(answered: Sequence[Answer], *, are_all: bool) -> Iterator[Remark]:
     """Yield a remark that says whether the members have the same data."""
     hashes = _hashes(answered)
-    if _are_different(hashes):
-        yield Remark(
+    if any(len(same_position) > 1 for same_position in hashes.values()):
+        yield fault(
             "Members at the same POSITION have a different HASH: run `kvp2p scrub` at each member."
         )
     elif len(epochs_of(answered)) > 1:
         return
     elif len(hashes) > 1:
-        yield _fact("The members are not equal at this moment. LAG shows which ones are behind.")
+        yield fact("The members are not equal at this moment. LAG shows which ones are behind.")
     elif (
         are_all
         and len(answered) > 1
         and not any(answer.status.pending_values for answer in answered)
     ):
-        yield _fact("All members have the same data.")
+        yield fact("All members have the same data.")
 
 
 def row_of(report: MemberReport) -> tuple[str, ...]:
@@ -400,18 +272,14 @@ def row_of_edge(edge: NodeStatus) -> tuple[str, ...]:
     )
 
 
-def is_edge_well(edge: NodeStatus) -> bool:
-    """Return whether an edge is ready, intact, and gets the writes of its cluster."""
-    is_intact = edge.repair == "none" and not any(_encryption_problems(edge.name, edge.encryption))
-    return bool(edge.ready and edge.upstream and is_intact and not _is_behind(edge))
+def remarks_about_edge(edge: NodeStatus) -> Iterator[Remark]:
+    """Yield the remarks below the table of an edge."""
+    yield from map(fact, _facts_about_edge(edge))
+    yield from remarks_about_node(edge.name, edge)
+    yield fact("To see the cluster, ask a member.")
 
 
-def _is_behind(edge: NodeStatus) -> bool:
-    return (edge.lag_ms or 0) >= LAG_SHOWN_MS_MIN
-
-
-def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
-    """Yield the sentences below the table of an edge."""
+def _facts_about_edge(edge: NodeStatus) -> Iterator[str]:
     name = edge.name
     yield f"It runs kvp2p {edge.release}, and knows of cluster version {edge.cluster_version}."
     if edge.newest_cluster_version < edge.cluster_version:
@@ -436,14 +304,6 @@ def remarks_about_edge(edge: NodeStatus) -> Iterator[str]:
         yield f"It has links to its neighbours {listed(edge.neighbours)}."
     refusal = "It passes on no writes" if edge.queue_patterns else "No writes"
     yield "It passes on writes." if edge.takes_writes else f"{refusal}: {edge.write_refusal}."
-    if edge.upstream and _is_behind(edge):
-        yield (
-            f"{name} is behind, although it has a link to {edge.upstream}. It may lack new values "
-            "and revocations of tokens. See its log."
-        )
-    yield from _remarks_of(name, edge)
-    yield from _encryption_problems(name, edge.encryption)
-    yield "To see the cluster, ask a member."
 
 
 def _role(node_status: NodeStatus) -> str:

@@ -1,12 +1,39 @@
-"""Parts of sentences about nodes."""
+"""Remarks about nodes, and parts of their sentences."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
+
+
+class Remark(NamedTuple):
+    """A few sentences about a cluster or a node. A fault is also a problem."""
+
+    text: str
+    is_problem: bool
+    is_fault: bool
+
+    def __str__(self) -> str:
+        label = "Fault: " if self.is_fault else "Warning: " if self.is_problem else ""
+        return label + self.text
+
+
+def fact(text: str) -> Remark:
+    """Return a remark that needs no attention."""
+    return Remark(text, is_problem=False, is_fault=False)
+
+
+def warning(text: str) -> Remark:
+    """Return a remark that needs attention, although all parts work."""
+    return Remark(text, is_problem=True, is_fault=False)
+
+
+def fault(text: str) -> Remark:
+    """Return a remark about a part that does not work now. With one, `status` exits with 1."""
+    return Remark(text, is_problem=True, is_fault=True)
 
 
 def listed(names: Iterable[str]) -> str:
@@ -30,6 +57,11 @@ def shown_time(time_ms: int) -> str:
     """Return unix milliseconds as text in UTC, such as 2026-03-01T12:30:05.250Z."""
     moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def shown_day(seconds: int) -> str:
+    """Return unix seconds as a day in UTC, such as 2026-03-01."""
+    return shown_time(1_000 * seconds).partition("T")[0]
 
 
 def shown_duration(milliseconds: int) -> str:

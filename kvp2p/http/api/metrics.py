@@ -109,6 +109,19 @@ METRIC_HELP: Final = {
         " one from an upgrade until `kvp2p cluster finalize`."
     ),
     "kvp2p_node_ready": "1 if `/readyz` answers 200: the node has the data that its peers have.",
+    "kvp2p_node_faults": (
+        "1 while `kvp2p status` shows a fault of this node. The label `part` says what does not"
+        " work, such as `disk`, `process`, `log` or `reader`."
+    ),
+    "kvp2p_node_silent_restarts_total": "Processes that were restarted because they hung.",
+    "kvp2p_node_dropped_log_lines_total": "Lines missing in the log, because stderr was blocked.",
+    "kvp2p_node_sync_seconds_total": (
+        "Time spent in syncs of the disk. Divide its rate by that of `kvp2p_node_syncs_total`."
+    ),
+    "kvp2p_node_oldest_write_seconds": "The age of the write transaction that waits for the disk.",
+    "kvp2p_node_oldest_read_seconds": (
+        "The age of the oldest read transaction of any program. The file grows while it lasts."
+    ),
     "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
     "kvp2p_node_takes_writes": (
         "1 if `/readyz?for=writes` answers 200: this node leads or reaches the leader, and the"

@@ -83,19 +83,19 @@ async def _serve(
 
     def documents_of(make: Callable[[NodeStatus], object]) -> object:
         driver.handle(Wake())  # so that the machine has the present time
-        return make(reports.status())
+        return make(facts.status(reports.status(), credentials))
 
     def metrics(own: NodeStatus) -> dict[str, float]:
         facts.counters.report(_OWN_COUNTERS, tuple(driver.slices.reads.samples().items()))
         return (
-            facts.metrics()
+            facts.metrics(own)
             | _metrics(driver, own)
             | cache.samples().named()
             | certificate_gauges(credentials)
         )
 
     documents: dict[str, Callable[[], object]] = {
-        "status": partial(documents_of, lambda own: facts.status(own, credentials)),
+        "status": partial(documents_of, lambda own: own),
         "metrics": partial(documents_of, metrics),
     }
     server = EdgeServer(driver, facts.counters, documents, facts.check_readers)
@@ -239,6 +239,7 @@ class Reports:
         reason = self._unready_reason(machine.lag_ms())
         refusal = self._write_refusal()
         skew_ms = state.clock_ms() - state.now.wall_ms if state.clock.is_known else None
+        outbox_problems = machine.outbox.problems()
         certificate = state.certificate
         rights = NO_RIGHTS if certificate is None else certificate.rights
         return NodeStatus(
@@ -252,10 +253,11 @@ class Reports:
             ready=not reason,
             ready_reason=reason,
             disk_full=state.disk_full_reason,
+            stuck_parts={"outbox": ", and ".join(outbox_problems)} if outbox_problems else {},
             problems=[
                 *filter(None, [machine.link_problem()]),
                 *machine.version_problems(),
-                *machine.outbox.problems(),
+                *outbox_problems,
                 *status.skew_problem(skew_ms, self._config.replication),
             ],
             lag_ms=machine.lag_ms(),

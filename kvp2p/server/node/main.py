@@ -88,20 +88,23 @@ async def _serve(
         found = status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials)
         if not any(traffic.received_messages for traffic in mesh.traffic.sums().values()):
             found.moved_from = moved_from
-        return found
+        return facts.status(found, certificates.credentials)
+
+    def metrics(own: NodeStatus) -> dict[str, float]:
+        return {
+            **status.PublisherSamples().named(),  # the publisher may not have started
+            **facts.metrics(own),
+            **status.own_counters(driver, own),
+            **status.mesh_counters(mesh.traffic.sums()),
+            **certificates.gauges(),
+        }
 
     documents: dict[str, Callable[[], object]] = {
         "status": lambda: structs.replace(
-            facts.status(own_status(), certificates.credentials),
+            own_status(),
             unseen_members=[node.hex() for node in certificates.unseen_members()],
         ),
-        "metrics": lambda: {
-            **status.PublisherSamples().named(),  # the publisher may not have started
-            **facts.metrics(),
-            **status.own_counters(driver, own_status()),
-            **status.mesh_counters(mesh.traffic.sums()),
-            **certificates.gauges(),
-        },
+        "metrics": lambda: metrics(own_status()),
         "spans": tracer.take,
     }
     leadership = LeadershipRecord(driver, audit)

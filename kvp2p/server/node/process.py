@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
+from time import monotonic
 from typing import Final
 
 import structlog
@@ -19,6 +20,7 @@ from kvp2p.client.admin_documents import (
     EncryptionStatus,
     NodeStatus,
 )
+from kvp2p.client.status.node_health import PARTS, faults_of
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.core.state.system_state import cluster_version_of
@@ -27,19 +29,21 @@ from kvp2p.net.tls.names import advice_on_missing
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.child_process import ChildProcess, Drain
 from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY, NodeConfig
+from kvp2p.runtime.heartbeat import ProcessHeartbeat
 from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.runtime.own_address import has_lost_address, listen_address
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
 from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
 from kvp2p.server.node.store_upgrade import finish_upgrades
-from kvp2p.store.encryption.master_key import restart_problem, setting_of
+from kvp2p.server.node.stuck_parts import StuckParts
+from kvp2p.store.encryption.master_key import COMMAND_SECONDS_MAX, restart_problem, setting_of
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.file_locks import announce_clean_memory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.upgrade import begin_due_upgrade, format_of, require_runnable
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 
-CHECK_SECONDS: Final = 1.0  # how often `StoreEncryption` checks the master key
+CHECK_SECONDS: Final = 1.0  # how often the master key and the stuck parts are checked
 # How often the store looks for read transactions of dead processes, and removes them. As long as a
 # read transaction exists, the store cannot reuse the pages that were freed after it began.
 _READER_CHECK_S = 10.0
@@ -80,19 +84,26 @@ def node_process(
             )
         process.show_in_ps(name)
         with closing(AuditLog(config.audit, config.directory, name)) as audit:
-            yield ProcessFacts(config, store, audit)
+            yield ProcessFacts(config, store, audit, process.heartbeats)
 
 
 class ProcessFacts:
     """The parts that the node processes of members and edges share, such as store and clock."""
 
-    def __init__(self, config: NodeConfig, store: LmdbStore, audit: AuditLog) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        store: LmdbStore,
+        audit: AuditLog,
+        heartbeats: Mapping[str, ProcessHeartbeat],
+    ) -> None:
         self.config = config
         self.store = store
         self.audit = audit
         self._first_commit = store.last_commit
         self.counters = CounterSums()
         self.clock = WallClock(config.clock_offset_ms)
+        self._stuck_parts = StuckParts(store, heartbeats)
         self._encryption = StoreEncryption(store)
         if self._encryption.problem:
             log.warning("master_key_problem", check=self._encryption.problem)
@@ -109,9 +120,15 @@ class ProcessFacts:
             nursery.start_soon(end_at_damage, self.store, self._first_commit, process, drain)
             nursery.start_soon(self._encryption.run)
             nursery.start_soon(finish_upgrades, self.store)
+            nursery.start_soon(self._check_stuck_parts)
             while True:
                 await trio.sleep(_READER_CHECK_S)
                 self.check_readers()
+
+    async def _check_stuck_parts(self) -> None:
+        while True:
+            await trio.sleep(CHECK_SECONDS)
+            self._stuck_parts.check(self._sums())
 
     def check_readers(self) -> None:
         """End the read transactions of dead processes."""
@@ -142,6 +159,10 @@ class ProcessFacts:
         status.certificate_expires_at = credentials.expires_at
         status.plain_http = config.answers_plain_http_to_others
         status.audit_log = audit_log_problem(sums)
+        status.stuck_parts |= self._stuck_parts.found()
+        if sums["kvp2p_audit_failing_processes"]:
+            status.stuck_parts["audit_log"] = status.audit_log
+        status.problems += self._stuck_parts.warnings()
         status.logged_problems = logged_problems(sums)
         for name in status.cache.__struct_fields__:
             metric = f"kvp2p_cache_{name}"
@@ -151,10 +172,16 @@ class ProcessFacts:
         status.disk_free_bytes = self.store.free_bytes()
         return status
 
-    def metrics(self) -> dict[str, float]:
-        """Return the metrics of the other processes, the logs, the store and the release."""
+    def metrics(self, status: NodeStatus) -> dict[str, float]:
+        """Return the metrics of the other processes, the logs, the store and the release.
+
+        `status` is the present result of the method `status`.
+        """
+        faults = faults_of(status.name, status)
         return {
             **self._sums(),
+            **{f'kvp2p_node_faults{{part="{part}"}}': int(part in faults) for part in PARTS},
+            **self._stuck_parts.samples(),
             **store_gauges(self.store),
             **self._encryption.gauges(),
             f'kvp2p_node_info{{release="{__version__}"}}': 1,
@@ -170,22 +197,31 @@ class ProcessFacts:
 class StoreEncryption:
     """Whether this node's store is encrypted, and whether the node could start again.
 
-    `problem` says what is wrong with the setting `master_key` or with the key, or is "". The event
-    loop never reads the master key or `kvp2p.toml`, because they may be on a slow network disk. A
-    thread reads them every CHECK_SECONDS.
+    The event loop never reads the master key or `kvp2p.toml`, because they may be on a slow network
+    disk. A thread reads them every CHECK_SECONDS.
     """
 
     def __init__(self, store: LmdbStore) -> None:
         self._store = store
-        self.problem = _master_key_problem(store)
+        self._problem = _master_key_problem(store)
+        self._asked_at: float | None = None  # while the thread reads
+
+    @property
+    def problem(self) -> str:
+        """What is wrong with the setting `master_key` or with the key, or ""."""
+        if self._asked_at is not None and monotonic() - self._asked_at > 2 * COMMAND_SECONDS_MAX:
+            return "reading kvp2p.toml or the master key does not end. Check the disks of both"
+        return self._problem
 
     async def run(self) -> None:
         """Update `problem` until cancelled."""
         while True:
             await trio.sleep(CHECK_SECONDS)
-            self.problem = await trio.to_thread.run_sync(
+            self._asked_at = monotonic()
+            self._problem = await trio.to_thread.run_sync(
                 _master_key_problem, self._store, abandon_on_cancel=True
             )
+            self._asked_at = None
 
     def status(self) -> EncryptionStatus:
         """Return the field `encryption` of the status document."""

@@ -105,7 +105,13 @@ CASES = {
     "two epochs": Case("EpochsDiffer", {"kvp2p_node_other_epoch_peers": 1}, NODES),
     "forced leader": Case("", {"kvp2p_node_other_epoch_peers": "0 1 0+0"}, NODES, 2),
     "journal": Case("JournalHasRows", {"kvp2p_node_journal_rows": 7}),
-    "not ready": Case("NodeNotReady", {"kvp2p_node_ready": 0}),
+    "two voters": Case("", {"kvp2p_node_spare_voters": 0, "kvp2p_node_voters": 2}, NODES),
+    "slow disk": Case("PartFails", {'kvp2p_node_faults{part="disk"}': 1}, minutes=2),
+    "paused reader": Case("PartFails", {'kvp2p_node_faults{part="reader"}': 1}, minutes=2),
+    "restarted process": Case("", {'kvp2p_node_faults{part="process"}': "0 1 0+0"}, minutes=2),
+    "not ready": Case(
+        "NodeNotReady", {"kvp2p_node_ready": 0, 'kvp2p_node_faults{part="ready"}': 1}
+    ),
     "cut off": Case("NodeRefusesWrites NodeLags", NO_WRITES),
     "no link": Case("LinksMissing", {"kvp2p_node_missing_links": 1}),
     "no chunks": Case("LargeValuesMissing", {"kvp2p_node_pending_values": 2}),

@@ -35,6 +35,7 @@ def answered(
                 **PLACE,
                 "leader": name == leader,
                 "leader_node_id": leader,
+                "ready": True,
                 "takes_writes": True,
                 "write_refusal": "",
                 "ready_reason": "",

@@ -34,7 +34,7 @@ def test_voter_that_lacks_chunks_is_no_spare_voter() -> None:
     cluster, (a, b, c) = started()
     assert_status(cluster, State.WELL, "writes go on if any one of them is lost")
     write_without_chunks_at(a, c)
-    assert_status(cluster, State.WELL, "c cannot acknowledge writes now, and writes stop if")
+    assert_status(cluster, State.NOT_WELL, "c cannot acknowledge writes now, and writes stop if")
     b.hold_disk()
     a.write(stored(b"k"))
     assert_status(cluster, State.READ_ONLY, "Check the links and disks of b and c")

@@ -48,7 +48,7 @@ def status_shown(at_ns: int, reports: Sequence[MemberReport]) -> StatusShown:
     answered = answers_in(reports)
     names = {report.node_id: report.name for report in reports}
     shown = StatusShown(at_ns, tuple(names.values()), is_well=state_of(reports) is State.WELL)
-    line = next(describe_leadership(answered, names), "")
+    line = next((remark.text for remark in describe_leadership(answered, names)), "")
     promise = _PROMISE.search(line)
     if promise is None:
         return shown

@@ -285,7 +285,7 @@ _MEMBER: Final = record(
     {"cells": dict[str, str], "lacks_needed_link": bool, "losses_if_forced": list[str] | None},
     bases=(admin.MemberReport,),
 )
-_REMARK: Final = record("Remark", {"text": str, "is_problem": bool})
+_REMARK: Final = record("Remark", {"text": str, "is_problem": bool, "is_fault": bool})
 CLUSTER: Final = record(
     "Cluster",
     {"state": str, "remarks": _list(_REMARK), "members": _list(_MEMBER), "edges": admin.EdgeTotals},
