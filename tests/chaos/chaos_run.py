@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack, ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -34,7 +34,7 @@ from tests.chaos.clients.steady_load import (
 )
 from tests.chaos.clients.watching_clients import WatchingClient
 from tests.chaos.faults.fault_injection import inject_faults
-from tests.chaos.faults.fault_plan import CLOCK_KINDS, STORE_KINDS, last_partition, plan
+from tests.chaos.faults.fault_plan import CLOCK_KINDS, SHIM_KINDS, STORE_KINDS, last_partition, plan
 from tests.chaos.faults.impossible_faults import find_impossible_faults
 from tests.chaos.faults.lost_machines import (
     bucket_of,
@@ -42,6 +42,7 @@ from tests.chaos.faults.lost_machines import (
     export_objects,
     lose_all_machines,
 )
+from tests.chaos.faults.silent_faults import check_restarts
 from tests.chaos.final_state import compare_edges, wait_for_final_state
 from tests.chaos.health_monitor import HealthMonitor
 from tests.chaos.journal import Journal, journal_at
@@ -51,7 +52,9 @@ from tests.chaos.upgrade import Upgrade
 from tests.simulator.checkers import check
 from tests.simulator.history import Expected
 from tests.simulator.verdicts import Verdict
+from tests.store.disk_shim import compile_shim
 from tests.system.cluster.rig import in_thread
+from tests.system.cluster.silent_parts import busy_cores, disk_faults
 
 SESSIONS = 10
 CONTENDING_SESSIONS = 3  # of them
@@ -65,6 +68,7 @@ ACKED_PER_S_MIN = 3
 # The share of a steady load that is usually acknowledged. It is low, because half of a short run
 # may be without a leader.
 ACKED_SHARE_MIN = 0.25
+_BUSY_AFTER_SECONDS = 300  # for the start of the cluster, and the checks at the end
 
 MakeSession = Callable[[int, Sequence[str]], Awaitable[Session]]
 
@@ -80,7 +84,12 @@ async def run(
     impossible = find_impossible_faults()
     kinds = {name: kind for name, kind in preset.kinds.items() if name not in impossible}
     strikes_min = STRIKES_MIN if requires_effects and preset.minutes >= LONG_MINUTES else 1
-    with seaweedfs() if kinds.keys() & STORE_KINDS else nullcontext() as store:
+    with ExitStack() as stack:
+        store = stack.enter_context(seaweedfs()) if kinds.keys() & STORE_KINDS else None
+        if kinds.keys() & SHIM_KINDS:
+            stack.enter_context(disk_faults(await in_thread(compile_shim, directory.parent)))
+        if preset.is_busy:
+            stack.enter_context(busy_cores(60 * preset.minutes + _BUSY_AFTER_SECONDS))
         old = await in_thread(checkout_of, preset.upgrade_from) if preset.upgrade_from else None
         settings = _settings_of(preset, directory)
         cluster = Cluster(
@@ -202,6 +211,7 @@ async def _run(
                 ]
                 await _run_sessions(target, make_session, probes, watchers, inject, finish)
             await read_everything(journal, cluster, clients, namespace)
+        check_restarts(target)
         if preset.has_archive:
             shown.begin(lambda: "losing all machines, and restoring the cluster")
             await lose_all_machines(target)

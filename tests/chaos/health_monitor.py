@@ -36,7 +36,17 @@ _STATUS_SECONDS: Final = 3.0  # between two commands. Each starts a Python
 _LINK_KINDS: Final = frozenset({"cut_one_way", "slow", "stall", "reset"})  # they name two nodes
 # These are no excuse for a node.
 _HARMLESS_KINDS: Final = frozenset(
-    {"clock", "far_clock", "backup", "encrypt", "kill_bucket", "damage_cache"}
+    {
+        "clock",
+        "far_clock",
+        "backup",
+        "encrypt",
+        "kill_bucket",
+        "damage_cache",
+        "block_log",
+        "block_audit",
+        "pause_reader",
+    }
 )
 
 Statuses = Mapping[str, Mapping[str, Any]]  # the status documents of members, by their names

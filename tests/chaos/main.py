@@ -8,6 +8,10 @@ repaired. All nodes must become equal, and the checkers of the simulator judge t
 (see kvp2p/docs/explanation/guarantees.md). DIR/history.jsonl keeps the history; --check judges it
 again.
 
+Parts also fall silent: single processes hang, logs are blocked, disks stall, and readers pause.
+Within a minute, each must work again, or `kvp2p status` must name it and fail. No other process may
+be restarted.
+
 Commands run among the faults, each with its own check: counters, quotas, renames, undelete, undo,
 backups, new keys for a disk, and changes of the voters. Writes must go on while a majority of the
 voters is healthy, and `kvp2p status` must tell the truth.

@@ -10,6 +10,8 @@ from tests.chaos.faults.fault_plan import (
     ALL_KINDS,
     BUCKET_KINDS,
     EDGE_KINDS,
+    KINDS,
+    SILENT_KINDS,
     Kind,
     leader,
     leader_or_any,
@@ -38,6 +40,7 @@ class Preset:
     has_archive: bool = False  # then all machines are lost at the end, and restored
     has_bucket: bool = False  # then more clients use a namespace whose values are in a bucket
     is_encrypted: bool = False  # all stores, from their first row on
+    is_busy: bool = False  # then a busy loop runs on each core
     upgrade_from: str | None = None  # a commit: the cluster starts with it, and is upgraded
     # How long the nodes may take to become equal after the last fault. This is long, because a node
     # may still be copying all data then, and large values may be on their way.
@@ -95,6 +98,19 @@ PRESETS: Final[dict[str, Preset]] = {
         question="are values in a bucket right while sweeps remove objects, and nodes fail?",
         minutes=6,
         nodes=3,
+    ),
+    "silent": replace(
+        _MIXED.only([*SILENT_KINDS, "hang_edge", "archive", "bucket"]),
+        question="is each part that falls silent restarted or named within a minute?",
+        minutes=5,
+        nodes=3,
+    ),
+    "busy": replace(
+        _MIXED,
+        question="does a busy machine, a salvage or a long pause of a node restart no process?",
+        minutes=3,
+        kinds={"pause": Kind(60, (25.0, 30.0), leader_or_any), "flip": KINDS["flip"]},
+        is_busy=True,
     ),
     "kill-leader": Preset(
         question="how many writes fail while the leader and other nodes are killed?",

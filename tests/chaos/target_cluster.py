@@ -101,6 +101,7 @@ class TargetCluster:
         self.names = tuple(node.name for node in cluster.members)
         self.edges: tuple[str, ...] = ()
         self.clock_ahead_ms = 0  # the clock of a leader was ahead by at most this
+        self.hung_processes: set[int] = set()  # a supervisor may restart only these as silent
         self.outages: list[Outage] = []
         # A lock for each node, and for each kind of fault that happens once at a time. A fault
         # takes several in this order: nodes, "join", "disk", "far_clock".
@@ -173,14 +174,16 @@ class TargetCluster:
         text = f"it lacks a voter {READY_SECONDS:.0f} s after {cause}"
         self.journal.add_stuck("the cluster", text)
 
-    async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
+    async def until(
+        self, condition: Callable[[], bool], seconds: float, poll_s: float = POLL_SECONDS
+    ) -> bool:
         """Wait until a condition holds, and return True. Return False after `seconds`.
 
         The condition is called in a thread, so it may block.
         """
         with trio.move_on_after(seconds):
             while not await in_thread(condition):  # noqa: ASYNC110  there is no event to wait for
-                await trio.sleep(POLL_SECONDS)
+                await trio.sleep(poll_s)
             return True
         return False
 

@@ -24,6 +24,7 @@ from tests.chaos.faults import (
     member_faults,
     network_faults,
     process_faults,
+    silent_faults,
     store_commands,
 )
 from tests.chaos.faults.fault_plan import LEADER, LIE_KINDS, Strike
@@ -52,6 +53,13 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "kill_api": (process_faults.kill_api, "node"),
     "pause": (process_faults.pause, "node"),
     "pause_gateway": (process_faults.pause_gateway, "node"),
+    "hang": (silent_faults.hang, "node"),
+    "hang_edge": (silent_faults.hang, "node"),
+    "block_log": (silent_faults.block_log, "node"),
+    "block_audit": (silent_faults.block_audit, "node"),
+    "stall_disk": (silent_faults.stall_disk, "node"),
+    "slow_disk": (silent_faults.slow_disk, "node"),
+    "pause_reader": (silent_faults.pause_reader, "node"),
     "rolling": (process_faults.rolling, ""),
     "lose": (member_faults.lose, "node"),
     "restore": (process_faults.restore, "node"),

@@ -22,7 +22,8 @@ class Strike(NamedTuple):
     """A planned fault: it begins `at_s` seconds after the start of the run, and lasts `hold_s`.
 
     Some kinds of faults use `amount`, a number of milliseconds: the delay of a slow link, the
-    offset of a wrong clock, or the time from a restart to a second kill.
+    offset of a wrong clock, or the time from a restart to a second kill. For a hang, it chooses the
+    process.
     """
 
     at_s: float
@@ -92,7 +93,19 @@ _KILLED_AGAIN_MS = (-2_500, 2_500)
 # last writes at the nodes that are cut off end before the partition does.
 _AFTER_LOAD_SECONDS: Final = 6.0
 
+_ANY_PROCESS = (0, 839)  # a range that each number of processes up to 8 divides
+
+# Each lasts until it is noticed, and then for `hold_s` more. See silent_faults.py.
+SILENT_KINDS: Final[dict[str, Kind]] = {
+    "hang": Kind(50, (0.0, 0.0), leader_or_any, _ANY_PROCESS),
+    "block_log": Kind(100, (0.0, 8.0), any_node),
+    "block_audit": Kind(150, (0.0, 2.0), any_node),
+    "stall_disk": Kind(100, (0.0, 5.0), leader_or_any),
+    "slow_disk": Kind(150, (0.0, 5.0), leader_or_any),
+    "pause_reader": Kind(150, (0.0, 0.0), any_node),
+}
 KINDS: Final[dict[str, Kind]] = {
+    **SILENT_KINDS,
     "kill": Kind(30, (0.2, 3.0), leader_or_any, _KILLED_AGAIN_MS),
     "kill_node": Kind(45, (0.0, 0.0), any_node),
     "kill_gateway": Kind(45, (0.0, 0.0), any_node),
@@ -125,12 +138,14 @@ KINDS: Final[dict[str, Kind]] = {
 }
 
 CLOCK_KINDS: Final = ("clock", "far_clock", "blackout")
+SHIM_KINDS: Final = ("block_log", "stall_disk", "slow_disk")  # they need tests/store/disk_shim.c
 STORE_KINDS: Final = ("kill_store", "pause_store")  # without them, the bucket is a directory
 LIE_KINDS: Final = ("forge", "replay", "withhold", "flood")  # see lying_relay.py
 # These kinds choose their nodes from the edges.
 EDGE_KINDS: Final[dict[str, Kind]] = {
     "kill_edge": Kind(30, (0.2, 10.0), any_node, _KILLED_AGAIN_MS),
     "pause_edge": Kind(45, _LONGER_THAN_ANY_TIMEOUT, any_node),
+    "hang_edge": Kind(75, (0.0, 0.0), any_node, _ANY_PROCESS),
     "encrypt_edge": Kind(120, (0.0, 0.0), any_node),
     "cut_site": Kind(60, (2.0, 25.0), _all_nodes),  # an edge gives up a member after 20 s
     **dict.fromkeys(LIE_KINDS, Kind(120, (3.0, 10.0), _all_nodes)),

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import sys
 
-from tests.chaos.faults.fault_plan import STORE_KINDS
+from tests.chaos.faults.fault_plan import SHIM_KINDS, STORE_KINDS
 
 NEVER_MADE = (
     "power loss, and writes that a disk loses before a sync (tests/store/crash_images.py); lost "
@@ -32,6 +32,8 @@ def find_impossible_faults() -> dict[str, str]:
             ("cut", "cut_one_way", "slow", "stall", "reset", "cut_site"),
             f"nodes cannot have addresses of their own: {reason}",
         )
+    if shutil.which("cc") is None:
+        found |= dict.fromkeys(SHIM_KINDS, "a C compiler is missing")
     if shutil.which("micromamba") is None:
         found |= dict.fromkeys(STORE_KINDS, "micromamba, which installs SeaweedFS, is missing")
     return found

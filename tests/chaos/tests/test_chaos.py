@@ -17,6 +17,7 @@ from tests.chaos.faults.fault_plan import (
     BUCKET_KINDS,
     EDGE_KINDS,
     KINDS,
+    SILENT_KINDS,
     Kind,
     any_node,
     leader,
@@ -76,6 +77,27 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
     assert document["availability"]["looks"] > 0
     assert document["watching"]["finished"] == WATCHERS
     assert document["watching"]["resumes at another node"] > 0
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(600)
+async def test_each_part_that_falls_silent_is_restarted_or_named(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.chaos.chaos_run.SESSIONS", 5)
+    monkeypatch.setattr("tests.chaos.chaos_run.WATCHERS", 3)
+    kinds = {name: kind._replace(hold_s=(0.0, 0.0)) for name, kind in SILENT_KINDS.items()}
+    document = await run(replace(SMALL, kinds=kinds), 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == dict.fromkeys(kinds, 1)
+
+
+@pytest.mark.exhaustive
+async def test_busy_cores_and_a_long_pause_restart_no_process(directory: Path) -> None:
+    kinds = {"pause": Kind(60, (25.0, 25.0), any_node)}
+    document = await run(replace(SMALL, kinds=kinds, is_busy=True), 1, directory)
+    assert document["violations"] == []
+    assert document["faults"] == {"pause": 1}
 
 
 @pytest.mark.exhaustive
