@@ -359,8 +359,8 @@ class Abandoned:
 class Issued:
     """An operation that the leader `node` has accepted became durable, in a tail or in a store.
 
-    `clock_ms` is the leader's clock at the time of the write. The expiry of the value is counted
-    from this time. `disk` counts how often the node's data had been replaced before.
+    `clock_ms` is the time of the leader's clock from which the lifetime of the value counts. `disk`
+    counts how often the node's data had been replaced before.
     """
 
     at_ns: int

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import httpx
 import pytest
 
-from kvp2p.client import ConfigError, RequestFailed
+from kvp2p.client import ConfigError, KeyPut, RequestFailed
 from kvp2p.core.limits import CACHE_TTL_SECONDS_MIN
 from kvp2p.server.supervisor.process_group import group_members
 from kvp2p.testing import LocalCluster, LocalClusterError
@@ -180,6 +180,31 @@ async def test_values_expire_when_all_clocks_are_shifted() -> None:
         for member in cluster.members:
             cluster.shift_clock(member, seconds=601)
         await until(lambda: client.get("menu", "offer") is None)
+
+
+@pytest.mark.long
+def test_each_kind_of_write_gets_its_hour_after_the_only_clock_was_corrected() -> None:
+    with LocalCluster(1) as cluster:
+        client = cluster.client()
+        menu = client.create_namespace("menu").id
+        edge = cluster.client(cluster.add_edge(write=["menu"], queue=["menu"]))
+        cluster.shift_clock("n1", seconds=8 * 3_600)
+        client.put("menu", "native", "1", expires_in_s=3_600)
+        edge.put("menu", "edge", "1", expires_in_s=3_600)
+        edge.queue("menu", [KeyPut("queued", "1", expires_in_s=3_600)])
+        url, account = cluster.node("n1").url, cluster.environment["CLOUDFLARE_ACCOUNT_ID"]
+        rest = f"{url}/client/v4/accounts/{account}/storage/kv/namespaces/{menu}"
+        worker = f"{url}/worker?urlencoded=true&expiration_ttl=3600"
+        headers = {"Authorization": f"Bearer {cluster.token}"}
+        with httpx.Client(headers=headers, trust_env=False, timeout=20) as http:
+            http.put(f"{rest}/values/rest?expiration_ttl=3600", content="1")
+            http.put(f"{rest}/bulk", json=[{"key": "bulk", "value": "1", "expiration_ttl": 3_600}])
+            binding = {"X-KV-Namespace": "menu", "CF-KV-FLPROD-405": worker}
+            http.put(worker, headers=binding, content="1")
+        cluster.wait_until_current()
+        cluster.restart("n1")  # it then follows the jump at once
+        keys = ("native", "edge", "queued", "rest", "bulk", "worker")
+        assert [key for key in keys if client.get("menu", key, linearizable=True) is None] == []
 
 
 def test_fault_that_would_have_no_effect_is_refused(cluster: LocalCluster) -> None:

@@ -145,7 +145,8 @@ class WriteGroup(NamedTuple):
     values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
     refused. With `no_room`, so is every write that frees no space, except for changes of tokens,
     accounts and the archive by the cluster's admin. With `purge`, a Purge follows the writes
-    if there is old garbage. `tokens` has the `Tokens` of each write, or is empty.
+    if there is old garbage. `tokens` has the `Tokens` of each write, or is empty. The leader's
+    clock will soon jump ahead by `coming_jump_ms`, unless its wall clock is set back.
     """
 
     term: int
@@ -156,6 +157,12 @@ class WriteGroup(NamedTuple):
     no_room: Outcome | None = None
     purge: PurgeLimits | None = None
     tokens: tuple[Tokens, ...] = ()
+    coming_jump_ms: int = 0
+
+    @property
+    def lifetime_start_ms(self) -> int:
+        """The time from which each new lifetime counts, so that the jump does not shorten it."""
+        return self.wall_ms + self.coming_jump_ms
 
 
 class Judgement(NamedTuple):
@@ -305,7 +312,7 @@ class _Judge:
             put = structs.replace(put, expires_at=row_expires_at(row), expires_in=0)
         elif put.expires_in:  # rounded up, each window of a busy counter would be a second too long
             put = structs.replace(
-                put, expires_at=self._group.wall_ms // 1000 + put.expires_in, expires_in=0
+                put, expires_at=self._group.lifetime_start_ms // 1000 + put.expires_in, expires_in=0
             )
         if count is None or abs(count + amount) > COUNTER_MAX:
             what = "value" if count is None else "new value"
@@ -485,7 +492,7 @@ class _Judge:
                     return _no_namespace(operation.namespace)
                 if isinstance(operation, Put):
                     refusal = (
-                        _expiry_refusal(operation, group.wall_ms)
+                        _expiry_refusal(operation, group)
                         or self._chunks_refusal(operation)
                         or self._object_refusal(operation)
                     )
@@ -559,7 +566,7 @@ class _Judge:
             return 0
         row = self._row(SYSTEM_NAMESPACE, system_rows.SETTINGS_KEY) or b""
         keep_s = system_rows.decode_settings(row_body(row)).keep_deleted_s
-        return keep_s and _seconds_after(self._group.wall_ms, keep_s)
+        return keep_s and _seconds_after(self._group.lifetime_start_ms, keep_s)
 
     def _displaced_by(self, operation: Operation) -> list[DeleteNamespace]:
         """Return the deletes of the oldest hidden namespaces that make room for a new one [I9]."""
@@ -652,7 +659,7 @@ class _Judge:
                 namespace, key = operation.namespace, operation.key
                 kind = Kind.CHUNKED if operation.is_chunked else Kind.VALUE
                 kind = Kind.OBJECT if operation.is_object else kind
-                in_s = _seconds_after(wall_ms, operation.expires_in)
+                in_s = _seconds_after(self._group.lifetime_start_ms, operation.expires_in)
                 expires_at = in_s if operation.expires_in else operation.expires_at
                 row = encode_row(kind, operation.value, operation.metadata, expires_at, version)
             case Delete():
@@ -786,11 +793,14 @@ def _shown_title(key: bytes, row: bytes | None) -> str:
     return "" if namespace is None else namespace.title
 
 
-def _expiry_refusal(operation: Put, wall_ms: int) -> Outcome | None:
-    """Return a refusal if the value has expired already by the leader's clock, or else None."""
-    if operation.expires_in or not 0 < operation.expires_at <= wall_ms // 1000:
+def _expiry_refusal(operation: Put, group: WriteGroup) -> Outcome | None:
+    """Return a refusal if the value would expire before its lifetime starts, or else None."""
+    start_s = group.lifetime_start_ms // 1000
+    if operation.expires_in or not 0 < operation.expires_at <= start_s:
         return None
-    times = f"{operation.expires_at}, but the time is {wall_ms // 1000} already"
+    times = f"{operation.expires_at}, but the time is {start_s} already"
+    if group.coming_jump_ms:
+        times += f": the leader's clock has jumped ahead by {round(group.coming_jump_ms / 1000)} s"
     return not_applied("bad_expiry", f"the value would expire at {times}")
 
 

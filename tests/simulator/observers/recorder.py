@@ -32,7 +32,7 @@ from kvp2p.core.data.row import decode_row, is_tombstone
 from kvp2p.core.data.system_rows import decode_namespace, namespace_of_key
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, moved_version
-from kvp2p.core.member.events import Effect, Event, Judged, Notice, Received, Send
+from kvp2p.core.member.events import Effect, Event, Judge, Judged, Notice, Received, Send
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, BatchResult
 from tests.simulator.exemptions import Exemption
@@ -52,7 +52,7 @@ from tests.simulator.history import (
 from tests.simulator.observers.atomic_views import AtomicViews
 from tests.simulator.observers.commit_ledger import CommitLedger
 from tests.simulator.observers.past_states import COMPARED, PastStates
-from tests.simulator.observers.true_time import TrueTime
+from tests.simulator.observers.true_time import TrueTime, check_start_of_lifetimes
 from tests.simulator.observers.watch_resets import WatchResets
 from tests.simulator.verdicts import Verdict
 from tests.simulator.world.clocks import LeaderClocks
@@ -270,6 +270,10 @@ class Recorder:
         self._true_time.on_event(host, event)
         self.note_clock(host)
         self._check_term(host, shared)
+        for effect in effects:
+            if isinstance(effect, Judge):
+                for text in check_start_of_lifetimes(shared, effect.group):
+                    self.alarm(host, "C22", text)
         if isinstance(event, Judged):
             self._on_judged(host, event)
             self.watch_resets.on_judged(host, event)
@@ -310,9 +314,10 @@ class Recorder:
         ]
         queued = list(_accepted_from_outboxes(event, {at for at, _ in accepted}))
         accepted = sorted([*accepted, *queued], key=lambda pair: pair[0])
+        start_ms = group.lifetime_start_ms
         for entry in entries:
             issued = [
-                Issued(0, host.name, version.hex(), operation, group.wall_ms, host.disk.generation)
+                Issued(0, host.name, version.hex(), operation, start_ms, host.disk.generation)
                 for version, operation in accepted
                 if entry.after < version <= entry.position
             ]

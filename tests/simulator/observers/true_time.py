@@ -4,7 +4,7 @@ The other checkers judge expiry by the leaders' clocks. They cannot notice that 
 
 Decides: how far the cluster's clock may be ahead. The limit is the greatest lead that the wall
 clocks of a majority of the voters have had since all nodes were last stopped, plus
-`leader_skew_ms_max`.
+`leader_skew_ms_max`. It also decides from which time a lifetime must count.
 In and out: the events and batches of hosts in; the texts of alarms out.
 """
 
@@ -15,10 +15,23 @@ from collections.abc import Iterator
 from kvp2p.core.ids import NodeId, stamp_wall_ms
 from kvp2p.core.limits import LEADER_SKEW_MS_MAX
 from kvp2p.core.member.events import Event, Start
+from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.batches import Batch, ForkBatch, LogTrim
+from kvp2p.core.state.judge import WriteGroup
 from tests.simulator.exemptions import Exemption
 from tests.simulator.world.host import EPOCH_MS, Host
 from tests.simulator.world.virtual_time import MS, SECOND, Schedule
+
+
+def check_start_of_lifetimes(shared: SharedState, group: WriteGroup) -> Iterator[str]:
+    """Check that lifetimes count from the leader's clock, or from a time to which it will jump.
+
+    Only a leader without peers follows its own wall clock, after a wait or a restart.
+    """
+    is_alone = shared.decides_alone and not any(peer.digest for peer in shared.peers.values())
+    right_ms = max(group.wall_ms, shared.now.wall_ms) if is_alone else group.wall_ms
+    if error_ms := group.lifetime_start_ms - right_ms:
+        yield f"gives lifetimes that are wrong by {error_ms} ms"
 
 
 class TrueTime:

@@ -239,6 +239,18 @@ def test_values_expire_on_all_nodes_only_when_most_clocks_are_set_forward() -> N
     sim.assert_recovered()
 
 
+def test_value_gets_its_lifetime_after_the_only_clock_is_set_forward() -> None:
+    sim = cluster_of(1)
+    only = sim.node(1)
+    only.clock_offset_ms = 8 * HOUR_MS
+    assert put_for(sim, only, b"key", 700) is Ending.ACKED
+    sim.run(690)
+    assert sim.shows(only, b"key")
+    sim.run(20)
+    assert not sim.shows(only, b"key")
+    sim.assert_recovered()
+
+
 @pytest.mark.slow
 def test_drifting_clock_hides_no_value_before_the_leader_does() -> None:
     """The two fastest clocks belong to followers.

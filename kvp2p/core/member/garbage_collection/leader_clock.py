@@ -12,6 +12,7 @@ Keeps true: I7. A replica never hides a value before its leader would.
 * A forward jump would hide and purge values too early, and for good. So a leader uses its wall
   clock only within `leader_skew_ms_max` of the time that a majority of the voters has reached.
   Otherwise it uses that time. The only voter follows a jump after CLOCK_JUMP_WAIT_MS without peers.
+  Lifetimes that it gives meanwhile count from the end of the jump, which would otherwise skip them.
 In and out: readings from digests, and this node's wall clock and monotonic clock, in; milliseconds
 since 1970 out.
 Source: Cristian, *Probabilistic clock synchronization* (1989). kvp2p uses only the lower bound of
@@ -162,6 +163,10 @@ class LeaderClock:
             return now.wall_ms
         self._jumped_ns = jumped_ns
         return 0
+
+    def coming_jump_ms(self, now: Now) -> int:
+        """Return the jump that a leader without peers waits to follow, or 0. Call `lead` first."""
+        return 0 if self._jumped_ns is None else max(0, now.wall_ms - self.read(now))
 
     def follow(self, now: Now) -> None:
         """Estimate the clock of another node, because that node leads.

@@ -237,6 +237,7 @@ class WriteQueue:
             self.no_room(),
             self.purge,
             tuple([write.tokens for write in writes]),
+            shared.clock.coming_jump_ms(shared.now),
         )
         shared.emit(Judge(self._group))
 

@@ -8,15 +8,25 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.messages import Digest, TimeoutNow
-from kvp2p.core.data.operations import Delete, Put
+from kvp2p.core.data.operations import (
+    Delete,
+    DeleteNamespace,
+    Put,
+    UndeleteNamespace,
+    encode_amount,
+)
+from kvp2p.core.data.row import row_expires_at
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Now, Version, first_stamp_at, version_ms
+from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
 from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
 from tests.core.harness import EPOCH_MS, MS, SETTINGS, SPACE, Cluster, Node, put, value_at, version
 
-DAY_MS = 86_400_000
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
 QUICK = replace(SETTINGS, purge_interval_ms=1_000, purge_after_ms=5_000)
 FOR_A_DAY = Put(SYSTEM_NAMESPACE, b"day", b"value", expires_in=86_400)
+FOR_AN_HOUR = Put(SYSTEM_NAMESPACE, b"hour", b"value", expires_in=3_600)
 
 
 def restart_all(cluster: Cluster, offsets_ms: dict[Node, int]) -> Node:
@@ -34,6 +44,21 @@ def error_ms(node: Node) -> int:
     shared = node.machine.shared
     shared.now = node.now()
     return shared.clock_ms() - (shared.now.wall_ms - node.wall_offset_ms)
+
+
+def minutes_left(node: Node, key: bytes) -> int:
+    """Return the rest of a value's lifetime by the cluster's clock."""
+    with node.store.read() as txn:
+        expires_ms = 1_000 * row_expires_at(txn.row(SYSTEM_NAMESPACE, key) or b"")
+    node.machine.shared.now = node.now()
+    return round((expires_ms - node.machine.shared.clock_ms()) / 60_000)
+
+
+def only_member_after_a_jump(cluster: Cluster, jump_ms: int) -> Node:
+    (node,) = cluster.add_voters("a")
+    node.make_space()
+    node.wall_offset_ms = jump_ms
+    return node
 
 
 def cured(cluster: Cluster, nodes: list[Node]) -> Node:
@@ -187,3 +212,64 @@ def test_late_reading_of_a_new_leader_does_not_set_the_clock_back() -> None:
     clock.add_reading(EPOCH_MS, now, term=2)
     clock.add_reading(EPOCH_MS - 60_000, now, term=3)
     assert clock.read(now) == EPOCH_MS
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_lifetimes_outlast_the_jump_that_the_only_member_follows_later(restarts: bool) -> None:
+    cluster = Cluster()
+    node = only_member_after_a_jump(cluster, 8 * HOUR_MS)
+    node.commit(FOR_AN_HOUR)
+    node.commit(structs.replace(FOR_AN_HOUR, key=b"sum", value=encode_amount(1), is_increment=True))
+    cluster.pass_ms(CLOCK_JUMP_WAIT_MS // 2 if restarts else CLOCK_JUMP_WAIT_MS + 1_000)
+    if restarts:
+        restart_all(cluster, {node: 8 * HOUR_MS})
+    assert error_ms(node) == 8 * HOUR_MS
+    assert minutes_left(node, b"hour") == minutes_left(node, b"sum") == (55 if restarts else 50)
+
+
+def test_deleted_namespace_outlasts_the_jump_that_the_only_member_follows_later() -> None:
+    cluster = Cluster()
+    node = only_member_after_a_jump(cluster, 100 * DAY_MS)
+    node.commit(DeleteNamespace(SPACE, is_undoable=True))
+    cluster.pass_ms(2 * CLOCK_JUMP_WAIT_MS)
+    node.commit(UndeleteNamespace(SPACE, "back"))
+
+
+def test_expiry_that_the_coming_jump_would_skip_is_refused_with_the_reason() -> None:
+    node = only_member_after_a_jump(Cluster(), 8 * HOUR_MS)
+    early = Put(SYSTEM_NAMESPACE, b"hour", b"value", expires_at=(EPOCH_MS + HOUR_MS) // 1_000)
+    outcome = node.replies[node.write(early)]
+    assert outcome.code == "bad_expiry"
+    assert "the leader's clock has jumped ahead by 28800 s" in outcome.message
+    node.commit(structs.replace(early, expires_at=early.expires_at + 8 * 3_600))
+
+
+def test_jump_that_is_undone_removes_nothing_and_changes_no_later_lifetime() -> None:
+    cluster = Cluster()
+    node = only_member_after_a_jump(cluster, 0)
+    node.commit(FOR_A_DAY)
+    node.wall_offset_ms = 2 * DAY_MS
+    node.commit(FOR_AN_HOUR)
+    node.wall_offset_ms = 0
+    node.commit(FOR_AN_HOUR)
+    assert (minutes_left(node, b"day"), minutes_left(node, b"hour")) == (24 * 60, 60)
+
+
+@pytest.mark.parametrize(
+    ("voters", "others", "wrong", "jump_ms"),
+    [
+        ("a", "", "a", -8 * HOUR_MS),
+        ("a", "b", "a", 8 * HOUR_MS),
+        *(("abc", "", wrong, hours * HOUR_MS) for wrong in "ab" for hours in (8, -8)),
+    ],
+)
+def test_jump_that_the_cluster_never_follows_changes_no_lifetime(
+    voters: str, others: str, wrong: str, jump_ms: int
+) -> None:
+    cluster = Cluster()
+    nodes = cluster.add_voters(voters, others)
+    cluster.pass_ms(3_000)
+    nodes[(voters + others).index(wrong)].wall_offset_ms = jump_ms
+    cluster.pass_ms(3_000)
+    nodes[0].commit(FOR_AN_HOUR)
+    assert minutes_left(nodes[0], b"hour") == 60
