@@ -26,7 +26,8 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
     replaced. The new file gets the permissions of the old file. With `is_secret`, only the owner
     can read the new file. If `path` is a pipe or a device, it is not replaced but written to.
     """
-    target = path.resolve()
+    # Resolve nothing else: a user may swap the real path of a `private_folder`.
+    target = path.resolve() if path.is_symlink() else path.absolute()
     if target.exists() and not target.is_file():
         with target.open("wb") as stream:
             yield stream

@@ -1,15 +1,19 @@
-"""Lets root open the store of another user with only the rights of that user.
+"""Lets root open and create the data directory of another user, who is not trusted.
 
 Even a reader writes to LMDB's lock file, which LMDB opens by its name. The owner of the store can
 swap that file for a link at any moment. A nightly backup by root would then overwrite any file.
-Keeps true: root opens no file of such a store that its owner could not open.
+Keeps true
+* Root opens no file of such a store that its owner could not open.
+* Root changes the owner of files only in a `private_folder`, where no user can have put a link.
 Source: setfsuid(2). Unlike `seteuid`, it changes only the calling thread.
 """
 
 from __future__ import annotations
 
+import errno
 import importlib
 import os
+import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -41,3 +45,59 @@ def as_owner_of(directory: Path) -> Iterator[Path]:
         stack.callback(library.setfsgid, library.setfsgid(owner.st_gid))
         stack.callback(library.setfsuid, library.setfsuid(owner.st_uid))
         yield Path(f"/proc/self/fd/{descriptor}")  # the owner may lack access to the folders above
+
+
+@contextmanager
+def private_folder(path: Path) -> Iterator[Path]:
+    """Create a folder for the caller alone, unless it exists. Yield the path to use for it.
+
+    For root, that path leads to the folder even after a user has renamed it. Raises OSError, also
+    if root finds a link, or a folder that another user can enter. `path` must be absolute.
+    """
+    existing = next(parent for parent in path.parents if parent.exists())
+    with as_owner_of(existing) as place:
+        (place / path.parent.relative_to(existing)).mkdir(parents=True, exist_ok=True)
+    path.mkdir(mode=0o700, exist_ok=True)
+    if os.geteuid() != 0:
+        yield path
+        return
+    descriptor = os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        status = os.fstat(descriptor)
+        if status.st_uid or status.st_mode & 0o077:
+            advice = f"Run the command as the user {status.st_uid}, or remove that folder"
+            raise PermissionError(errno.EACCES, f"another user can enter {path}. {advice}")
+        yield Path(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+
+
+def future_owner(folder: Path, name: str) -> os.stat_result | None:
+    """Return the owner that a `private_folder` needs under a new name, or None if it is the caller.
+
+    For root, this is the owner of the directory with that name, or else of its parent. Raises
+    OSError.
+    """
+    if os.geteuid() != 0:
+        return None
+    parent = folder / ".."  # the real one, whatever a user has done to the links above it
+    owner = parent.stat()
+    is_shared = owner.st_mode & stat.S_IWOTH
+    try:
+        owner = (parent / name).lstat()
+    except FileNotFoundError:
+        if is_shared:
+            return None
+    if is_shared and owner.st_uid:  # any user could take a name in /tmp, and would get all keys
+        raise PermissionError(
+            f"it belongs to the user {owner.st_uid}, but every user can create a directory there. "
+            "Run the command as that user, or choose another place"
+        )
+    return owner if owner.st_uid else None
+
+
+def hand_over(folder: Path, owner: os.stat_result) -> None:
+    """Change the user and the group of a `private_folder` and all its files. Raises OSError."""
+    for path in folder.rglob("*"):
+        os.lchown(path, owner.st_uid, owner.st_gid)
+    os.chown(folder, owner.st_uid, owner.st_gid)  # last, because the user can then add links

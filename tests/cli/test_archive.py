@@ -32,6 +32,7 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result
+from tests.store.test_owner_rights import CALLER, USER, folder_of_user, owners_in
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 
@@ -135,6 +136,21 @@ def test_restore_gives_the_last_state_or_that_of_a_time(
     with Replica(tmp_path / "then") as replica, replica.store.read() as txn:
         assert (encryption_state(txn).is_encrypted, archive_of(txn)) == (True, None)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["last", "then"]
+
+
+def test_restore_by_root_leaves_the_directory_to_its_user(
+    kvp2p: Run, archived: Archived, tmp_path: Path
+) -> None:
+    service = folder_of_user(tmp_path / "service")
+    host = ("--host", "0.0.0.0", "--advertise", "n1")
+    command = ("restore", archived.url, f"{service}/n1", *archived.key, *host)
+    folder_of_user(service / "n1")
+    if not CALLER:  # the user could fill it with hard links to files of root
+        folder_of_user(service / ".n1.restoring")
+        assert "another user can enter" in kvp2p(*command).err
+        (service / ".n1.restoring").rmdir()
+    assert kvp2p(*command).status == 0
+    assert (owners_in(service), values_in(service / "n1")) == ({USER}, (b"light", None))
 
 
 def test_restore_reaches_a_time_of_a_clock_that_was_ahead(

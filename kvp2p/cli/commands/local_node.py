@@ -154,8 +154,6 @@ def init(
       kvp2p init --dir ./till-1 --join TOKEN --replace
     """
     from kvp2p.net.joining import JoinWait, next_step, parse_join_token
-    from kvp2p.runtime.config import CONFIG_FILE, load_config
-    from kvp2p.runtime.own_address import with_address
     from kvp2p.server.offline.data_directory import create_cluster, create_edge, create_member
 
     settings: dict[str, object] = {
@@ -203,7 +201,7 @@ def init(
         "node_id": created.node_id.hex(),
         "directory": str(created.directory),
         "ca_file": str(created.ca_file),
-        "console_url": with_address(load_config(created.directory / CONFIG_FILE)).console_url,
+        "console_url": created.console_url,
         "admin_token": created.admin_token or None,
     }
     lines = [

@@ -3,6 +3,7 @@
 Decides: the files that `kvp2p init` creates: `kvp2p.toml`, `ca.pem` and the store.
 Keeps true:
 * A directory is complete or does not exist. It is created under another name and then renamed.
+* A directory that root creates in the place of another user belongs to that user.
 * The first rows of a new cluster are written like all later rows: in a group of the leader, with
   term 1. So they are also in the log [I4], and reach all members in the same way. These rows are
   `voters`, the certificate authority, the signing key, the admission of the node, the account and
@@ -22,7 +23,7 @@ import re
 import secrets
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -76,12 +77,14 @@ from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.own_directory import mark_as_own
+from kvp2p.store.owner_rights import future_owner, hand_over, private_folder
 from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS
 
 NAME_FORM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 TOKEN_MARK = "kv_"
 TOKEN_RANDOM_BYTES = 32
+_IGNORE_ALL = "# Do not commit the keys and data of this node.\n*\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,15 +100,16 @@ class Created:
     account_id: AccountId
     node_id: NodeId
     ca_file: Path
+    console_url: str
     admin_token: str
     missing_names: tuple[str, ...] = ()
     replaced_outbox: OutboxReport | None = None
 
 
 class NewCluster(NamedTuple):
-    """The ids, the keys and the first admin token of a new cluster."""
+    """A new cluster. `found` returns its ids and keys for the names of its first node."""
 
-    joined: Welcome
+    found: Callable[[tuple[str, ...]], Welcome]
     admin_token: str
 
 
@@ -133,13 +137,15 @@ def create_cluster(
     leaves a setting out. Raises ConfigError if the directory is not empty or a setting is invalid.
     An error leaves no file behind. The authority also vouches for `more_names`.
     """
-    cluster = ClusterId(secrets.token_bytes(ID_BYTES))
-    key = secrets.token_bytes(KEY_BYTES)
-    config = with_address(checked_settings(directory.absolute(), name, settings or {})[0])
-    names = (*more_names, *(own for own in config.names if not is_covered(own, more_names)))
-    authority = encode_authority(create_authority(cluster, key, time.time(), names=names))
-    known = Welcome(cluster, AccountId(secrets.token_bytes(ID_BYTES)), key, authority)
-    return _create(directory, name, settings or {}, NewCluster(known, make_token()))
+
+    def found(own_names: tuple[str, ...]) -> Welcome:
+        cluster = ClusterId(secrets.token_bytes(ID_BYTES))
+        key = secrets.token_bytes(KEY_BYTES)
+        names = (*more_names, *(own for own in own_names if not is_covered(own, more_names)))
+        authority = encode_authority(create_authority(cluster, key, time.time(), names=names))
+        return Welcome(cluster, AccountId(secrets.token_bytes(ID_BYTES)), key, authority)
+
+    return _create(directory, name, settings or {}, NewCluster(found, make_token()))
 
 
 def create_member(
@@ -241,6 +247,7 @@ def _create(
     joined = enrolment = replaced_outbox = None
     try:
         with new_directory(directory) as new:
+            config = replace(config, directory=new)
             write_settings(new / CONFIG_FILE, name, given)
             master = None if config.master_key is None else read_master_key(config.master_key, new)
             # Join after all checks, because that uses the token.
@@ -249,9 +256,9 @@ def _create(
             elif isinstance(cluster, JoinToken):
                 joined = join_cluster(cluster, node, public_key_of(private_key), wait)
             else:
-                joined = cluster.joined
+                joined = cluster.found(with_address(config).names)
             # Not earlier: "auto" needs the member's host name, which may not have resolved then.
-            config = with_address(replace(config, directory=new))
+            config = with_address(config)
             credentials, trusted = _issue(
                 joined, node, private_key, config.names, is_edge=enrolment is not None
             )
@@ -283,6 +290,7 @@ def _create(
         identity.account,
         node,
         directory / CA_FILE,
+        config.console_url,
         admin_token,
         tuple(config.names_missing_in(credentials.names)),
         replaced_outbox,
@@ -317,17 +325,25 @@ def new_directory(directory: Path) -> Iterator[Path]:
     """Yield a new directory. If the block succeeds, rename it durably to `directory`.
 
     Raises ConfigError if `directory` is not empty or cannot be created. The new directory is
-    removed after every error.
+    removed after every error. After the block it may belong to another user, so root must not open
+    its files any more.
     """
     directory = directory.absolute()
     require_unused(directory)
     new = directory.with_name(f".{directory.name}.new-{secrets.token_hex(4)}")
     try:
-        new.mkdir(parents=True, mode=0o700)
-        (new / ".gitignore").write_text("# Do not commit the keys and data of this node.\n*\n")
-        yield new
-        mark_as_own(new)
-        sync_directory(new)
+        with private_folder(new) as private:
+            if any(private.iterdir()):
+                raise FileExistsError(f"another program has replaced {new}")
+            owner = future_owner(private, directory.name)
+            # Errors show this path, so keep the plain one where only root is involved.
+            place = private if owner or new.parent.stat().st_uid else new
+            (place / ".gitignore").write_text(_IGNORE_ALL)
+            yield place
+            mark_as_own(place)
+            if owner is not None:
+                hand_over(private, owner)
+            sync_directory(place)
         new.rename(directory)
         sync_directory(directory.parent)
     except OSError as error:

@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 
@@ -51,6 +52,7 @@ from kvp2p.store.encryption.master_key import MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_environment import MAP_BYTES_DEFAULT
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.owner_rights import private_folder
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.upgrade import upgrade_store
 
@@ -112,12 +114,12 @@ def restore_archive(
     directory = directory.absolute()
     config, given = data_directory.checked_settings(directory, name, settings)
     data_directory.require_unused(directory)
-    config = with_address(config)
     master = None if config.master_key is None else read_master_key(config.master_key, directory)
     place = directory.with_name(f".{directory.name}.restoring")
     with _unfinished(place, at_ms, master) as workplace:
         state = reader.restore(folder, at_ms, workplace.open, on_progress, upto)
         with data_directory.new_directory(directory) as new:
+            config = with_address(replace(config, directory=new))
             data_directory.write_settings(new / CONFIG_FILE, name, given)
             with (
                 LmdbStore.open(workplace.store_path, map_bytes=config.store.map_bytes) as store,
@@ -149,11 +151,10 @@ def restore_archive(
 def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_Workplace]:
     """Yield the locked directory of a restore. Remove it unless the restore can be continued."""
     advice = f"The same command continues the restore; or remove {place}"
-    workplace = _Workplace(place, at_ms, master)
     has_earlier_work = place.exists()
     try:
-        place.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with (place / "lock").open("w") as lock:
+        with private_folder(place) as private, (private / "lock").open("w") as lock:
+            workplace = _Workplace(private, at_ms, master)
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             try:
                 yield workplace
@@ -167,7 +168,7 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
                 raise
             except (ArchiveError, StoreError):
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.
-                if workplace.store_path != place or not any(map(Path.is_dir, place.iterdir())):
+                if workplace.store_path != private or not any(map(Path.is_dir, place.iterdir())):
                     shutil.rmtree(place)
                 raise
             shutil.rmtree(place)

@@ -19,4 +19,5 @@ def member_of(
     assert known is not None
     welcome = Welcome(identity.cluster, identity.account, known.cluster_key, known.authority)
     join = {"join": ["wss://127.0.0.1:1"]}
-    return _create(directory, directory.name, {**join, **(settings or {})}, NewCluster(welcome, ""))
+    cluster = NewCluster(lambda _names: welcome, "")
+    return _create(directory, directory.name, {**join, **(settings or {})}, cluster)
