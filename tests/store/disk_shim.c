@@ -88,11 +88,11 @@ static void record(
 }
 
 static int opened(const char *path, int flags, int fd) {
+    if (fd < 0 || fd >= DESCRIPTORS) return fd;  /* first, because realpath changes errno */
     char target[PATH_MAX];  /* a compaction names its new file by a descriptor */
     if (!strncmp(path, "/proc/self/fd/", 14) && realpath(path, target)) path = target;
     const char *end = getenv("DISK_SHIM_FILE");
     size_t length = strlen(path), end_length = end ? strlen(end) : 0;
-    if (fd < 0 || fd >= DESCRIPTORS) return fd;
     known[fd] = 0;
     if (end && length >= end_length && !strcmp(path + length - end_length, end))
         known[fd] = IS_FILE | ((flags & (O_DSYNC | O_SYNC)) ? IS_SYNCED : 0);
