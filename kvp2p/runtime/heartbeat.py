@@ -11,6 +11,7 @@ process reads all of them for `status`.
 from __future__ import annotations
 
 import mmap
+from collections.abc import Mapping
 from time import monotonic_ns
 from typing import Final
 
@@ -21,6 +22,7 @@ SUPERVISOR: Final = "supervisor"  # the name of its heartbeat; the others have t
 BEAT_SECONDS: Final = 1.0
 # Guess: four times the longest wait of a write, and well within the minute of a liveness probe.
 RESTART_SECONDS: Final = 20.0
+_SUPERVISOR_HUNG_MS: Final = 2 * STUCK_MS  # longer, because a busy machine counts for it
 _LATE_MS: Final = 3_000  # a heartbeat that is younger may still be on time; guess
 
 # Each number has 8 aligned bytes, so no process reads half of a change.
@@ -92,3 +94,23 @@ class ProcessHeartbeat:
     def restarts(self) -> int:
         """How often the supervisor has killed the process because of its silence."""
         return self._numbers[_RESTARTS]
+
+
+def supervisor_hung_ms(heartbeats: Mapping[str, ProcessHeartbeat]) -> int:
+    """Return for how long the supervisor has been silent, if that is too long, or 0."""
+    late_ms = heartbeats[SUPERVISOR].late_ms()
+    return late_ms if late_ms >= _SUPERVISOR_HUNG_MS else 0
+
+
+def api_outage(heartbeats: Mapping[str, ProcessHeartbeat]) -> str:
+    """Return why the api process would not answer a request, as far as the heartbeats show."""
+    api = heartbeats["api"]
+    if hung_ms := api.hung_ms():
+        return f"the api process of this node has been silent for {hung_ms // 1_000} s"
+    is_running = api.last_ms and not api.late_ms()
+    if not is_running and (hung_ms := supervisor_hung_ms(heartbeats)):
+        return (
+            f"the supervisor of this node has been silent for {hung_ms // 1_000} s, and does not"
+            " start the api process until the node is restarted"
+        )
+    return ""

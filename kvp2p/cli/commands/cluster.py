@@ -41,7 +41,7 @@ from kvp2p.client.status.report import (
     row_of_edge,
     state_of,
 )
-from kvp2p.client.status.wording import counted, listed
+from kvp2p.client.status.wording import counted, fault, listed
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
 
 LEAVING_SECONDS_MAX: Final = 5.0
@@ -109,7 +109,13 @@ def status(session: Session) -> None:
 
 def _show_edge(session: Session) -> NoReturn:
     """Show the edge that the session talks to. It knows nothing of the other nodes."""
-    edge = session.status()
+    try:
+        edge = session.status()
+    except Failure as failure:
+        if failure.code in {"unavailable", "node_unavailable"}:  # its gateway names the process
+            remark = fault(f"{session.health.name}: {failure.message}")
+            raise Failure(NOT_WELL, failure.code, str(remark), "") from failure
+        raise
     remarks = list(remarks_about_edge(edge))
     code = NOT_WELL if any(remark.is_fault for remark in remarks) else 0
     with exit_code_kept(code, "the status of the edge could not be printed"):

@@ -25,6 +25,7 @@ from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.cli.standard_streams import exiting_on_signals
+from kvp2p.runtime.log_stream import stderr_without_waiting
 
 DAY_S: Final = 86_400
 
@@ -135,6 +136,8 @@ def sync(
     directory = SyncedDirectory(to, int(mode, 8))
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())
+        if not is_once:  # a log that is not read must not keep the files old
+            stack.enter_context(stderr_without_waiting())
         try:
             has_lock = stack.enter_context(directory.locked())
         except (OSError, StateRefused) as error:

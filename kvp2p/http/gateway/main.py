@@ -13,6 +13,7 @@ import gc
 import resource
 import socket
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 import structlog
@@ -28,6 +29,7 @@ from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.child_process import ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
+from kvp2p.runtime.heartbeat import api_outage
 from kvp2p.runtime.ipc.member_client import client_for_writes
 from kvp2p.runtime.listeners import data_hosts, open_listener, open_unix_listener
 from kvp2p.runtime.tokens.token_limits import SharedRates
@@ -75,7 +77,16 @@ async def _serve(
         certificate.refresh()
         ports = _open_namespace_ports(config, index)
         gateway = Gateway(
-            nursery, config, listeners, ports, replica, node, certificate, audit, rates
+            nursery,
+            config,
+            listeners,
+            ports,
+            replica,
+            node,
+            certificate,
+            audit,
+            rates,
+            api_outage=partial(api_outage, process.heartbeats),
         )
         gateway.start()
         _LOG.info("serving", index=index, url=config.data_url)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -101,6 +101,7 @@ class Gateway:
         rates: SharedRates,
         clock: MonotonicClock = MONOTONIC_CLOCK,
         api_socket: str = API_SOCKET_FILE,
+        api_outage: Callable[[], str] = lambda: "",
     ) -> None:
         settings = config.http
         checker = TokenChecker(lambda: node.readiness.reason)
@@ -172,7 +173,7 @@ class Gateway:
             pauses=pauses,
             batch=batch,
             bodies=BodyRules(view, memory),
-            api=ApiProcess(api_socket, nursery, pauses, view),
+            api=ApiProcess(api_socket, nursery, pauses, view, api_outage),
             router=router,
             submitter=submitter,
             resume_queue=resume_queue,

@@ -15,15 +15,13 @@ from typing import Final
 
 from kvp2p.client.status.wording import listed, shown_size
 from kvp2p.core.limits import STUCK_MS
-from kvp2p.runtime.heartbeat import RESTART_SECONDS, SUPERVISOR, ProcessHeartbeat
+from kvp2p.runtime.heartbeat import RESTART_SECONDS, ProcessHeartbeat, supervisor_hung_ms
 from kvp2p.server.supervisor.process_group import process_name, processor_seconds
 from kvp2p.store.full_disk import open_readers
 from kvp2p.store.lmdb_store import LmdbStore
 
 SLOW_SYNC_SECONDS: Final = 0.5  # guess: a write needs two syncs, and a leader must answer in 1.2 s
-# A reader, or the supervisor, stands still after this time. It is longer than STUCK_MS, because
-# nothing takes a busy machine into account for them. Guess.
-STILL_SECONDS: Final = 10.0
+STILL_SECONDS: Final = 10.0  # a reader stands still after this time without processor time; guess
 GROWTH_BYTES: Final = 64 * 1024 * 1024  # a reader that works is named after this growth; guess
 _FAILURE_SECONDS: Final = 30.0  # for how long a failed fetch or upload counts; guess
 _FAILURE_COUNTERS: Final = ("kvp2p_cache_failed_reads_total", "kvp2p_bucket_failed_uploads_total")
@@ -102,10 +100,10 @@ class StuckParts:
         }
 
     def _processes(self) -> str:
-        if (late_s := self._heartbeats[SUPERVISOR].late_ms() // 1_000) >= STILL_SECONDS:
+        if hung_ms := supervisor_hung_ms(self._heartbeats):
             return (
-                f"its supervisor has been silent for {late_s} s, so no process is restarted. Check"
-                " the disk, and restart the node"
+                f"the supervisor of this node has been silent for {hung_ms // 1_000} s, and"
+                " restarts no process. Check the disk, and restart the node"
             )
         hung = {name: ms for name, beat in self._heartbeats.items() if (ms := beat.hung_ms())}
         if not hung:

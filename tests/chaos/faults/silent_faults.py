@@ -30,7 +30,7 @@ _FAILING_STATUS: Final = (1, 6)  # 6: other faults stop all writes meanwhile
 def status_names(target: TargetCluster, node: Node, words: str) -> bool:
     """Return whether `status` fails, and has a fault of the node with these words."""
     done = node.command("status") if node.is_edge else target.cluster.command("status")
-    faults = [line for line in done.stderr.splitlines() if line.startswith(f"Fault: {node.name}:")]
+    faults = [line for line in done.stderr.splitlines() if f"Fault: {node.name}:" in line]
     return done.returncode in _FAILING_STATUS and any(words in line for line in faults)
 
 
@@ -61,7 +61,7 @@ async def hang(target: TargetCluster, strike: Strike) -> Effect:
 
     def is_noticed() -> bool:
         if role == "supervisor":  # no process can restart it
-            return status_names(target, node, "its supervisor has been silent")
+            return status_names(target, node, "the supervisor of this node has been silent")
         running = [other for other_role, other in _processes(node) if other_role == role]
         is_replaced = pid not in running and len(running) == count
         return is_replaced and pid in _restarted_as_silent(node)

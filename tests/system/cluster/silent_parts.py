@@ -102,3 +102,20 @@ def busy_cores(seconds_max: float) -> Iterator[None]:
         for core in os.sched_getaffinity(0):
             os.sched_setaffinity(stack.enter_context(_program(_BUSY_LOOP, seconds_max)), {core})
         yield
+
+
+@contextmanager
+def logging_into_full_pipe(
+    node: Node, *arguments: object
+) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Run `kvp2p` with a stderr that is not read. Yield it, and the reading end of that pipe."""
+    reader, writer = os.pipe()
+    os.write(writer, b"\n" * fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4_096))
+    command = [sys.executable, "-P", "-m", "kvp2p", *map(str, arguments)]
+    with subprocess.Popen(command, stderr=writer, env=os.environ | node.environment) as process:
+        os.close(writer)
+        try:
+            yield process, reader
+        finally:
+            process.kill()
+            os.close(reader)

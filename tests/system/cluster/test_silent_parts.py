@@ -1,11 +1,8 @@
 """Real nodes notice a part that falls silent, work around it, and say so."""
 
-import fcntl
 import os
 import signal
 import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,6 +14,7 @@ from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.system.cluster import silent_parts
 from tests.system.cluster.rig import exchange, running_cluster
+from tests.system.cluster.silent_parts import logging_into_full_pipe
 from tests.system.disks.nodes import cluster_with_things, get, put
 from tests.waiting import WAIT_S, wait_until
 
@@ -28,7 +26,7 @@ def wait_for_fault(asked: Node, words: str, status: int = 1) -> str:
 
     def fault() -> str | None:
         done = asked.command("status")
-        lines = (line for line in done.stderr.splitlines() if line.startswith("Fault: "))
+        lines = (line for line in done.stderr.splitlines() if "Fault: " in line)
         found = next((line for line in lines if words in line), None)
         assert found is None or done.returncode != 0
         return found if done.returncode == status else None
@@ -81,7 +79,7 @@ def test_hung_node_process_is_reported_as_lag_and_restarted() -> None:
         assert "Warning: n2 has logged child_died and child_silent" in wait_until_well(leader)
 
 
-def test_hung_gateway_is_named_and_restarted_and_a_hung_supervisor_is_named() -> None:
+def test_status_names_each_hung_process_and_a_hung_gateway_is_restarted() -> None:
     with running_cluster(2, settings={"gateways": 2}) as cluster:
         asked, struck = cluster.members
         before = struck.pids()
@@ -91,32 +89,19 @@ def test_hung_gateway_is_named_and_restarted_and_a_hung_supervisor_is_named() ->
         wait_until_well(asked)
         assert struck.pids() | {"gateways": None} == before | {"gateways": None}
         assert all(struck.ask("GET", "/healthz").status == 200 for _ in range(20))
+        with stopped(before["api"]):
+            wait_for_fault(asked, "the api process of this node has been silent for")
         with stopped(before["supervisor"]):
-            wait_for_fault(asked, "n2: its supervisor has been silent for")
+            wait_for_fault(asked, "n2: the supervisor of this node has been silent for")
             assert has_fault(struck, "process")
         wait_until_well(asked)
-
-
-@contextmanager
-def serving_into_full_pipe(node: Node) -> Iterator[tuple["subprocess.Popen[bytes]", int]]:
-    """Run `kvp2p serve` with a stderr that is not read. Yield it, and the pipe's reading end."""
-    reader, writer = os.pipe()
-    os.write(writer, b"\n" * fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4_096))
-    command = [sys.executable, "-P", "-m", "kvp2p", "serve", "--dir", str(node.directory)]
-    with subprocess.Popen(command, stderr=writer) as process:
-        os.close(writer)
-        try:
-            yield process, reader
-        finally:
-            process.kill()
-            os.close(reader)
 
 
 def test_member_whose_log_is_not_read_votes_says_so_and_stops_on_request() -> None:
     with cluster_with_things(3) as cluster:
         leader, follower, mute = cluster.members
         mute.stop()
-        with serving_into_full_pipe(mute) as (process, _):
+        with logging_into_full_pipe(mute, "serve", "--dir", mute.directory) as (process, _):
             wait_for_fault(leader, "n3: its log has been blocked for")
             assert has_fault(mute, "log")
             cluster.kill(leader)
@@ -129,7 +114,7 @@ def test_lines_are_written_when_the_log_is_read_again() -> None:
     with running_cluster(1) as cluster:
         node = cluster.node("n1")
         node.stop()
-        with serving_into_full_pipe(node) as (_, reader):
+        with logging_into_full_pipe(node, "serve", "--dir", node.directory) as (_, reader):
             wait_for_fault(node, "n1: its log has been blocked for")
             os.set_blocking(reader, False)
             log = bytearray()
@@ -142,6 +127,16 @@ def test_lines_are_written_when_the_log_is_read_again() -> None:
             wait_until(has_all_lines)
             assert log.count(b"node_serving") == log.count(b"all_children_ready") == 1
             assert node.metric("kvp2p_node_dropped_log_lines_total") == 0
+
+
+def test_sync_follows_changes_while_its_log_is_not_read(short_tmp_path: Path) -> None:
+    file = short_tmp_path / "files" / "price"
+    with cluster_with_things(1) as cluster:
+        node = cluster.node("n1")
+        with logging_into_full_pipe(node, "sync", "things", "--to", file.parent):
+            for price in (b"1", b"2", b"3"):
+                assert put(node, "price", price).status == 200
+                wait_until(lambda: file.exists() and file.read_bytes() == price)  # noqa: B023
 
 
 def test_writes_stop_while_syslog_does_not_read_and_no_line_is_lost(short_tmp_path: Path) -> None:
@@ -216,9 +211,13 @@ def test_exit_code_text_and_metrics_agree_about_a_hung_disk_and_a_slow_one(
     wait_until(lambda: not is_slow_after_a_write())
 
 
-def test_program_that_is_paused_within_a_read_is_named_at_an_edge() -> None:
+def test_edge_names_its_hung_supervisor_and_a_program_that_is_paused_within_a_read() -> None:
     with cluster_with_things(1) as cluster:
         edge = cluster.add_edge(read=["things"])
+        cluster.restart(edge)
+        assert edge.pids()["api"] is None, "only the supervisor could start it"
+        with stopped(edge.pids()["supervisor"]):
+            wait_for_fault(edge, "e1: the supervisor of this node has been silent for")
         with silent_parts.paused_reader(edge) as process_id:
             line = wait_for_fault(edge, f"e1: process {process_id} (python")
             assert "has been in one read of the store for" in line

@@ -54,12 +54,16 @@ _BUSY: Final = "too many requests of this token wait for the api process of this
 
 @dataclass(slots=True)
 class ApiProcess:
-    """The unix socket of the api process, and its open requests by route and by token."""
+    """The unix socket of the api process, and its open requests by route and by token.
+
+    `outage` returns why it would not answer now, or "".
+    """
 
     path: str
     nursery: trio.Nursery
     pauses: PauseDetector
     view: CurrentView
+    outage: Callable[[], str]
     places: dict[Route, Shares] = field(
         default_factory=lambda: {route: Shares() for route in FORWARDED}
     )
@@ -112,6 +116,8 @@ class Forwarding:
 
     def begin(self) -> None:
         """Start to send the request. All earlier responses must be in the sender."""
+        if outage := self._api.outage():
+            raise RequestError("unavailable", f"{outage}; nothing was changed")
         places = self._api.places[self._exchange.route]
         holder = NO_TOKEN
         authorization = bearer_of(self._exchange.fields.values)
