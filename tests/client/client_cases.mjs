@@ -328,10 +328,16 @@ test("a group that is cut in two is delivered whole and once", async () => {
   assert.ok(breaks[0].message.includes(cutsGroups));
 });
 
-// Answer the next requests in place of nodes. Return a function that lists the hosts asked.
+// Answer the next requests in place of nodes, which pass each probe. Return a function that lists
+// the hosts asked.
 function answerWith(context, ...responses) {
-  const { mock } = context.mock.method(globalThis, "fetch", (_, init) => responses.shift()(init));
-  return () => mock.calls.map((call) => new URL(call.arguments[0]).host);
+  const hosts = [];
+  context.mock.method(globalThis, "fetch", (url, init) => {
+    if (url.endsWith("/healthz")) return Response.json({ node_id: "1" });
+    hosts.push(new URL(url).host);
+    return responses.shift()(init);
+  });
+  return () => hosts;
 }
 
 test("a value and the client have the lag of the node", async (context) => {
@@ -418,6 +424,24 @@ test("a watch leaves a node that lags or is silent", async (context) => {
   await events.return();
   assert.deepEqual(asked(), ["a", "b", "c"]);
   assert.deepEqual(breaks, ["http://a lags by 10 s", "no answer from http://b: silent for 25 s"]);
+});
+
+test("the page of another server is neither a value nor a missing key", async (context) => {
+  const missing = () => Response.json({ error: { code: "NotFound" } }, { status: 404 });
+  answerWith(context, () => new Response("<html>"), missing);
+  const client = connect("http://a", { retrySeconds: 0 });
+  await assert.rejects(client.get(space, "k"), { code: "bad_response", status: 200 });
+  await assert.rejects(client.get(space, "k"), { code: "bad_response", retryable: true });
+});
+
+test("a token function that never returns holds up no call", async () => {
+  const token = () => new Promise(() => {});
+  const hasty = connect(urls[0], { token, timeoutSeconds: 0.01 });
+  await assert.rejects(hasty.put(space, "k", ""), /token function did not return/);
+  const patient = connect(urls[0], { token, timeoutSeconds: Infinity });
+  const stop = new AbortController();
+  setTimeout(() => stop.abort(), 10);
+  await assert.rejects(patient.get(space, "k", { signal: stop.signal }), { name: "AbortError" });
 });
 
 test("a watch that has begun outlives a failure of its token function", async () => {

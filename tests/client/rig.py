@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -92,12 +92,46 @@ def json_lines(*command: str) -> Iterator[Iterator[dict[str, Any]]]:
         yield map(json.loads, program.stdout)
 
 
+Evaluate = Callable[[str], Any]
+_EVALUATOR = """
+import { createInterface } from "node:readline";
+const [module, token, ...url] = process.argv.slice(1);
+const { Client } = await import(module);
+const kv = new Client({ url, token, retrySeconds: 60 });
+%s
+for await (const line of createInterface({ input: process.stdin })) {
+  const result = await Promise.resolve(eval(line)).catch((error) => error.code);
+  console.log(JSON.stringify(result?.text?.() ?? result ?? null));
+}
+process.exit();
+"""
+
+
+@contextmanager
+def javascript(urls: Sequence[str], token: str, setup: str = "") -> Iterator[Evaluate]:
+    """Yield a function that evaluates an expression in a program with the client `kv`.
+
+    A value becomes its text, and an error its code.
+    """
+    module = (Path(__file__).parents[2] / "kvp2p/client/js/kvp2p.js").as_uri()
+    command = ("node", "--input-type=module", "-e", _EVALUATOR % setup, module, token, *urls)
+    with running_program(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as run:
+
+        def evaluate(expression: str) -> Any:
+            assert run.stdout is not None
+            print(expression, file=run.stdin, flush=True)
+            return json.loads(run.stdout.readline())
+
+        yield evaluate
+
+
 class CuttingProxy:
     """Passes connections on to a node, until the node sends the bytes `stop_at`.
 
     The client does not get these bytes, nor any later ones of that connection. The proxy closes the
     connection, or leaves it open if `stays_silent` is true. The first `responses_passed` responses
-    pass whatever they contain. `rewrite` is a pattern in requests, and its replacement.
+    pass whatever they contain, and so do those to `/healthz`. `rewrite` is a pattern in requests,
+    and its replacement. While `page` is set, the proxy answers each request with these bytes.
     """
 
     def __init__(
@@ -116,9 +150,12 @@ class CuttingProxy:
         self._stays_silent = stays_silent
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._sockets = [self._listener]
+        self._probing: set[socket.socket] = set()  # whose last request was for /healthz
         self._threads: list[threading.Thread] = []
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         self.has_stopped = False
+        self.page = b""
+        self.targets: list[bytes] = []  # of all requests
 
     def __enter__(self) -> Self:
         self._start(self._accept)
@@ -137,6 +174,10 @@ class CuttingProxy:
         for connection in self._sockets:
             connection.close()
 
+    def disconnect(self) -> None:
+        """End the connections that are open now."""
+        _shut_down(*self._sockets[1:])
+
     def _start(self, work: Callable[..., None], *sockets: socket.socket) -> None:
         self._threads.append(threading.Thread(target=work, args=sockets, daemon=True))
         self._threads[-1].start()
@@ -152,14 +193,20 @@ class CuttingProxy:
     def _pass_requests(self, client: socket.socket, node: socket.socket) -> None:
         with suppress(OSError):
             while part := client.recv(65_536):
+                self.targets += re.findall(rb"^[A-Z]+ (\S+) HTTP/1.1", part)
+                if page := self.page:
+                    client.sendall(page)
+                    continue
+                is_probe = part.startswith(b"GET /healthz ")
+                (self._probing.add if is_probe else self._probing.discard)(client)
                 node.sendall(re.sub(*self._rewrite, part) if self._rewrite else part)
         _shut_down(node)
 
     def _pass_responses(self, node: socket.socket, client: socket.socket) -> None:
         with suppress(OSError):
             while part := node.recv(65_536):
-                if self._responses_passed:
-                    self._responses_passed -= 1
+                if client in self._probing or self._responses_passed:
+                    self._responses_passed -= client not in self._probing
                     client.sendall(part)
                     continue
                 passed, found, _ = part.partition(self._stop_at)

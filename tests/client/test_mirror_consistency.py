@@ -92,7 +92,8 @@ def test_readers_see_only_whole_writes_while_nodes_are_killed() -> None:
         trio.run(until_equal, cluster)
         # A watch that moves to n3 has lost its position, and gets `reset`.
         forgetful = CuttingProxy(urls[2], b"never sent", rewrite=(rb"after=[\w-]+", b"after=0"))
-        way = [urls[0], urls[1], stack.enter_context(forgetful).url]
+        first = stack.enter_context(CuttingProxy(urls[0], b"never sent"))
+        way = [first.url, urls[1], stack.enter_context(forgetful).url]
         readers = [
             stack.enter_context(reading(kind, way, token)) for kind in (*KINDS, "javascript")
         ]
@@ -107,6 +108,7 @@ def test_readers_see_only_whole_writes_while_nodes_are_killed() -> None:
         wait_for_more_states()
         cluster.kill("n1")
         wait_for_more_states()
+        first.close()  # or the watches would return to n1
         cluster.restart("n1")
         cluster.kill("n2")
         wait_for_more_states()
@@ -162,7 +164,8 @@ async def test_mirror_shows_exactly_the_whole_states(kind: str, name: str) -> No
     async def serve(caller: Caller) -> None:
         while (requests := await caller.read()) and b"?watch" not in requests[0].line:
             is_kept = b"/space/c?raw " in requests[0].line
-            await caller.say(answer(200, b"L") if is_kept else refusal(412, "precondition_failed"))
+            value = answer(200, b"L", b"KV-Version: L")
+            await caller.say(value if is_kept else refusal(412, "precondition_failed"))
         if not requests:
             return
         await caller.say(b"HTTP/1.1 200 OK\r\n\r\n")

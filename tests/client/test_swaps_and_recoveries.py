@@ -2,9 +2,7 @@
 
 import json
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
@@ -15,39 +13,16 @@ from kvp2p.client.failover import Nodes
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.restore_backup import restore_backup
 from scripts.programs.cluster.node import Node
-from tests.client.rig import until_ready
-from tests.client.test_javascript import PACKAGE
+from tests.client.rig import Evaluate, javascript, until_ready
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
-PROGRAM = """
-import { createInterface } from "node:readline";
-const { Client } = await import(process.argv[1]);
-const kv = new Client({ url: process.argv[2], token: process.argv[3], retrySeconds: 60 });
-const mirror = await kv.mirror("menu");
-for await (const line of createInterface({ input: process.stdin })) {
-  const result = await Promise.resolve(eval(line)).catch((error) => error.code);
-  console.log(JSON.stringify(result?.text?.() ?? result ?? null));
-}
-process.exit();
-"""
 
-
-@contextmanager
-def javascript(node: Node) -> Iterator[Callable[[str], object]]:
-    """Yield a function that evaluates an expression in a program with `kv` and `mirror`."""
-    arguments = ((PACKAGE / "kvp2p.js").as_uri(), node.url, node.token)
-    command = ("node", "--input-type=module", "-e", PROGRAM, *arguments)
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as run:
-
-        def evaluate(expression: str) -> object:
-            assert run.stdout is not None
-            print(expression, file=run.stdin, flush=True)
-            return json.loads(run.stdout.readline())
-
-        yield evaluate
+def with_mirror(node: Node) -> AbstractContextManager[Evaluate]:
+    """Run a program in JavaScript that has `kv` and `mirror`."""
+    return javascript([node.url], node.token, 'const mirror = await kv.mirror("menu");')
 
 
 def rename(cluster: EdgeCluster, namespace: str, title: str) -> None:
@@ -63,7 +38,7 @@ def test_mirrors_and_watches_at_an_edge_follow_a_swap() -> None:
         with (
             edge.client() as client,
             client.mirror("menu") as mirror,
-            javascript(edge) as js,
+            with_mirror(edge) as js,
             Replica(edge.directory) as replica,
         ):
             watch, local = client.watch("menu"), replica.watch("menu")
@@ -89,7 +64,7 @@ def test_clients_go_on_after_each_restore_of_one_backup(tmp_path: Path) -> None:
         member, client = cluster.member, cluster.admin
         client.put("menu", "soup", "good")
         make_backup(member.directory, tmp_path / "backup")
-        with client.mirror("menu") as mirror, javascript(member) as js:
+        with client.mirror("menu") as mirror, with_mirror(member) as js:
 
             def mirrored() -> tuple[object, object]:
                 return mirror["soup"], js("mirror.get('soup')")

@@ -19,6 +19,17 @@ const INCOMPLETE = "0"; // the position of a watch until all existing keys are s
 const BATCH_KEYS_MAX = 1_000;
 const BATCH_BYTES = 256 * 1024;
 const BATCH_VALUE_BYTES_MAX = 32 * 1024;
+// For several addresses; addresses.py has the reasons.
+const KNOWN_MS = 30_000;
+const UNANSWERED_MS = 1_000;
+const SILENT_MS = 1_500;
+const RIVALS_MS = 250;
+const PROBE_TIMEOUT_MS = 3_000;
+const PROBE_EVERY_MS = 5_000;
+const AVOID_MS_MIN = 5_000;
+const AVOID_MS_MAX = 60_000;
+const PROBE_DELAY_MS = 1_000; // a fetch keeps Node.js running, so a short script must end before it
+const [CURRENT, LAGGING, UNKNOWN, FAILED, SILENT] = [0, 1, 2, 3, 4];
 // For mirrors; mirror.py has the reasons.
 const MIRROR_BYTES_MAX = 64 * 2 ** 20;
 const KEY_OVERHEAD_BYTES = 400;
@@ -98,14 +109,15 @@ export class Client {
   #token;
   #timeoutMs;
   #retryMs;
-  #current = 0; // the index of the node that gets the next request
-  #queuing = 0; // the same for queued writes; failover.py has the reason
+  #addresses;
+  #queuing = 0; // the index of the node for queued writes; failover.py has the reason
   #written = ""; // the newest version that this client has written
 
   constructor({ url, token, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
     this.#urls = [url].flat().map(baseUrl);
     if (this.#urls.length === 0) throw new TypeError("url is an empty list; name a node");
     if (!token) throw new TypeError("token is missing; pass a token, or a function for one");
+    this.#addresses = new Addresses(this.#urls);
     this.#token = token;
     this.#timeoutMs = timeoutSeconds * 1000;
     this.#retryMs = retrySeconds * 1000;
@@ -122,7 +134,7 @@ export class Client {
       minVersion,
     };
     try {
-      const { status, headers, bytes } = await this.#send(request, signal);
+      const { status, headers, bytes } = await this.#send({ ...request, isValue: true }, signal);
       return status === 304 ? "unchanged" : new Value(bytes, headers);
     } catch (error) {
       if (error.code === "key_not_found" || error.code === "version_not_found") return null;
@@ -207,15 +219,16 @@ export class Client {
     Object.assign(request, { query: { batch: true }, headers: { "KV-Acknowledge": acknowledge } });
     const attempt = async (node, onProgress) => {
       const body = bytesOf(`[${batch.map(({ json }) => json)}]`);
-      const ends = batchOutcomes(await this.#sendTo(node, { ...request, body }, signal), batch);
+      const response = await this.#sendTo(node, { ...request, body }, signal);
+      const ends = batchOutcomes(response, batch);
       batch.forEach(({ key }, index) => outcomes.set(key, ends[index]));
       const mayRetry = (end) => end.retryable || end.status === 421;
       batch = batch.filter((_, index) => mayRetry(ends[index]));
-      if (batch.length === 0) {
-        const isUnknown = ends.some((end) => end.applied === "unknown");
-        if (isUnknown) this.#current = (node + 1) % this.#urls.length;
-        return;
+      const isUnknown = ends.some((end) => end.applied === "unknown");
+      if (isUnknown || ends.some((end) => end.retryable)) {
+        this.#addresses.noteFailure(node, { isRefusal: !isUnknown });
       }
+      if (batch.length === 0) return;
       if (batch.length < ends.length) onProgress();
       throw ends.find(mayRetry);
     };
@@ -480,11 +493,11 @@ export class Client {
     while (!signal?.aborted) {
       try {
         const request = { path: keyPath(namespace, key), query: { raw: true }, headers };
-        return (await this.#send(request, signal)).bytes;
+        return (await this.#send({ ...request, isValue: true }, signal)).bytes;
       } catch (cause) {
         if (signal?.aborted || cause?.code === "precondition_failed") break;
         if (cause?.code === "version_lost") break; // a `reset` follows
-        const error = cause instanceof KvError ? cause : noToken(cause);
+        const error = cause instanceof KvError ? retriedIfForeign(cause) : noToken(cause);
         const waitsForTitle = isMissingNamespace(error) && performance.now() < titleDeadline;
         if (!error.retryable && !waitsForTitle) throw error;
         onBreak?.(error);
@@ -497,9 +510,7 @@ export class Client {
   async *#events(namespace, { prefix, values, after, skipExisting, signal, onBreak, onLag }) {
     const path = namespacePath(namespace);
     const state = { position: after ?? null, hasEvents: false, onLag };
-    let node = this.#current;
-    const misdirected = new Set(); // the edges that lack the namespace
-    let failures = 0; // connections in a row that brought no progress
+    const rounds = new Rounds(this.#addresses);
     // Until the first event, the time for retries is limited, so that a wrong address is noticed.
     let deadline = performance.now() + this.#retryMs;
     while (!signal?.aborted) {
@@ -512,39 +523,47 @@ export class Client {
       };
       state.hasEvents = false;
       try {
-        yield* this.#watchAt(node, { path, query }, state, signal);
+        await rounds.chooseNode(signal);
+        yield* this.#watchAt(rounds, { path, query }, state, signal);
+        deadline = Infinity;
+        rounds.startAgain();
       } catch (error) {
         if (signal?.aborted) return;
         // A token function can replace a token that expired while the stream ran, or one for the
         // namespace that had the title before.
         const isOutdated = error.code === "unauthorized" || isMissingNamespace(error);
         const isRenewable = isOutdated && typeof this.#token === "function" && state.hasEvents;
-        const mayMove = isMisdirected(error) && misdirected.add(node).size < this.#urls.length;
+        if (state.hasEvents) {
+          deadline = Infinity;
+          rounds.startAgain();
+        }
+        const mayMove = rounds.mayMove(error);
         if (!(error instanceof KvError && (error.retryable || isRenewable || mayMove))) throw error;
         onBreak?.(error);
-        failures = state.hasEvents ? 0 : failures + 1;
-        if (state.hasEvents) deadline = Infinity;
-        if (!isRenewable) node = (node + 1) % this.#urls.length;
-        if (failures % this.#urls.length === 0) {
-          const ms = pauseMs(failures / this.#urls.length, error);
-          if (performance.now() + ms >= deadline) throw error;
-          await sleep(ms, signal);
-        }
+        const ms = isRenewable ? pauseMs(0, error) : rounds.moveOn(error);
+        if (ms && performance.now() + ms >= deadline) throw error;
+        if (ms) await sleep(ms, signal);
       }
     }
   }
 
-  // Yield the events of one connection. It always ends with an error that says why.
-  async *#watchAt(node, request, state, signal) {
-    const target = await this.#target(node, request).catch((cause) => {
+  // Yield the events of one connection. It ends with an error that says why, unless the watch only
+  // returns to an address that is well again.
+  async *#watchAt(rounds, request, state, signal) {
+    const { node } = rounds;
+    const target = await this.#target(node, request, signal).catch((cause) => {
       throw noToken(cause);
     });
     const timer = new Timer(signal);
+    let lagSeconds = 0;
+    let isLeaving = false;
     try {
       timer.start(SILENCE_MS_MAX);
       const response = await fetch(target.url, { ...target.init, signal: timer.signal });
+      lagSeconds = lagOf(response.headers);
       if (!response.ok) throw responseError(response, await response.text(), false);
-      state.onLag?.(lagOf(response.headers));
+      this.#addresses.noteAnswer(node, lagSeconds);
+      state.onLag?.(lagSeconds);
       let group = [];
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
@@ -559,18 +578,24 @@ export class Client {
           yield { ...event, more, position: more ? before : state.position };
         }
         group = [];
-        if (type === "heartbeat") state.onLag?.(data.lag_s);
-        if (data.lag_s > 0 && this.#urls.length > 1) {
-          const message = `${this.#urls[node]} lags by ${data.lag_s} s`;
-          throw new KvError("not_caught_up", message, { retryable: true });
-        }
+        if (type !== "heartbeat") continue;
+        lagSeconds = data.lag_s;
+        state.onLag?.(lagSeconds);
+        this.#addresses.noteAnswer(node, lagSeconds);
+        isLeaving = await rounds.findsBetterNode(signal);
+        if (isLeaving) break;
       }
-      throw new Error("the node closed the connection");
-    } catch (error) {
-      throw error instanceof KvError ? error : connectionError(this.#urls[node], error, false);
+      if (!isLeaving) throw new Error("the node closed the connection");
+    } catch (cause) {
+      signal?.throwIfAborted();
+      const error = cause instanceof KvError ? cause : connectionError(this.#urls[node], cause);
+      if (error.status || error.retryable) this.#noteError(node, error, lagSeconds);
+      throw retriedIfForeign(error);
     } finally {
       timer.close();
     }
+    const message = `${this.#urls[node]} lags by ${lagSeconds} s`;
+    if (lagSeconds) throw new KvError("not_caught_up", message, { retryable: true });
   }
 
   async #write(request, { acknowledge, signal }) {
@@ -589,33 +614,33 @@ export class Client {
 
   // Try each node once, then retry with pauses until the time for retries is over. After progress,
   // that time begins again, with the shortest pause.
-  async #retrying(attempt, signal, node = this.#current) {
+  async #retrying(attempt, signal, first) {
     let deadline = performance.now() + this.#retryMs;
-    const count = this.#urls.length;
     let failure = null; // of the last node that may serve the request later
-    const misdirected = new Set(); // the edges that cannot serve this request
-    for (let attempts = 1; ; attempts++) {
-      signal?.throwIfAborted();
+    const rounds = new Rounds(this.#addresses, first);
+    for (;;) {
+      await rounds.chooseNode(signal);
       try {
-        return await attempt(node, () => {
+        return await attempt(rounds.node, () => {
           deadline = performance.now() + this.#retryMs;
-          attempts = count;
+          rounds.startAgain();
         });
       } catch (error) {
-        if (!(error instanceof KvError)) throw error;
-        if (error.retryable || error.applied === "unknown") {
-          this.#current = node = (node + 1) % count;
-          failure = error;
-        }
-        if (isMisdirected(error) && misdirected.add(node).size < count) node = (node + 1) % count;
-        else if (!error.retryable) throw error;
-        if (attempts % count === 0) {
-          const ms = pauseMs(attempts / count - 1, error);
-          if (performance.now() + ms >= deadline) throw failure ?? error;
-          await sleep(ms, signal);
-        }
+        if (!(error instanceof KvError && (rounds.mayMove(error) || error.retryable))) throw error;
+        if (error.retryable) failure = error;
+        const ms = rounds.moveOn(error);
+        if (ms && performance.now() + ms >= deadline) throw failure ?? error;
+        if (ms) await sleep(ms, signal);
       }
     }
+  }
+
+  // Record what a failed attempt shows about its address, and return the error.
+  #noteError(node, error, lagSeconds) {
+    const isAnswer = error.status > 0 && error.applied === "no" && !isForeign(error);
+    if (isAnswer) this.#addresses.noteAnswer(node, lagSeconds);
+    if (!isAnswer || error.retryable) this.#addresses.noteFailure(node, { isRefusal: isAnswer });
+    return error;
   }
 
   async #sendTo(node, request, signal) {
@@ -630,7 +655,7 @@ export class Client {
     const bodyBytes = body?.size ?? body?.length ?? 0;
     const lineSeconds = Math.min(Math.floor(bodyBytes / 3_000), LINE_SECONDS_MAX);
     const settleSeconds = SETTLE_SECONDS + lineSeconds + Math.floor(bodyBytes / 2 ** 20);
-    const target = await this.#target(node, { ...request, headers });
+    const target = await this.#target(node, { ...request, headers }, signal);
     const timer = new Timer(signal);
     let response, bytes;
     try {
@@ -640,17 +665,20 @@ export class Client {
       bytes = new Uint8Array(await response.arrayBuffer());
     } catch (error) {
       signal?.throwIfAborted();
-      throw connectionError(this.#urls[node], error, isWrite, settleSeconds);
+      throw this.#noteError(node, connectionError(this.#urls[node], error, isWrite, settleSeconds));
     } finally {
       timer.close();
     }
     this.lagSeconds = lagOf(response.headers);
-    if (!response.ok && response.status !== 304) {
+    const lacksVersion = request.isValue && !response.headers.has("KV-Version");
+    if (response.status !== 304 && (!response.ok || lacksVersion)) {
       const error = responseError(response, decodeText(bytes), isWrite, settleSeconds);
+      this.#noteError(node, error, this.lagSeconds);
       if (error.code !== "version_lost" || !awaitsOwnWrite) throw error;
       this.#forget(earlier);
       return this.#sendTo(node, request, signal);
     }
+    this.#addresses.noteAnswer(node, this.lagSeconds);
     const version = response.headers.get("KV-Version") ?? "";
     // After a recovery, a later write may have a lower version. A namespace that existed already
     // has an old one.
@@ -666,8 +694,23 @@ export class Client {
     console.warn(`a recovery of the cluster has dropped the write ${lost}`);
   }
 
-  async #target(node, { method = "GET", path, query = {}, headers = {}, body }) {
-    const token = typeof this.#token === "function" ? await this.#token() : this.#token;
+  async #callTokenFunction(signal) {
+    const timer = new Timer(signal);
+    timer.start(this.#timeoutMs);
+    const giveUp = () => {
+      signal?.throwIfAborted();
+      throw new Error(`the token function did not return within ${this.#timeoutMs / 1000} s`);
+    };
+    try {
+      return await Promise.race([this.#token(), timer.ended().then(giveUp)]);
+    } finally {
+      timer.close();
+    }
+  }
+
+  async #target(node, { method = "GET", path, query = {}, headers = {}, body }, signal) {
+    const isFunction = typeof this.#token === "function";
+    const token = isFunction ? await this.#callTokenFunction(signal) : this.#token;
     if (typeof token !== "string") throw new TypeError("the token must be a string");
     const isForUrl = token.startsWith("kvu_");
     const parameters = present({ ...query, token: isForUrl && token }).flatMap(([name, value]) =>
@@ -682,6 +725,218 @@ export class Client {
       url: this.#urls[node] + path + (parameters.length ? `?${parameters.join("&")}` : ""),
       init: { method, headers: new Headers(fields), body, cache, redirect },
     };
+  }
+}
+
+// Which addresses answer, and which lag. The same rules as in addresses.py.
+class Addresses {
+  #all;
+  #best = 0;
+  #rivalsDueAt = -Infinity;
+
+  constructor(urls) {
+    const [notedAt, knownUntil, probedAt, avoidedUntil] = Array(4).fill(-Infinity);
+    const times = { notedAt, knownUntil, probedAt, avoidedUntil };
+    this.#all = urls.map((url) => ({ url, state: UNKNOWN, ...times }));
+  }
+
+  get nodes() {
+    return [...this.#all.keys()];
+  }
+
+  isCurrent(node) {
+    return this.#all[node].state === CURRENT;
+  }
+
+  isSilent(node) {
+    return this.#all[node].state === SILENT && performance.now() < this.#all[node].knownUntil;
+  }
+
+  // Return the best of some addresses, or `first` unless that is silent. Probe it if needed. If it
+  // lags, wait up to `rivalsMs` for the probes of the addresses that are unknown.
+  async choose(among, { first, rivalsMs = 0, signal }) {
+    const began = performance.now();
+    let rivalsUntil = began + rivalsMs;
+    let hasProbed = false;
+    for (;;) {
+      signal?.throwIfAborted();
+      const node = among.includes(first) && !this.isSilent(first) ? first : this.#bestOf(among);
+      if (this.#all.length === 1) return node;
+      const [address, now] = [this.#all[node], performance.now()];
+      if (now >= address.knownUntil) {
+        hasProbed = true;
+        rivalsUntil = now + Math.max(rivalsMs, RIVALS_MS);
+        this.#probe(node);
+        if (now >= address.probedAt + SILENT_MS) this.#note(node, SILENT);
+      } else if (
+        address.state !== LAGGING ||
+        now >= rivalsUntil ||
+        (hasProbed && address.isEdge) || // a shop that is cut off must not wait
+        among.every((other) => this.#all[other].state !== UNKNOWN)
+      ) {
+        return node;
+      }
+      this.#probeRivals(node);
+      await sleep(Math.max(1, (now - began) / 8), signal);
+    }
+  }
+
+  noteRequest(node) {
+    const address = this.#all[node];
+    address.knownUntil = Math.min(address.knownUntil, performance.now() + UNANSWERED_MS);
+  }
+
+  noteAnswer(node, lagSeconds) {
+    this.#note(node, lagSeconds ? LAGGING : CURRENT);
+    this.#probeRivalsSoon();
+  }
+
+  noteFailure(node, { isRefusal }) {
+    const [address, now] = [this.#all[node], performance.now()];
+    if (now >= address.avoidedUntil) {
+      const isRepeated = now < address.avoidedUntil + AVOID_MS_MAX;
+      address.avoidMs = isRepeated ? Math.min(2 * address.avoidMs, AVOID_MS_MAX) : AVOID_MS_MIN;
+      address.avoidedUntil = now + address.avoidMs;
+      this.#doubtRivals(node);
+    }
+    this.#note(node, Math.max(address.state, isRefusal ? CURRENT : FAILED));
+    this.#probeRivalsSoon();
+  }
+
+  #note(node, state) {
+    const [address, now] = [this.#all[node], performance.now()];
+    if (state > address.state) this.#doubtRivals(node);
+    Object.assign(address, { state, notedAt: now, knownUntil: now + KNOWN_MS });
+    this.#best = this.#bestOf(this.nodes);
+  }
+
+  #doubtRivals(node) {
+    if (node !== this.#best) return;
+    for (const [other, address] of this.#all.entries()) {
+      const isFresh = performance.now() < address.notedAt + UNANSWERED_MS;
+      if (other === node || !this.isCurrent(other) || isFresh) continue;
+      Object.assign(address, { state: UNKNOWN, knownUntil: -Infinity });
+    }
+  }
+
+  #bestOf(among) {
+    const compare = ([a, aTie], [b, bTie]) => a - b || aTie - bTie;
+    return [...among].sort((a, b) => compare(this.#rank(a), this.#rank(b)))[0];
+  }
+
+  #rank(node) {
+    const { state, avoidedUntil, notedAt } = this.#all[node];
+    if (state === CURRENT) return [state, Number(performance.now() < avoidedUntil)];
+    if (state === LAGGING) return [state, Number(node !== this.#best)];
+    return [state, state === UNKNOWN ? 0 : notedAt];
+  }
+
+  #rivalsOf(node) {
+    const [state, tie] = this.#rank(node);
+    const isWell = state === CURRENT ? !tie : state === UNKNOWN && node === 0;
+    return this.nodes.filter((other) => (isWell ? other < node : other !== node));
+  }
+
+  #probeRivals(node) {
+    for (const other of this.#rivalsOf(node)) this.#probe(other);
+  }
+
+  #probeRivalsSoon() {
+    if (performance.now() < this.#rivalsDueAt || this.#rivalsOf(this.#best).length === 0) return;
+    this.#rivalsDueAt = performance.now() + PROBE_DELAY_MS;
+    setTimeout(() => this.#probeRivals(this.#best), PROBE_DELAY_MS).unref?.();
+  }
+
+  async #probe(node) {
+    const [address, began] = [this.#all[node], performance.now()];
+    const isRunning = address.probedAt > address.notedAt;
+    const isDue = began >= Math.max(address.probedAt, address.notedAt) + PROBE_EVERY_MS;
+    if (!isDue && (began < address.knownUntil || isRunning)) return;
+    address.probedAt = began;
+    const health = await healthAt(address.url);
+    const now = performance.now();
+    if (health) {
+      address.isEdge = health.isEdge;
+      const staysFailed = address.state >= FAILED && now < address.avoidedUntil;
+      this.#note(node, staysFailed ? FAILED : health.lagSeconds ? LAGGING : CURRENT);
+    } else if (address.notedAt <= began) {
+      this.#note(node, now >= began + SILENT_MS ? SILENT : FAILED);
+    }
+  }
+}
+
+// Return what a probe shows, or null if no node answers it.
+async function healthAt(url) {
+  const timer = new Timer();
+  try {
+    timer.start(PROBE_TIMEOUT_MS);
+    const init = { cache: "no-store", redirect: "manual", signal: timer.signal };
+    const response = await fetch(`${url}/healthz`, init);
+    const { node_id: nodeId, is_edge: isEdge } = await response.json();
+    return nodeId ? { isEdge, lagSeconds: lagOf(response.headers) } : null;
+  } catch {
+    return null;
+  } finally {
+    timer.close();
+  }
+}
+
+// The attempts of one call or watch. The same rules as in failover.py.
+class Rounds {
+  node = 0; // of the present attempt
+  #addresses;
+  #first;
+  #untried; // in this round
+  #misdirected; // the nodes that cannot serve this call
+  #pauses;
+  #pausesNext;
+  #hasAnswer = false; // in this round
+
+  constructor(addresses, first) {
+    [this.#addresses, this.#first] = [addresses, first];
+    this.startAgain();
+    this.#pausesNext = false;
+  }
+
+  // After progress, the next failure is followed by the shortest pause.
+  startAgain() {
+    this.#untried = this.#addresses.nodes;
+    this.#misdirected = new Set();
+    [this.#pauses, this.#pausesNext] = [0, true];
+  }
+
+  async chooseNode(signal) {
+    const rivalsMs = this.#untried.length < this.#addresses.nodes.length ? RIVALS_MS : 0;
+    const options = { first: this.#first, rivalsMs, signal };
+    this.node = await this.#addresses.choose(this.#untried, options);
+    this.#addresses.noteRequest(this.node);
+  }
+
+  // Whether a watch should leave its node, which lags or is later in the list.
+  async findsBetterNode(signal) {
+    const addresses = this.#addresses;
+    const able = addresses.nodes.filter((n) => n === this.node || !this.#misdirected.has(n));
+    const best = await addresses.choose(able, { rivalsMs: SILENT_MS, signal });
+    return addresses.isCurrent(best) && (best < this.node || !addresses.isCurrent(this.node));
+  }
+
+  // Whether the node cannot serve this call, and another one may.
+  mayMove(error) {
+    const count = this.#addresses.nodes.length;
+    return isMisdirected(error) && this.#misdirected.add(this.node).size < count;
+  }
+
+  // End the present attempt. Return the pause before the next one, or 0.
+  moveOn(error) {
+    this.#untried = this.#untried.filter((node) => node !== this.node);
+    this.#hasAnswer ||= error.retryable && error.status > 0;
+    if (this.#untried.every((node) => this.#hasAnswer && this.#addresses.isSilent(node))) {
+      this.#untried = this.#addresses.nodes;
+    } else if (!this.#pausesNext) {
+      return 0;
+    }
+    this.#pausesNext = this.#hasAnswer = false;
+    return pauseMs(this.#pauses++, error);
   }
 }
 
@@ -997,6 +1252,11 @@ class Timer {
     clearTimeout(this.#timeout);
   }
 
+  async ended() {
+    if (this.signal.aborted) return;
+    await new Promise((resolve) => this.signal.addEventListener("abort", resolve));
+  }
+
   close() {
     this.stop();
     this.#outer?.removeEventListener("abort", this.#abort);
@@ -1081,16 +1341,20 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   } catch {
     // The page of a proxy.
   }
+  // Other programs have such documents too, with a code like 404 or "NotFound".
+  if (!error?.applied && !/^[a-z][^A-Z]*$/.test(error?.code ?? "")) error = undefined;
   // A redirect, or a 5xx without "applied", may come from a proxy that had forwarded the write.
   const isRefused = error?.applied ? error.applied === "no" : status >= 400 && status < 500;
   const isUnknown = isWrite && (status === 504 || !isRefused);
   // In a browser, a redirect has the status 0.
-  const page = status < 400 ? "a redirect; use the final address" : text.slice(0, 200);
+  const isRedirect = status === 0 || (status >= 300 && status < 400);
+  const page = isRedirect ? "a redirect; use the final address" : text.slice(0, 200);
   const message = error?.message ?? `status ${status}: ${page}`;
   return new KvError(isUnknown ? "outcome_unknown" : (error?.code ?? "bad_response"), message, {
     status,
     applied: isUnknown ? "unknown" : "no",
-    retryable: !isUnknown && (status === 429 || status >= 500),
+    // A proxy that has lost its route answers 404.
+    retryable: !isUnknown && (status === 429 || status >= 500 || (status === 404 && !error)),
     retryAfterSeconds: Number(headers.get("Retry-After")) || 0,
     // A node sends its 504 only when the write can no longer begin.
     waitSeconds: isUnknown && error?.applied !== "unknown" ? settleSeconds : 0,
@@ -1135,7 +1399,7 @@ function batchOutcomes({ status, headers, bytes }, batch) {
   if (results?.length !== batch.length) {
     const message = `the answer (${status}) is not from a kvp2p node; the keys may be stored`;
     const details = { status, applied: "unknown", waitSeconds: SETTLE_SECONDS + LINE_SECONDS_MAX };
-    throw new KvError("outcome_unknown", message, details);
+    return batch.map(() => new KvError("outcome_unknown", message, details));
   }
   const errorOf = (result) =>
     responseError({ status: result.status, headers }, JSON.stringify(result), true, SETTLE_SECONDS);
@@ -1155,6 +1419,16 @@ function isMisdirected({ status, code }) {
   return status === 421 || codes.includes(code);
 }
 
+// Whether an error is the response of another program than a node, such as a proxy.
+function isForeign({ code }) {
+  return code === "bad_response";
+}
+
+// Only a node can end a watch.
+function retriedIfForeign(error) {
+  return isForeign(error) ? Object.assign(error, { retryable: true }) : error;
+}
+
 // A namespace is also missing briefly while titles are swapped.
 function isMissingNamespace({ code }) {
   return code === "namespace_not_found" || code === "namespace_not_held";
@@ -1165,7 +1439,7 @@ function noToken(cause) {
   return new KvError("no_token", `no usable token: ${cause}`, { retryable: true, cause });
 }
 
-function connectionError(url, cause, isWrite, settleSeconds) {
+function connectionError(url, cause, isWrite = false, settleSeconds = 0) {
   const message = `no answer from ${url}: ${cause.cause?.message || cause.message}`;
   const { code = "", syscall } = cause.cause ?? {};
   if (isWrite && syscall !== "connect" && !NOT_SENT.test(code)) {
@@ -1191,9 +1465,7 @@ function pauseMs(rounds, error) {
 async function sleep(ms, signal) {
   const timer = new Timer(signal);
   timer.start(ms);
-  if (!timer.signal.aborted) {
-    await new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
-  }
+  await timer.ended();
   timer.close();
 }
 
