@@ -14,8 +14,8 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, replace
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
@@ -30,6 +30,7 @@ from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 
 if TYPE_CHECKING:
+    from kvp2p.client.addresses import KnownAddress
     from kvp2p.client.client import Client
 
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write, except behind a thin line
@@ -76,6 +77,8 @@ class Session:
     timeout_s: float = TIMEOUT_S
     ca_file: str | None = None
     proxy_to: str = ""
+    # All clients of a command share this, so it waits only once for a silent address.
+    known: dict[str, KnownAddress] = field(default_factory=dict, compare=False)
 
     @contextmanager
     def client(self, retry_s: float = 0) -> Iterator[Client]:
@@ -93,6 +96,7 @@ class Session:
             retry_s=retry_s,
             wait_for_rate=retry_s > 0,
         ) as client:
+            client._nodes.addresses.share(self.known)  # noqa: SLF001  not for programs
             try:
                 yield client
             except (RequestFailed, OutcomeUnknown) as error:
@@ -127,7 +131,7 @@ class Session:
     @cached_property
     def _first_answer(self) -> tuple[Health, str]:
         with self.client() as client:
-            return client.health(), client.url
+            return client.health(), client._nodes.answered_url  # noqa: SLF001  not for programs
 
     @property
     def health(self) -> Health:
@@ -147,7 +151,7 @@ class Session:
     def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
         """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
         prefix = f"/nodes/{self.proxy_to}" if self.proxy_to else ""
-        with self._client_from_url() as client:
+        with self.client() as client:
             try:
                 return client.admin(method, prefix + path, document)
             except RequestFailed as failure:
@@ -169,7 +173,7 @@ class Session:
         """Return the status of the first node that can report it."""
         if self.proxy_to:
             return self.ask(NodeStatus, "GET", "/status")
-        with self._client_from_url() as client:
+        with self.client() as client:
             return client.status()
 
     def members(self) -> list[ListedMember]:
@@ -177,12 +181,12 @@ class Session:
         if self.proxy_to:
             members = self.ask(dict[str, list[ListedMember]], "GET", "/members")["members"]
             return sorted(members, key=lambda member: (member.name, member.node_id))
-        with self._client_from_url() as client:
+        with self.client() as client:
             return client.members()
 
-    def _client_from_url(self) -> AbstractContextManager[Client]:
-        """Open a client that skips the addresses before `url`, because they did not answer."""
-        return replace(self, urls=self.urls[self.urls.index(self.url) :]).client()
+    def is_silent(self, url: str) -> bool:
+        """Return whether this command has just waited for an address in vain."""
+        return url in self.known and self.known[url].is_silent
 
     def advertised(self, url: str) -> str:
         """Return the address to use for an address that a node advertises.

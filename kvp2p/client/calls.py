@@ -449,7 +449,7 @@ class Calls:
         `skip_existing` leaves out the keys that exist already.
 
         After a break, the watch calls `on_break` for each failed connection, and continues at the
-        next node. `ready` follows when it has caught up. Once it has begun, it retries without a
+        best node. `ready` follows when it has caught up. Once it has begun, it retries without a
         time limit. It raises RequestFailed if its token or its namespace is gone. If another
         namespace gets the title, `reset` and its keys follow.
         """

@@ -30,12 +30,11 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
-from kvp2p.client.steps import FileBody, Plan, Series
+from kvp2p.client.steps import FileBody, Headers, Plan, Series
 from kvp2p.client.transport.blocking import BlockingStream, BlockingTransport
-from kvp2p.client.transport.connections import client_headers, endpoint_of
+from kvp2p.client.transport.connections import Trust, client_headers, endpoint_of
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT
-from kvp2p.net.tls.contexts import client_context
 
 if TYPE_CHECKING:
     from kvp2p.client.mirror import Mirror, MirrorSource, ThreadMirror
@@ -46,6 +45,22 @@ _TOKEN: Final = re.compile("[!-~]*")
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class _BlockingTransports:
+    """The blocking transport of each process. An `AsyncClient` uses it only for probes."""
+
+    def __init__(self, headers: Headers, trust: Trust | None) -> None:
+        self._create = functools.partial(BlockingTransport, headers, trust)
+        self._by_process: dict[int, BlockingTransport] = {}
+
+    @property
+    def own(self) -> BlockingTransport:
+        process = os.getpid()
+        return self._by_process.get(process) or self._by_process.setdefault(process, self._create())
+
+    def start_probe(self, step: steps.SendRequest, on_result: Callable[[Any], None]) -> None:
+        self.own.start_probe(step, on_result)
 
 
 class _Base:
@@ -69,7 +84,7 @@ class _Base:
                      else http://127.0.0.1:8787
         token        default: KVP2P_TOKEN
         ca_file      certificates to trust besides those of this machine: the path of a PEM file, or
-                     its text. Default: KVP2P_CA_FILE
+                     its text. The file may be replaced at any time. Default: KVP2P_CA_FILE
         timeout_s    how long a node may be silent during a request. A write takes at most 6 s.
                      A value of over 32 KiB gets 70 s more, and 2 s for each MiB. A batch of
                      that size gets 10 s more
@@ -87,23 +102,24 @@ class _Base:
         if not _TOKEN.fullmatch(token):
             raise ConfigError("the token has invalid characters, such as a space or a line break")
         ca_file = os.environ.get("KVP2P_CA_FILE") if ca_file is None else os.fspath(ca_file)
-        self._token = token or None
-        self._ca_file = ca_file or None
-        self._nodes = Nodes(urls, timeout_s, retry_s, wait_for_rate=wait_for_rate)
-        self._calls = Calls(self._nodes, acknowledge)
         self._headers = client_headers(token)
         needs_trust = ca_file or any(endpoint_of(url).is_encrypted for url in urls)
-        self._trust = client_context(self._ca_file) if needs_trust else None
+        self._trust = Trust(ca_file or None) if needs_trust else None
         # The transports of other processes are left alone: two processes that read from one socket
         # would get each other's responses.
-        self._blocking_transports: dict[int, BlockingTransport] = {}  # by process
+        self._blocking_transports = _BlockingTransports(self._headers, self._trust)
         self._async_transports: dict[tuple[int, Any], AsyncTransport] = {}  # also by event loop
         self._mirrors: dict[int, ThreadMirror] = {}  # the open ones, by id
+        start_probe = self._blocking_transports.start_probe
+        self._nodes = Nodes(
+            urls, timeout_s, retry_s, wait_for_rate=wait_for_rate, start_probe=start_probe
+        )
+        self._calls = Calls(self._nodes, acknowledge)
 
     @property
     def url(self) -> str:
         """The data port of the node that gets the next request."""
-        return self._nodes.urls[self._nodes.current]
+        return self._nodes.urls[self._nodes.addresses.best]
 
     @property
     def lag_s(self) -> int:
@@ -295,10 +311,7 @@ class Client(_Base):
 
     @property
     def _transport(self) -> BlockingTransport:
-        transports, process = self._blocking_transports, os.getpid()
-        if process not in transports:
-            transports.setdefault(process, BlockingTransport(self._headers, self._trust))
-        return transports[process]
+        return self._blocking_transports.own
 
     @property
     def has_sent_write(self) -> bool:
@@ -324,7 +337,9 @@ class Client(_Base):
         from kvp2p.client.mirror import ThreadMirror
 
         source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
-        inner = AsyncClient(self._nodes.urls, self._token or "", ca_file=self._ca_file or "")
+        # It only performs the steps of the mirror, which uses the nodes of this client.
+        inner = AsyncClient(URL_DEFAULT, "", ca_file="")
+        inner._headers, inner._trust = self._headers, self._trust
 
         @asynccontextmanager
         async def feeding(mirror: Mirror) -> AsyncIterator[None]:
@@ -425,6 +440,7 @@ class AsyncClient(_Base):
 
     async def aclose(self) -> None:
         """Close all connections."""
+        self._blocking_transports.own.pool.close()
         self._transport.pool.close()
 
     async def __aenter__(self) -> Self:

@@ -164,12 +164,18 @@ def failure_of(
         reason = f"{status} {code}: {message}" if error else message
         return OutcomeUnknown(reason, 0.0 if is_settled else wait_s)
     kind = RequestFailed
-    if status >= 500 or status == 429:
+    # A proxy that has lost its route answers 404.
+    if status >= 500 or status == 429 or code == "http_404":
         kind = Unavailable
     elif code == "precondition_failed":
         kind = ConditionFailed
     retry_after = result.headers.get(b"retry-after", b"")
     return kind(code, message, status, int(retry_after) if retry_after.isdigit() else 0)
+
+
+def is_foreign(failure: RequestFailed) -> bool:
+    """Return whether a failure is the response of another program than a node, such as a proxy."""
+    return failure.code in ("not_a_node", f"http_{failure.status}")
 
 
 def _error_of(response: Response) -> dict[str, str]:
@@ -178,4 +184,6 @@ def _error_of(response: Response) -> dict[str, str]:
         fields = json.loads(response.body)["error"].items()
     except (ValueError, LookupError, TypeError, AttributeError):
         return {}
-    return {name: text for name, text in fields if isinstance(text, str)}
+    texts = {name: text for name, text in fields if isinstance(text, str)}
+    # Other programs have such documents too, with a code like 404 or "NotFound".
+    return texts if "applied" in texts or texts.get("code", "").islower() else {}

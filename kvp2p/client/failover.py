@@ -1,8 +1,8 @@
 """Which node gets a request, and when the request is sent again.
 
-Decides: a client stays with one node until this node fails, and then moves to the next. A request
-goes to each node once. After that, further rounds follow with growing pauses, for `retry_s`. A
-request that an edge cannot serve goes to the next node, but the client stays with the edge.
+Decides: a request goes to each node once, the best first (`addresses.py`). After that, further
+rounds follow with growing pauses, for `retry_s`. A request that an edge cannot serve goes to the
+next node, but the client stays with the edge.
 Queued writes stay with the edge that took the last one: it fails other calls while it is cut off.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
 the newest version that this client has written, so it shows that write at any node. If a recovery
@@ -22,7 +22,8 @@ from typing import Final
 from urllib.parse import quote
 
 from kvp2p.client import steps
-from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of
+from kvp2p.client.addresses import RIVALS_S, SILENT_S, Addresses, StartProbe
+from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 
@@ -54,15 +55,22 @@ class Nodes:
     """The nodes of one client. Any number of threads or tasks may share them."""
 
     def __init__(
-        self, urls: Sequence[str], timeout_s: float, retry_s: float, *, wait_for_rate: bool = False
+        self,
+        urls: Sequence[str],
+        timeout_s: float,
+        retry_s: float,
+        *,
+        wait_for_rate: bool = False,
+        start_probe: StartProbe | None = None,
     ) -> None:
         self.urls = urls
         self.timeout_s = timeout_s
         self.retry_s = retry_s
         self.wait_for_rate = wait_for_rate
-        self.current = 0  # the index of the node that gets the next request
-        self.queuing = 0  # the same for queued writes
-        self.lag_s = 0  # of the node that has answered last
+        self.addresses = Addresses(urls, start_probe)
+        self.queuing = 0  # the index of the node that gets the next queued write
+        self.answered_url = ""  # of the node that has answered last
+        self.lag_s = 0  # of that node
         self._written = b""  # versions are hex digits of one length, so they compare as text
 
     def read(
@@ -123,7 +131,7 @@ class Nodes:
         try:
             response = yield from self.write("POST", target, _RESPOND_ASYNC, body, rounds=rounds)
         except OutcomeUnknown:
-            self.queuing = rounds.next_node
+            self.queuing = (rounds.node + 1) % len(self.urls)
             raise
         if response.status == 202:
             self.queuing = rounds.node
@@ -158,37 +166,41 @@ class Nodes:
             )
         rounds = rounds or Rounds(self, self.retry_s)
         while True:
+            yield from rounds.choose_node()
             result: Response | ConnectionLost = yield steps.SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
             if isinstance(result, Response):
-                self.lag_s = result.lag_s
+                self.answered_url, self.lag_s = rounds.url, result.lag_s
                 if 200 <= result.status < 300:
+                    self.addresses.note_answer(rounds.node, result.lag_s)
                     return result
             failure = failure_of(result, rounds.url, is_write=is_write, body_bytes=len(body))
-            if isinstance(failure, Unavailable | OutcomeUnknown):
-                self.current = rounds.next_node
+            rounds.note_failure(failure, result.lag_s if isinstance(result, Response) else 0)
             if isinstance(failure, OutcomeUnknown):
                 raise failure
             yield from rounds.move_on(failure)
 
 
 class Rounds:
-    """The attempts of one call. They begin at the index `first`, or at the current node."""
+    """The attempts of one call. Each round begins at the index `first`, or at the best address."""
 
     def __init__(self, nodes: Nodes, retry_s: float, first: int | None = None) -> None:
         self._urls = nodes.urls
+        self._addresses = nodes.addresses
         self._wait_for_rate = nodes.wait_for_rate
-        self.node = nodes.current if first is None else first
+        self._first = first
+        self.node = 0  # of the present attempt
         self.start_again(retry_s)
-        self._failures = 0
+        self._pauses_next = False
         self._answer: RequestFailed | None = None  # the most informative failure so far
 
     def start_again(self, retry_s: float) -> None:
-        """Allow retries for `retry_s` from now. The next failure ends a round, with the shortest
+        """Allow retries for `retry_s` from now. The next failure is followed by the shortest
         pause. So a watch pauses even if each of its connections brings an event before it ends.
         """
-        self._failures = -1
+        self._pauses_next = True
+        self._untried = list(range(len(self._urls)))  # in this round
         self._misdirected: dict[int, RequestFailed] = {}  # the nodes that cannot serve this call
         self._pause_s = PAUSE_S_MIN
         self._deadline = time.monotonic() + retry_s
@@ -197,12 +209,34 @@ class Rounds:
     def url(self) -> str:
         return self._urls[self.node]
 
-    @property
-    def next_node(self) -> int:
-        return (self.node + 1) % len(self._urls)
+    def choose_node(self) -> Plan[None]:
+        """Set `node` for the next attempt."""
+        rivals_s = RIVALS_S if len(self._untried) < len(self._urls) else 0.0
+        self.node = yield from self._addresses.choose(self._untried, self._first, rivals_s)
+        self._addresses.note_request(self.node)
+
+    def finds_better_node(self) -> Plan[bool]:
+        """Return whether a watch should leave its node, which lags or is later in the list."""
+        able = [
+            node
+            for node in range(len(self._urls))
+            if node == self.node or node not in self._misdirected
+        ]
+        best = yield from self._addresses.choose(able, rivals_s=SILENT_S)
+        is_current = self._addresses.is_current
+        return is_current(best) and (best < self.node or not is_current(self.node))
+
+    def note_failure(self, failure: RequestFailed | OutcomeUnknown, lag_s: float) -> None:
+        """Record what the failure of the present attempt shows about its address."""
+        if isinstance(failure, OutcomeUnknown) or not failure.status or is_foreign(failure):
+            self._addresses.note_failure(self.node)
+            return
+        self._addresses.note_answer(self.node, lag_s)
+        if isinstance(failure, Unavailable):
+            self._addresses.note_failure(self.node, is_refusal=True)
 
     def move_on(self, failure: RequestFailed) -> Plan[None]:
-        """Move to the next node. When all nodes have failed, pause first, or raise a failure if the
+        """End the present attempt. When all nodes have failed, pause, or raise a failure if the
         time for retries is over. Prefer a node's error response to a failed connection.
 
         Raise a refusal at once, unless another node may serve the request.
@@ -214,13 +248,17 @@ class Rounds:
             raise min(self._misdirected.values(), key=lambda other: other.code in _LACKS_ROUTE)
         if not (may_move or isinstance(failure, Unavailable)):
             raise failure
-        self.node = self.next_node
-        self._failures += 1
+        self._untried = [node for node in self._untried if node != self.node]
         has_answer = self._answer is not None and self._answer.status
         if not may_move and (failure.status or not has_answer):
             self._answer = failure
-        if self._failures % len(self._urls):
+        # A node that answers may serve the call soon. A silent one would use up the time for that.
+        skips_silent = self._answer is not None and self._answer.status
+        if all(skips_silent and self._addresses.is_silent(node) for node in self._untried):
+            self._untried = list(range(len(self._urls)))
+        elif not self._pauses_next:
             return
+        self._pauses_next = False
         failure, self._answer = self._answer or failure, None
         # The random part keeps the clients of a lost node from returning all at once.
         pause_s = max(self._pause_s * random.uniform(0.5, 1), failure.retry_after_s)

@@ -141,8 +141,9 @@ class ManyWrites:
                 return
             ends = dict(zip(batch, key_ends(response, len(batch), rounds.url), strict=True))
             self._ends |= ends
-            if any(isinstance(end, Unavailable | OutcomeUnknown) for end in ends.values()):
-                nodes.current = rounds.next_node
+            kinds = set(map(type, ends.values()))
+            if kinds & {Unavailable, OutcomeUnknown}:
+                nodes.addresses.note_failure(rounds.node, is_refusal=OutcomeUnknown not in kinds)
             again = {
                 key: end
                 for key, end in ends.items()

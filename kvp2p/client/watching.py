@@ -1,7 +1,7 @@
 """A watch that outlives its connections.
 
-Decides: when to leave a node: when its stream ends, when it is silent, and when it reports that it
-lags. The watch then continues at the next node, after the last position.
+Decides: when to leave a node: when its stream ends, when it is silent, and when a better address is
+current. The watch then continues there, after the last position. Only a node can end a watch.
 Keeps true: the events of an atomic write are delivered only when all of them have arrived. So a
 break never makes the caller see a part of a group, or a group twice. At `ready`, the caller has all
 keys, also those whose large values were read apart from the stream. Events of a later release
@@ -15,21 +15,24 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from typing import Any, Final, get_args
 
 from kvp2p.client.documents import Change, EventKind, change_of
-from kvp2p.client.errors import ConditionFailed, RequestFailed, Unavailable, failure_of
+from kvp2p.client.errors import ConditionFailed, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, Rounds, target_of
 from kvp2p.client.steps import (
     ConnectionLost,
     Deliver,
+    Headers,
     Pause,
+    Plan,
     Receive,
     Response,
     SendRequest,
     Series,
+    Step,
 )
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 
@@ -51,54 +54,71 @@ def watch_events(
     `on_lag` gets the lag of the node at the start of each connection, and with each heartbeat.
 
     Until the first event has arrived, failures count as for any other read. So a wrong address
-    raises Unavailable. After that, only a refusal ends the watch, with RequestFailed.
+    raises Unavailable. After that, only the refusal of a node ends the watch, with RequestFailed.
     """
     rounds = Rounds(nodes, nodes.retry_s)
     has_begun = False
     while True:
-        stream = EventStream(rounds.url, position, leaves_on_lag=len(nodes.urls) > 1, on_lag=on_lag)
-        try:
-            yield from _follow(stream, target_after(position))
-        except RequestFailed as failure:
-            position = stream.position
-            if stream.has_events:
-                has_begun = True
-                rounds.start_again(math.inf)
-            if has_begun and on_break is not None and isinstance(failure, Unavailable):
-                on_break(failure)
+        yield from rounds.choose_node()
+        stream = EventStream(rounds.url, position, on_lag)
+        failure = yield from _follow(nodes, rounds, stream, target_after(position))
+        position = stream.position
+        if stream.has_events:
+            has_begun = True
+            rounds.start_again(math.inf)
+        if has_begun and on_break is not None and isinstance(failure, Unavailable):
+            on_break(failure)
+        if failure is not None:
             yield from rounds.move_on(failure)
 
 
-def _follow(stream: EventStream, target: str) -> Series[Change]:
-    """Deliver the events of one connection. It always ends with an error that says why."""
+def _follow(
+    nodes: Nodes, rounds: Rounds, stream: EventStream, target: str
+) -> Generator[Step | Deliver[Change], Any, RequestFailed | None]:
+    """Deliver the events of one connection. Return why it ended, or None if it has only returned
+    to an address that is well again.
+    """
     result = yield SendRequest("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
-    if not (isinstance(result, Response) and result.status == 200):
-        raise failure_of(result, stream.url, is_write=False)
-    stream.on_lag(result.lag_s)
-    while received := (yield Receive()):
-        if isinstance(received, ConnectionLost):
-            raise failure_of(received, stream.url, is_write=False)
-        for event in stream.feed(received):
-            yield Deliver(event)
-    raise Unavailable("connection_lost", f"{stream.url} closed the connection")
+    lag_s = result.lag_s if isinstance(result, Response) else 0
+    try:
+        if not (isinstance(result, Response) and result.status == 200):
+            raise failure_of(result, stream.url, is_write=False)
+        nodes.addresses.note_answer(rounds.node, lag_s)
+        stream.on_lag(lag_s)
+        while received := (yield Receive()):
+            if isinstance(received, ConnectionLost):
+                raise failure_of(received, stream.url, is_write=False)
+            for event in stream.feed(received):
+                yield Deliver(event)
+            if (lag := stream.take_heartbeat()) is not None:
+                nodes.addresses.note_answer(rounds.node, lag)
+                if (yield from rounds.finds_better_node()):
+                    lags = Unavailable("not_caught_up", f"{stream.url} lags by {lag} s")
+                    return lags if lag else None
+        raise Unavailable("connection_lost", f"{stream.url} closed the connection")
+    except RequestFailed as failure:
+        if failure.status or failure.retryable:  # not the event that ends a watch for good
+            rounds.note_failure(failure, lag_s)
+        return _retried_if_foreign(failure)
+
+
+def _retried_if_foreign(failure: RequestFailed) -> RequestFailed:
+    if not is_foreign(failure):
+        return failure
+    return Unavailable(failure.code, failure.message, failure.status, failure.retry_after_s)
 
 
 class EventStream:
     """Turns the bytes of one connection into events. `position` is after the last whole group."""
 
     def __init__(
-        self,
-        url: str,
-        position: str | None,
-        *,
-        leaves_on_lag: bool,
-        on_lag: Callable[[float], object] = lambda _: None,
+        self, url: str, position: str | None, on_lag: Callable[[float], object] = lambda _: None
     ) -> None:
         self.on_lag = on_lag
         self.url = url
         self.position = position
         self.has_events = False
-        self._leaves_on_lag = leaves_on_lag
+        self._heartbeat_lag_s: float | None = None
         self._rest = b""
         self._group: list[tuple[Any, dict[str, Any]]] = []
 
@@ -122,6 +142,11 @@ class EventStream:
             if isinstance(data, dict):
                 yield from self._take(fields.get("event"), data, fields.get("id"))
 
+    def take_heartbeat(self) -> float | None:
+        """Return the lag in the latest heartbeat, or None if none has come since the last call."""
+        lag_s, self._heartbeat_lag_s = self._heartbeat_lag_s, None
+        return lag_s
+
     def _take(self, kind: str | None, data: dict[str, Any], after: str | None) -> Iterator[Change]:
         if kind == "end":
             failure = Unavailable if data["retryable"] else RequestFailed
@@ -137,9 +162,8 @@ class EventStream:
             has_more = number < len(group)
             yield change_of(name, fields, before if has_more else self.position, has_more=has_more)
         if kind == "heartbeat":
+            self._heartbeat_lag_s = data["lag_s"]
             self.on_lag(data["lag_s"])
-        if self._leaves_on_lag and data.get("lag_s"):
-            raise Unavailable("not_caught_up", f"{self.url} lags by {data['lag_s']} s")
 
     def _invalid(self, what: str) -> Unavailable:
         return Unavailable("not_a_node", f"{self.url} sent {what}")
@@ -206,7 +230,7 @@ class ValueFetcher:
         while True:
             try:
                 target = target_of(self._namespace, put.key, raw=True)
-                response = yield from self._nodes.ask("GET", target, headers)
+                value = yield from self._read(target, headers)
             except ConditionFailed:
                 return
             except Unavailable as failure:
@@ -221,5 +245,14 @@ class ValueFetcher:
                 yield Pause(PAUSE_S_MAX)
             else:
                 del self._owed[put.key]
-                yield Deliver(replace(put, value=response.body))
+                yield Deliver(replace(put, value=value))
                 return
+
+    def _read(self, target: str, headers: Headers) -> Plan[bytes]:
+        try:
+            response = yield from self._nodes.ask("GET", target, headers)
+            if b"kv-version" not in response.headers:
+                raise failure_of(response, "the server", is_write=False)
+        except RequestFailed as failure:
+            raise _retried_if_foreign(failure) from None
+        return response.body

@@ -26,6 +26,7 @@ WITH_NODE = [
     "test_event_readers.py",
     "test_javascript.py",
     "test_mirror_consistency.py",
+    "test_silent_nodes.py",
     "test_swaps_and_recoveries.py",
 ]
 collect_ignore = WITH_NODE if IS_LEFT_OUT else []

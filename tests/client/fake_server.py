@@ -83,6 +83,18 @@ async def fake_server(handler: Handler) -> AsyncIterator[str]:
         nursery.cancel_scope.cancel()
 
 
+def passing_probes(handler: Handler) -> Handler:
+    """Return a handler that answers a probe as a node does, and passes other connections on."""
+
+    async def probed(caller: Caller) -> None:
+        if await caller.stream.socket.recv(12, socket.MSG_PEEK) != b"GET /healthz":
+            return await handler(caller)
+        await caller.read()
+        return await caller.say(answer(200, b'{"node_id": "1"}', b"Connection: close"))
+
+    return probed
+
+
 def answer(status: int, body: bytes = b"", *headers: bytes) -> bytes:
     """Return the bytes of a response with Content-Length."""
     lines = (b"HTTP/1.1 %d Said" % status, b"Content-Length: %d" % len(body), *headers)

@@ -9,7 +9,15 @@ import pytest
 from kvp2p import AsyncClient, Client
 from kvp2p.client import FileChanged, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from tests.client.fake_server import Caller, Seen, answer, fake_server, refusal, saying
+from tests.client.fake_server import (
+    Caller,
+    Seen,
+    answer,
+    fake_server,
+    passing_probes,
+    refusal,
+    saying,
+)
 
 VALUE = os.urandom(1_000) * 20_000  # more than the buffers of a connection hold
 VERSION = b"KV-Version: " + b"01" * 20
@@ -34,7 +42,10 @@ async def test_partly_sent_file_goes_to_the_next_node_from_its_start() -> None:
 
     file = io.BytesIO(b"skipped" + VALUE + b"end")
     file.seek(7)
-    async with fake_server(cut_at_once) as first, fake_server(store) as second:
+    async with (
+        fake_server(passing_probes(cut_at_once)) as first,
+        fake_server(passing_probes(store)) as second,
+    ):
         async with AsyncClient(first, retry_s=0) as client:
             with pytest.raises(Unavailable, match="stored nothing"):
                 await client.put("n", "k", io.BytesIO(VALUE))
@@ -46,7 +57,7 @@ async def test_partly_sent_file_goes_to_the_next_node_from_its_start() -> None:
 async def test_completely_sent_file_is_unknown_without_a_response() -> None:
     seen: list[Seen] = []
     async with (
-        fake_server(read_all_and_leave) as first,
+        fake_server(passing_probes(read_all_and_leave)) as first,
         fake_server(saying(answer(200), seen=seen)) as second,
         AsyncClient([first, second]) as client,
     ):
@@ -124,7 +135,7 @@ async def test_atomic_write_whose_response_has_no_valid_body_is_unknown() -> Non
 
 async def test_answer_of_a_node_is_raised_instead_of_a_later_failed_connection() -> None:
     async with (
-        fake_server(saying(refusal(503, "no_leader", "no"))) as url,
+        fake_server(passing_probes(saying(refusal(503, "no_leader", "no")))) as url,
         AsyncClient([url, "http://127.0.0.1:2"], retry_s=0) as client,
     ):
         with pytest.raises(Unavailable, check=lambda error: error.code == "no_leader"):

@@ -87,7 +87,7 @@ def test_unknown_words_and_error_codes_are_passed_on() -> None:
 
 
 def test_unknown_event_with_an_id_ends_a_group_and_moves_the_position() -> None:
-    stream = EventStream("", None, leaves_on_lag=False)
+    stream = EventStream("", None)
     put = b'event: put\ndata: {"key":"a","more":true}\n\n'
     (change,) = stream.feed(put + b"event: later\ndata: text\nid: p\n\n")
     assert (change.key, change.has_more, stream.position) == ("a", False, "p")

@@ -81,7 +81,7 @@ def test_events_are_the_same_wherever_the_stream_is_split() -> None:
         'event: expired\ndata: {"key":"c","version":"2"}\n\n'
     ).encode()
     for cut in range(len(stream)):
-        parser = EventStream("a", None, leaves_on_lag=True)
+        parser = EventStream("a", None)
         events = [*parser.feed(stream[:cut]), *parser.feed(stream[cut:])]
         assert [(event.event, event.key, event.has_more, event.position) for event in events] == [
             ("put", "é", True, None),
@@ -111,11 +111,18 @@ def test_watch_pauses_when_each_connection_ends_after_an_event() -> None:
     ] * 2
 
 
-def test_only_a_watch_with_other_nodes_leaves_on_lag() -> None:
-    heartbeat = b'event: heartbeat\ndata: {"lag_s":10}\n\n'
-    assert list(EventStream("a", None, leaves_on_lag=False).feed(heartbeat)) == []
-    with pytest.raises(Unavailable, match="a lags by 10 s"):
-        list(EventStream("a", None, leaves_on_lag=True).feed(heartbeat))
+@pytest.mark.parametrize(("other_lag_s", "step"), [(0, Pause), (10, Receive), (None, Receive)])
+def test_watch_leaves_a_node_that_lags_only_for_a_current_one(
+    other_lag_s: int | None, step: type
+) -> None:
+    nodes, breaks = Nodes(["a", "b"], 1, 0), list[Unavailable]()
+    plan = watch_events(nodes, lambda _: "/", None, breaks.append)
+    next(plan)
+    plan.send(Response(200, [(b"KV-Lag", b"10")], b""))
+    if other_lag_s is not None:
+        nodes.addresses.note_answer(1, other_lag_s)
+    assert isinstance(plan.send(b'event: heartbeat\ndata: {"lag_s":10}\n\n'), step)
+    assert list(map(str, breaks)) == ["a lags by 10 s"] * (step is Pause)
 
 
 @pytest.mark.parametrize(
@@ -130,7 +137,7 @@ def test_only_a_watch_with_other_nodes_leaves_on_lag() -> None:
 )
 def test_stream_ends_with_the_right_error(received: bytes, is_retried: bool) -> None:
     with pytest.raises(RequestFailed) as raised:
-        list(EventStream("a", None, leaves_on_lag=True).feed(received))
+        list(EventStream("a", None).feed(received))
     assert raised.value.retryable == is_retried
 
 

@@ -92,6 +92,8 @@ def _with_authors(
     session = trusting_members(session, urls)
 
     def authors_at(url: str) -> dict[str, Author] | None:
+        if session.is_silent(url):
+            return None
         try:
             with replace(session, urls=(url,), timeout_s=AUTHORS_TIMEOUT_S).client() as client:
                 known = client.history(namespace, key)

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import anyio
 import httpcore2
 
-from kvp2p.client.transport.connections import PART_BYTES, Endpoint
+from kvp2p.client.transport.connections import PART_BYTES, Endpoint, Trust
 
 T = TypeVar("T")
 
@@ -75,7 +75,7 @@ async def _when_ready(
 
 async def connect(
     endpoint: Endpoint,
-    trust: ssl.SSLContext | None,
+    trust: Trust | None,
     timeout_s: float,
     threads: anyio.CapacityLimiter,
 ) -> AsyncSocket:
@@ -93,7 +93,7 @@ async def connect(
     try:
         if endpoint.is_encrypted:
             assert trust is not None
-            opened = trust.wrap_socket(
+            opened = trust.context().wrap_socket(
                 opened, server_hostname=endpoint.host, do_handshake_on_connect=False
             )
             await _when_ready(opened, opened.do_handshake, timeout_s)

@@ -10,7 +10,6 @@ connections for each request.
 
 from __future__ import annotations
 
-import ssl
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from typing import Any, Final
@@ -21,7 +20,7 @@ import httpcore2
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
 from kvp2p.client.transport import async_socket, connections
-from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
+from kvp2p.client.transport.connections import ConnectionPool, Trust, endpoint_of
 
 # The most reads in flight at one node. The same limit applies to writes and linearizable reads
 # together. Guess: aiohttp and httpx have the same default.
@@ -126,7 +125,7 @@ class AsyncStream:
 class AsyncTransport:
     """The connections of one client in one event loop. Tasks may share them."""
 
-    def __init__(self, headers: Headers, trust: ssl.SSLContext | None) -> None:
+    def __init__(self, headers: Headers, trust: Trust | None) -> None:
         self.pool = ConnectionPool[_AsyncConnection]()
         self._headers = headers
         self._trust = trust

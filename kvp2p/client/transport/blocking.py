@@ -12,8 +12,8 @@ import http.client
 import os
 import re
 import socket
-import ssl
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
 from typing import IO, Final, cast
@@ -21,7 +21,7 @@ from typing import IO, Final, cast
 from kvp2p.client import steps
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
 from kvp2p.client.transport import connections
-from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, endpoint_of
+from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, Trust, endpoint_of
 
 _HEAD_LINES_MAX: Final = 100  # about as in `http.client`
 _INTERIM: Final = re.compile(rb"\S+\s+1\d\d\s")
@@ -92,12 +92,14 @@ class StrictResponse(http.client.HTTPResponse):
 class _HttpConnection:
     """One open connection to a node. The constructor raises the errors of the network."""
 
-    def __init__(self, step: SendRequest, trust: ssl.SSLContext | None) -> None:
+    def __init__(self, step: SendRequest, trust: Trust | None) -> None:
         endpoint = endpoint_of(step.url)
         host, port = endpoint.host, endpoint.port
         timeout_s = min(step.timeout_s, connections.CONNECT_TIMEOUT_S)
         self.http = (
-            http.client.HTTPSConnection(host, port, timeout=timeout_s, context=trust)
+            http.client.HTTPSConnection(
+                host, port, timeout=timeout_s, context=trust.context() if trust else None
+            )
             if endpoint.is_encrypted
             else http.client.HTTPConnection(host, port, timeout=timeout_s)
         )
@@ -155,12 +157,37 @@ class BlockingTransport:
     `FileBody` instead, which knows whether its last part was sent.
     """
 
-    def __init__(self, headers: Headers, trust: ssl.SSLContext | None) -> None:
+    def __init__(self, headers: Headers, trust: Trust | None) -> None:
         self.process = os.getpid()
         self.last_write: bool | FileBody = False
         self._headers = headers
         self._trust = trust
+        self._probed: set[str] = set()  # the URLs whose probe is running
         self.pool = ConnectionPool[_HttpConnection]()
+
+    def start_probe(
+        self, step: SendRequest, on_result: Callable[[Response | ConnectionLost], None]
+    ) -> None:
+        """Send a request in a thread, which does not delay the end of the program.
+
+        Each URL has at most one such thread [I9], even if the lookup of its name never returns.
+        """
+
+        def probe() -> None:
+            try:
+                result, _ = self.send(step)
+            except RuntimeError:  # the client is closed
+                result = connections.not_connected(step, connections.CLOSED)
+            finally:
+                self._probed.discard(step.url)
+            on_result(result)
+
+        if step.url not in self._probed:
+            self._probed.add(step.url)
+            try:
+                threading.Thread(target=probe, name="kvp2p.probe", daemon=True).start()
+            except RuntimeError:  # the program is ending, or may start no more threads
+                probe()
 
     def send(self, step: SendRequest) -> tuple[Response | ConnectionLost, BlockingStream | None]:
         """Send a request. Return its result, and the stream if it has opened one."""

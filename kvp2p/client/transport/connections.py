@@ -1,4 +1,4 @@
-"""What both transports share: the head of a request, the pool, and lost connections.
+"""What both transports share: the head of a request, trust, the pool, and lost connections.
 
 Decides: which idle connection a request gets, and which failures prove that it was not sent.
 Keeps true: a connection belongs to one request at a time. Finding one takes the same time for any
@@ -11,15 +11,19 @@ import math
 import re
 import select
 import socket
+import ssl
 import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
 
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, NotSent, SendRequest, Unanswered
+from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import connection_failure, parse_data_url
+from kvp2p.net.tls.contexts import client_context, file_stamp
 from kvp2p.version import __version__
 
 CONNECT_TIMEOUT_S: Final = 3.0  # long enough to repeat a lost SYN, which takes 1 s
@@ -73,6 +77,24 @@ def request_headers(step: SendRequest, endpoint: Endpoint, of_client: Headers) -
     if step.method == "GET" and not step.body:
         return headers
     return (*headers, (b"Content-Length", b"%d" % len(step.body)))
+
+
+class Trust:
+    """The certificates that a client trusts. The constructor raises ConfigError."""
+
+    def __init__(self, ca_file: str | None) -> None:
+        self._stamp = file_stamp(ca_file)
+        self._context = client_context(ca_file)
+        # The program may change its directory.
+        self._ca_file = str(Path(ca_file).absolute()) if ca_file and self._stamp else None
+
+    def context(self) -> ssl.SSLContext:
+        """Return the settings for a new connection. Read the CA file again if it has changed."""
+        stamp = file_stamp(self._ca_file)
+        if stamp and stamp != self._stamp:
+            with suppress(ConfigError):  # keep the old certificates while the file is written
+                self._context, self._stamp = client_context(self._ca_file), stamp
+        return self._context
 
 
 class PooledConnection(Protocol):

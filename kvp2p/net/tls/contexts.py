@@ -95,14 +95,23 @@ def client_context(ca_file: str | None = None) -> ssl.SSLContext:
     """Return the settings of a client. It trusts the authorities of this machine, and those in
     `ca_file`: a path, or the text of such a file. Raises ConfigError if it cannot be used.
     """
-    is_file = ca_file and ssl.PEM_HEADER not in ca_file and Path(ca_file).exists()
-    changed_at = Path(ca_file or "").stat().st_mtime_ns if is_file else 0
-    return _client_context(ca_file, changed_at)
+    return _client_context(ca_file, file_stamp(ca_file))
+
+
+def file_stamp(ca_file: str | None) -> tuple[int, ...]:
+    """Return numbers that change with a CA file, or () if `ca_file` names no file."""
+    if not ca_file or ssl.PEM_HEADER in ca_file:
+        return ()
+    try:
+        found = Path(ca_file).stat()
+    except OSError:
+        return ()
+    return found.st_ino, found.st_size, found.st_mtime_ns
 
 
 # Loading all authorities takes 10 ms, which is longer than a request.
 @lru_cache(maxsize=4)
-def _client_context(ca_file: str | None, _changed_at: int) -> ssl.SSLContext:
+def _client_context(ca_file: str | None, _stamp: tuple[int, ...]) -> ssl.SSLContext:
     context = ssl.create_default_context()
     # OpenSSL does not check a wildcard in this old field against the names of the authority.
     context.hostname_checks_common_name = False
