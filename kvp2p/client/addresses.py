@@ -143,9 +143,7 @@ class Addresses:
             address.avoid_s = min(2 * address.avoid_s, AVOID_S_MAX) if is_repeated else AVOID_S_MIN
             address.avoided_until = now + address.avoid_s
             self._doubt_rivals(node)
-        self._note(
-            node, max(address.state, AddressState.CURRENT if is_refusal else AddressState.FAILED)
-        )
+        self._note(node, address.state if is_refusal else max(address.state, AddressState.FAILED))
         self._probe_rivals(self.best)
 
     def _note(self, node: int, state: AddressState) -> None:
@@ -177,11 +175,9 @@ class Addresses:
 
     def _probe_rivals(self, node: int) -> None:
         """Probe the addresses that may be better than this one."""
-        rank = self._rank(node)
-        is_well = rank == (AddressState.CURRENT, 0) or (rank, node) == (
-            (AddressState.UNKNOWN, 0),
-            0,
-        )
+        state, is_avoided = self._rank(node)
+        is_first_call = state is AddressState.UNKNOWN and node == 0
+        is_well = is_first_call or (state is AddressState.CURRENT and not is_avoided)
         for other in range(node if is_well else len(self._all)):
             if other != node:
                 self._probe(other)

@@ -59,6 +59,10 @@ class _BlockingTransports:
         process = os.getpid()
         return self._by_process.get(process) or self._by_process.setdefault(process, self._create())
 
+    def drop_own(self) -> None:
+        if transport := self._by_process.pop(os.getpid(), None):
+            transport.pool.close()
+
     def start_probe(self, step: steps.SendRequest, on_result: Callable[[Any], None]) -> None:
         self.own.start_probe(step, on_result)
 
@@ -440,7 +444,7 @@ class AsyncClient(_Base):
 
     async def aclose(self) -> None:
         """Close all connections."""
-        self._blocking_transports.own.pool.close()
+        self._blocking_transports.drop_own()  # another event loop may go on using the client
         self._transport.pool.close()
 
     async def __aenter__(self) -> Self:

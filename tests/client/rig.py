@@ -129,9 +129,9 @@ class CuttingProxy:
     """Passes connections on to a node, until the node sends the bytes `stop_at`.
 
     The client does not get these bytes, nor any later ones of that connection. The proxy closes the
-    connection, or leaves it open if `stays_silent` is true. The first `responses_passed` responses
-    pass whatever they contain, and so do those to `/healthz`. `rewrite` is a pattern in requests,
-    and its replacement. While `page` is set, the proxy answers each request with these bytes.
+    connection, or leaves it open if `stays_silent` is true. Responses to `/healthz` pass whatever
+    they contain. `rewrite` is a pattern in requests, and its replacement.
+    While `page` is set, the proxy answers each request with these bytes.
     """
 
     def __init__(
@@ -140,11 +140,9 @@ class CuttingProxy:
         stop_at: bytes,
         *,
         stays_silent: bool = False,
-        responses_passed: int = 0,
         rewrite: tuple[bytes, bytes] | None = None,
     ) -> None:
         self._rewrite = rewrite
-        self._responses_passed = responses_passed
         self._node = ("127.0.0.1", urlsplit(url).port or 0)
         self._stop_at = stop_at
         self._stays_silent = stays_silent
@@ -205,8 +203,7 @@ class CuttingProxy:
     def _pass_responses(self, node: socket.socket, client: socket.socket) -> None:
         with suppress(OSError):
             while part := node.recv(65_536):
-                if client in self._probing or self._responses_passed:
-                    self._responses_passed -= client not in self._probing
+                if client in self._probing:
                     client.sendall(part)
                     continue
                 passed, found, _ = part.partition(self._stop_at)

@@ -799,7 +799,7 @@ class Addresses {
       address.avoidedUntil = now + address.avoidMs;
       this.#doubtRivals(node);
     }
-    this.#note(node, Math.max(address.state, isRefusal ? CURRENT : FAILED));
+    this.#note(node, isRefusal ? address.state : Math.max(address.state, FAILED));
     this.#probeRivalsSoon();
   }
 
