@@ -74,7 +74,7 @@ def test_import_sends_the_remaining_keys_to_the_next_node(
 ) -> None:
     file = tmp_path / "bulk.json"
     file.write_text(json.dumps([{"key": f"k{number}", "value": "v"} for number in range(4_000)]))
-    with CuttingProxy(urls[0], b"HTTP/1.1 207") as proxy:
+    with CuttingProxy(urls[0], b'{"results"') as proxy:
         options = ("--url", f"{proxy.url},{urls[1]}", "--json")
         result = run_command("import", space, str(file), *options)
     assert result.status == 4
