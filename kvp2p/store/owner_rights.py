@@ -16,7 +16,11 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
+from typing import Final
+
+_SHARED: Final = stat.S_IWGRP | stat.S_IWOTH
 
 
 @contextmanager
@@ -72,28 +76,44 @@ def private_folder(path: Path) -> Iterator[Path]:
         os.close(descriptor)
 
 
+def is_safe_from_users(folder: Path) -> bool:
+    """Return whether only root can change where the absolute path of root's folder leads."""
+    return all(
+        stat.S_ISDIR(status.st_mode)
+        and not status.st_uid
+        and (status.st_mode & stat.S_ISVTX or not status.st_mode & _SHARED)
+        for status in map(Path.lstat, folder.parents)
+    )
+
+
 def future_owner(folder: Path, name: str) -> os.stat_result | None:
     """Return the owner that a `private_folder` needs under a new name, or None if it is the caller.
 
     For root, this is the owner of the directory with that name, or else of its parent. Raises
-    OSError.
+    OSError, also if that user may have created one of the folders without being entitled to it.
     """
     if os.geteuid() != 0:
         return None
-    parent = folder / ".."  # the real one, whatever a user has done to the links above it
-    owner = parent.stat()
-    is_shared = owner.st_mode & stat.S_IWOTH
+    # `..` leads to the real parents, whatever a user has done to the links above the folder.
+    chain = [(parent := folder / "..").stat()]
+    while not os.path.samestat(chain[-1], above := (parent := parent / "..").stat()):
+        chain.append(above)
     try:
-        owner = (parent / name).lstat()
+        chain.insert(0, (folder / ".." / name).lstat())
     except FileNotFoundError:
-        if is_shared:
+        if chain[0].st_mode & stat.S_IWOTH:
             return None
-    if is_shared and owner.st_uid:  # any user could take a name in /tmp, and would get all keys
-        raise PermissionError(
-            f"it belongs to the user {owner.st_uid}, but every user can create a directory there. "
-            "Run the command as that user, or choose another place"
-        )
-    return owner if owner.st_uid else None
+    if not chain[0].st_uid:
+        return None
+    for inner, outer in pairwise(chain):
+        # Any user could take a name in /tmp, and would get all keys.
+        if outer.st_mode & _SHARED and inner.st_uid not in (0, outer.st_uid):
+            raise PermissionError(
+                f"it would belong to the user {chain[0].st_uid}, but is below a folder in which "
+                "other users can create a directory. Run the command as that user, or choose "
+                "another place"
+            )
+    return chain[0]
 
 
 def hand_over(folder: Path, owner: os.stat_result) -> None:

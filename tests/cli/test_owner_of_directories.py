@@ -70,7 +70,7 @@ def test_node_that_root_has_restored_runs_as_its_user(run: Run) -> None:
     ).admin_token
     assert run("backup", "n2", "n2.backup").status == 0
     with tempfile.TemporaryDirectory(dir="/tmp") as service:  # the user cannot enter `tmp_path`
-        os.chown(service, USER, -1)
+        Path(service).chmod(0o755)
         directory = folder_of_user(Path(service, "node"))
         assert run("restore", "--lead-alone", "n2.backup", str(directory)).status == 0
         command = [sys.executable, "-m", "kvp2p", "serve", "--dir", str(directory)]
@@ -97,13 +97,33 @@ def test_empty_directory_of_the_caller_stays_with_the_caller(run: Run) -> None:
     assert owners_in(Path("service/node")) == {CALLER}
 
 
-def test_root_gives_no_keys_to_a_user_who_has_taken_a_name_in_a_shared_folder(run: Run) -> None:
-    Path("service").chmod(0o1777)
-    assert run("restore", "n1.backup", "service/free").status == 0
-    assert owners_in(Path("service/free")) == {CALLER}
-    taken = folder_of_user(Path("service/taken"))
-    refusal = run("restore", "n1.backup", str(taken)).err
-    assert CALLER or ("every user can create" in refusal and not any(taken.iterdir()))
+@pytest.mark.parametrize(("mode", "rest"), [(0o1777, ""), (0o1777, "node"), (0o2775, "")])
+def test_root_gives_no_keys_to_a_user_who_has_taken_a_name_in_a_shared_folder(
+    run: Run, mode: int, rest: str
+) -> None:
+    Path("shared").mkdir()
+    Path("shared").chmod(mode)
+    assert run("restore", "n1.backup", "shared/free").status == 0
+    assert owners_in(Path("shared/free")) == {CALLER}
+    taken = folder_of_user(Path("shared/taken"))
+    refusal = run("restore", "n1.backup", str(taken / rest)).err
+    assert CALLER or ("other users can create" in refusal and not any(taken.iterdir()))
+
+
+def test_user_who_swaps_a_link_above_the_new_directory_reaches_no_file_of_root(
+    tmp_path: Path,
+) -> None:
+    service, target = folder_of_user(tmp_path / "service"), file_of_root(tmp_path / "target")
+    (tmp_path / "of-root").mkdir()
+    (service / "data").symlink_to(tmp_path / "of-root")
+    with suppress(ConfigError), new_directory(service / "data" / "node") as new:
+        if not CALLER:
+            (unfinished,) = (tmp_path / "of-root").iterdir()
+            (service / "data").unlink()
+            planted = folder_of_user(folder_of_user(service / "data") / unfinished.name)
+            (planted / "kvp2p.toml").symlink_to(target)
+        (new / "kvp2p.toml").write_text("gateways = 1")
+    assert target.read_text() == "of root"
 
 
 @pytest.mark.slow
@@ -117,7 +137,8 @@ def test_commands_for_an_existing_directory_keep_its_owner(run: Run) -> None:
         ("encrypt", "-d", "service", "--master-key", "file:master.key"),
     ):
         Path("service/store/lock.mdb").unlink(missing_ok=True)
-        run(*command)
+        # A member has no outbox, and `encrypt` refuses the directory of another user.
+        assert run(*command).status == 0 or command[0] in {"outbox", "encrypt"}, command
         assert owners_in(Path("service")) == {USER}, command
 
 

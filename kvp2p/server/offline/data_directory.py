@@ -77,7 +77,7 @@ from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.own_directory import mark_as_own
-from kvp2p.store.owner_rights import future_owner, hand_over, private_folder
+from kvp2p.store.owner_rights import future_owner, hand_over, is_safe_from_users, private_folder
 from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS
 
@@ -337,7 +337,7 @@ def new_directory(directory: Path) -> Iterator[Path]:
                 raise FileExistsError(f"another program has replaced {new}")
             owner = future_owner(private, directory.name)
             # Errors show this path, so keep the plain one where only root is involved.
-            place = private if owner or new.parent.stat().st_uid else new
+            place = new if owner is None and is_safe_from_users(new) else private
             (place / ".gitignore").write_text(_IGNORE_ALL)
             yield place
             mark_as_own(place)
