@@ -3,7 +3,7 @@
 Decides: which address is the best, and when one is probed. A *probe* is a GET of `/healthz` that
 runs in the background. `DESIGN.md` states the rules, and `js/kvp2p.js` has the same ones.
 Keeps true: a client with one address sends no probe. A client leaves a node that answers only for
-one with fresh news. Threads share this state without a lock, which a child of `fork` could
+one that has just answered. Threads share this state without a lock, which a child of `fork` could
 inherit locked: a lost update costs one probe, or one attempt at a worse address.
 In and out: the results of requests in; the index of an address, probes and pauses out.
 """
@@ -23,10 +23,12 @@ import msgspec
 from kvp2p.client.steps import ConnectionLost, Pause, Plan, Response, SendRequest
 
 # Guesses.
-KNOWN_S: Final = 30.0  # after this long without news, an address is probed before it gets a call
+KNOWN_S: Final = (
+    30.0  # after this long without a result, an address is probed before it gets a call
+)
 UNANSWERED_S: Final = 1.0  # the same after a request, also a cancelled one, without any answer
 SILENT_S: Final = 1.5  # a call waits this long for a probe; a lost SYN is repeated after 1 s
-RIVALS_S: Final = 0.25  # a call that was delayed anyway waits this long for a current address
+ALTERNATIVES_S: Final = 0.25  # a call that was delayed anyway waits this long for a current address
 PROBE_TIMEOUT_S: Final = 3.0
 PROBE_EVERY_S: Final = 5.0
 AVOID_S_MIN: Final = 5.0
@@ -38,7 +40,7 @@ StartProbe = Callable[[SendRequest, Callable[[Response | ConnectionLost], None]]
 
 
 class AddressState(IntEnum):
-    """The latest news of an address, the best first."""
+    """What the last result has shown of an address, the best first."""
 
     CURRENT = 0
     LAGGING = 1
@@ -58,6 +60,10 @@ class KnownAddress:
     probed_at: float = -math.inf
     avoided_until: float = -math.inf
     avoid_s: float = AVOID_S_MIN
+
+    @property
+    def is_avoided(self) -> bool:
+        return monotonic() < self.avoided_until
 
     @property
     def is_silent(self) -> bool:
@@ -90,14 +96,14 @@ class Addresses:
         return self._all[node].is_silent
 
     def choose(
-        self, among: Sequence[int], first: int | None = None, rivals_s: float = 0.0
+        self, among: Sequence[int], first: int | None = None, alternatives_s: float = 0.0
     ) -> Plan[int]:
         """Return the best of some addresses, or `first` unless that is silent. Probe it if needed.
 
-        If it lags, wait up to `rivals_s` for the probes of the addresses that are unknown.
+        If it lags, wait up to `alternatives_s` for the probes of the addresses that are unknown.
         """
         began = monotonic()
-        rivals_until = began + rivals_s
+        alternatives_until = began + alternatives_s
         has_probed = False
         while True:
             if first is not None and first in among and not self.is_silent(first):
@@ -109,18 +115,18 @@ class Addresses:
             address, now = self._all[node], monotonic()
             if now >= address.known_until:
                 has_probed = True
-                rivals_until = now + max(rivals_s, RIVALS_S)
+                alternatives_until = now + max(alternatives_s, ALTERNATIVES_S)
                 self._probe(node)
                 if now >= address.probed_at + SILENT_S:
                     self._note(node, AddressState.SILENT)
             elif (
                 address.state is not AddressState.LAGGING
-                or now >= rivals_until
+                or now >= alternatives_until
                 or (has_probed and address.is_edge)  # a shop that is cut off must not wait
                 or all(self._all[other].state is not AddressState.UNKNOWN for other in among)
             ):
                 return node
-            self._probe_rivals(node)
+            self._probe_alternatives(node)
             # Polling works in each thread and event loop, and a cancellation ends no probe.
             yield Pause(max(_POLL_S_MIN, (now - began) / 8))
 
@@ -132,30 +138,30 @@ class Addresses:
     def note_answer(self, node: int, lag_s: float) -> None:
         """Record a response or a heartbeat of a node."""
         self._note(node, AddressState.LAGGING if lag_s else AddressState.CURRENT)
-        self._probe_rivals(self.best)
+        self._probe_alternatives(self.best)
 
     def note_failure(self, node: int, *, is_refusal: bool = False) -> None:
         """Record a failed request. After a refusal, the node may still serve other requests."""
         address, now = self._all[node], monotonic()
-        if now >= address.avoided_until:
+        if not address.is_avoided:
             # It may answer probes and still fail calls, so it is tried less and less often.
             is_repeated = now < address.avoided_until + AVOID_S_MAX
             address.avoid_s = min(2 * address.avoid_s, AVOID_S_MAX) if is_repeated else AVOID_S_MIN
             address.avoided_until = now + address.avoid_s
-            self._doubt_rivals(node)
+            self._mark_others_unknown(node)
         self._note(node, address.state if is_refusal else max(address.state, AddressState.FAILED))
-        self._probe_rivals(self.best)
+        self._probe_alternatives(self.best)
 
     def _note(self, node: int, state: AddressState) -> None:
         address = self._all[node]
         if state > address.state:
-            self._doubt_rivals(node)
+            self._mark_others_unknown(node)
         address.state = state
         address.noted_at = monotonic()
         address.known_until = address.noted_at + KNOWN_S
         self.best = min(range(len(self._all)), key=self._rank)
 
-    def _doubt_rivals(self, node: int) -> None:
+    def _mark_others_unknown(self, node: int) -> None:
         """If the best address gets worse, the same fault may have cut the client off the others."""
         if node != self.best:
             return
@@ -168,14 +174,14 @@ class Addresses:
         """Return the key by which addresses are sorted. Among equal ones, the first is the best."""
         address = self._all[node]
         if address.state is AddressState.CURRENT:
-            return address.state, monotonic() < address.avoided_until
+            return address.state, address.is_avoided
         if address.state is AddressState.LAGGING:  # another one may have even older data
             return address.state, node != self.best
         return address.state, 0 if address.state is AddressState.UNKNOWN else address.noted_at
 
-    def _probe_rivals(self, node: int) -> None:
+    def _probe_alternatives(self, node: int) -> None:
         """Probe the addresses that may be better than this one."""
-        state, is_avoided = self._rank(node)
+        state, is_avoided = self._all[node].state, self._all[node].is_avoided
         is_first_call = state is AddressState.UNKNOWN and node == 0
         is_well = is_first_call or (state is AddressState.CURRENT and not is_avoided)
         for other in range(node if is_well else len(self._all)):
@@ -195,11 +201,11 @@ class Addresses:
         address, now = self._all[node], monotonic()
         if isinstance(result, Response) and (identity := _identity_in(result)):
             address.is_edge = identity.is_edge
-            if address.state >= AddressState.FAILED and now < address.avoided_until:
+            if address.state >= AddressState.FAILED and address.is_avoided:
                 self._note(node, AddressState.FAILED)
             else:
                 self._note(node, AddressState.LAGGING if result.lag_s else AddressState.CURRENT)
-        elif address.noted_at <= began:  # otherwise there is later news
+        elif address.noted_at <= began:  # otherwise there is a later result
             self._note(
                 node, AddressState.SILENT if now >= began + SILENT_S else AddressState.FAILED
             )

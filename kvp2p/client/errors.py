@@ -185,5 +185,4 @@ def _error_of(response: Response) -> dict[str, str]:
     except (ValueError, LookupError, TypeError, AttributeError):
         return {}
     texts = {name: text for name, text in fields if isinstance(text, str)}
-    # Other programs have such documents too, with a code like 404 or "NotFound".
-    return texts if "applied" in texts or texts.get("code", "").islower() else {}
+    return texts if "applied" in texts else {}  # other programs also have an "error" with a "code"

@@ -22,7 +22,7 @@ from typing import Final
 from urllib.parse import quote
 
 from kvp2p.client import steps
-from kvp2p.client.addresses import RIVALS_S, SILENT_S, Addresses, StartProbe
+from kvp2p.client.addresses import ALTERNATIVES_S, SILENT_S, Addresses, StartProbe
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
@@ -173,13 +173,22 @@ class Nodes:
             if isinstance(result, Response):
                 self.answered_url, self.lag_s = rounds.url, result.lag_s
                 if 200 <= result.status < 300:
-                    self.addresses.note_answer(rounds.node, result.lag_s)
+                    if _is_page(result):  # the call will reject it
+                        self.addresses.note_failure(rounds.node)
+                    else:
+                        self.addresses.note_answer(rounds.node, result.lag_s)
                     return result
             failure = failure_of(result, rounds.url, is_write=is_write, body_bytes=len(body))
             rounds.note_failure(failure, result.lag_s if isinstance(result, Response) else 0)
             if isinstance(failure, OutcomeUnknown):
                 raise failure
             yield from rounds.move_on(failure)
+
+
+def _is_page(response: Response) -> bool:
+    """Return whether a response is text that no node has sent, such as a maintenance page."""
+    headers = response.headers
+    return b"kv-version" not in headers and headers.get(b"content-type", b"").startswith(b"text/")
 
 
 class Rounds:
@@ -211,8 +220,8 @@ class Rounds:
 
     def choose_node(self) -> Plan[None]:
         """Set `node` for the next attempt."""
-        rivals_s = RIVALS_S if len(self._untried) < len(self._urls) else 0.0
-        self.node = yield from self._addresses.choose(self._untried, self._first, rivals_s)
+        alternatives_s = ALTERNATIVES_S if len(self._untried) < len(self._urls) else 0.0
+        self.node = yield from self._addresses.choose(self._untried, self._first, alternatives_s)
         self._addresses.note_request(self.node)
 
     def finds_better_node(self) -> Plan[bool]:
@@ -222,7 +231,7 @@ class Rounds:
             for node in range(len(self._urls))
             if node == self.node or node not in self._misdirected
         ]
-        best = yield from self._addresses.choose(able, rivals_s=SILENT_S)
+        best = yield from self._addresses.choose(able, alternatives_s=SILENT_S)
         is_current = self._addresses.is_current
         return is_current(best) and (best < self.node or not is_current(self.node))
 

@@ -341,7 +341,7 @@ function answerWith(context, ...responses) {
 }
 
 test("a value and the client have the lag of the node", async (context) => {
-  const missing = { error: { code: "key_not_found" } };
+  const missing = { error: { code: "key_not_found", applied: "no" } };
   answerWith(
     context,
     () => new Response("v", { headers: { "KV-Version": "01", "KV-Lag": 42 } }),
@@ -373,8 +373,9 @@ test("a page with which a proxy refuses a request has the code bad_response", as
 });
 
 test("a request that an edge cannot serve goes to each other node once", async (context) => {
-  const misdirected = () => Response.json({ error: { code: "member_required" } }, { status: 421 });
-  const done = () => Response.json({ version: "1" });
+  const error = { code: "member_required", applied: "no" };
+  const misdirected = () => Response.json({ error }, { status: 421 });
+  const done = () => Response.json({ version: "1" }, { headers: { "KV-Version": "1" } });
   const asked = answerWith(context, misdirected, done, misdirected, misdirected);
   const client = connect(["http://a", "http://b"]);
   await client.put(space, "k", "");
@@ -427,11 +428,17 @@ test("a watch leaves a node that lags or is silent", async (context) => {
 });
 
 test("the page of another server is neither a value nor a missing key", async (context) => {
-  const missing = () => Response.json({ error: { code: "NotFound" } }, { status: 404 });
+  const missing = () => Response.json({ error: { code: "not_found" } }, { status: 404 });
   answerWith(context, () => new Response("<html>"), missing);
   const client = connect("http://a", { retrySeconds: 0 });
   await assert.rejects(client.get(space, "k"), { code: "bad_response", status: 200 });
   await assert.rejects(client.get(space, "k"), { code: "bad_response", retryable: true });
+});
+
+test("the page of another server acknowledges no write", async (context) => {
+  answerWith(context, () => new Response("<html>"));
+  const client = connect("http://a", { retrySeconds: 0 });
+  await assert.rejects(client.put(space, "k", "v"), { applied: "unknown" });
 });
 
 test("a token function that never returns holds up no call", async () => {

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvp2p.client import OutcomeUnknown, Unavailable
-from kvp2p.client.addresses import KNOWN_S, PROBE_TIMEOUT_S, RIVALS_S, SILENT_S
+from kvp2p.client.addresses import ALTERNATIVES_S, KNOWN_S, PROBE_TIMEOUT_S, SILENT_S
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import Pause, Plan, Response, SendRequest, Unanswered
@@ -28,6 +28,7 @@ class World:
         self.edges: set[str] = set()
         self.refuses_writes: set[str] = set()
         self.loses_writes: set[str] = set()
+        self.shows_page: set[str] = set()
         self.probed: list[str] = []
         self.asked: list[str] = []
         self._probes: list[tuple[float, Callable[[], None]]] = []
@@ -42,6 +43,8 @@ class World:
     def _result_of(self, step: SendRequest) -> Response | Unanswered:
         if step.url in self.silent or (step.is_write and step.url in self.loses_writes):
             return Unanswered("timed out")
+        if step.url in self.shows_page:
+            return Response(200, [(b"Content-Type", b"text/html")], b"Back soon")
         headers = [(b"KV-Lag", b"%d" % self.lags.get(step.url, 0))]
         if step.is_write and step.url in self.refuses_writes:
             return Response(503, headers, REFUSAL)
@@ -93,6 +96,12 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     return world
 
 
+def test_client_leaves_an_address_that_begins_to_show_a_maintenance_page(world: World) -> None:
+    world.read()
+    world.shows_page.add("a")
+    assert [address for address, _ in world.reads(30)].count("a") == 1
+
+
 def test_busy_client_of_a_current_node_sends_one_probe(world: World) -> None:
     world.read()
     assert (world.reads(100), world.probed) == ([("a", 0)] * 100, ["a"])
@@ -125,7 +134,7 @@ def test_client_does_not_return_to_a_node_that_lags_too(world: World) -> None:
     assert world.reads(60) == [("b", 0)] * 60
 
 
-@pytest.mark.parametrize(("edges", "wait_s_max"), [({"a"}, 0.01), (set(), 1.2 * RIVALS_S)])
+@pytest.mark.parametrize(("edges", "wait_s_max"), [({"a"}, 0.01), (set(), 1.2 * ALTERNATIVES_S)])
 def test_first_read_at_a_node_that_lags_waits_briefly_and_not_at_an_edge(
     world: World, edges: set[str], wait_s_max: float
 ) -> None:
@@ -196,7 +205,7 @@ def test_queued_writes_stay_at_an_edge_that_lags_and_leave_a_silent_one(world: W
 
 
 @pytest.mark.parametrize(
-    "body", [b"", b"404 page not found", b'{"error": {"code": "NotFound"}}', b'{"error": {}}']
+    "body", [b"", b"404 page not found", b'{"error": {"code": "not_found"}}', b'{"error": {}}']
 )
 @pytest.mark.parametrize("is_write", [False, True])
 def test_404_of_another_program_means_unavailable(body: bytes, is_write: bool) -> None:

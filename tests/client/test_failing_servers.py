@@ -73,7 +73,7 @@ async def test_file_above_the_limit_is_not_sent() -> None:
 
 
 async def test_download_tells_an_empty_value_from_a_missing_key() -> None:
-    said = (answer(200, b"", VERSION, b"KV-Metadata: [1]"), refusal(404, "key_not_found"))
+    said = (answer(200, b"", VERSION, b"KV-Metadata: [1]"), refusal(404, "key_not_found", "no"))
     parts: list[bytes] = []
     async with fake_server(saying(*said)) as url, AsyncClient(url) as client:
         found = await client.download("n", "k", parts.append)

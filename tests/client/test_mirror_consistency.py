@@ -165,7 +165,7 @@ async def test_mirror_shows_exactly_the_whole_states(kind: str, name: str) -> No
         while (requests := await caller.read()) and b"?watch" not in requests[0].line:
             is_kept = b"/space/c?raw " in requests[0].line
             value = answer(200, b"L", b"KV-Version: L")
-            await caller.say(value if is_kept else refusal(412, "precondition_failed"))
+            await caller.say(value if is_kept else refusal(412, "precondition_failed", "no"))
         if not requests:
             return
         await caller.say(b"HTTP/1.1 200 OK\r\n\r\n")

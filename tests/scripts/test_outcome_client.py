@@ -61,7 +61,7 @@ async def test_get_returns_value_version_metadata_and_expiry() -> None:
 async def test_keys_are_encoded_but_never_normalised(key: str | bytes, path: bytes) -> None:
     seen: list[Seen] = []
     said = (
-        refusal(404, "key_not_found"),
+        refusal(404, "key_not_found", "no"),
         answer(200, b"{}", HAS_VERSION),
         answer(204, b"", HAS_VERSION),
     )
@@ -132,7 +132,7 @@ async def test_conditions_metadata_and_expiry_are_sent_as_headers() -> None:
         (answer(204), Acked("")),
         (answer(200, b"[not json"), Acked("")),
         (refusal(412, "condition_failed", "no"), Refused(412, "condition_failed", "said so")),
-        (refusal(400, "bad_key"), Refused(400, "bad_key", "said so")),
+        (refusal(400, "bad_key", "no"), Refused(400, "bad_key", "said so")),
         (answer(413, b"plain text"), Refused(413, "http_413", no_node(413))),
         (
             refusal(503, "no_leader", "no", b"Retry-After: 2"),
@@ -202,13 +202,13 @@ async def test_write_that_was_never_sent_is_refused() -> None:
     ("said", "failure", "retryable"),
     [
         (
-            refusal(404, "namespace_not_found"),
+            refusal(404, "namespace_not_found", "no"),
             RequestFailed("namespace_not_found", "said so", 404),
             False,
         ),
-        (refusal(401, "unauthorized"), RequestFailed("unauthorized", "said so", 401), False),
+        (refusal(401, "unauthorized", "no"), RequestFailed("unauthorized", "said so", 401), False),
         (
-            refusal(429, "slow", None, b"Retry-After: 1"),
+            refusal(429, "slow", "no", b"Retry-After: 1"),
             Unavailable("slow", "said so", 429, 1),
             True,
         ),
@@ -255,7 +255,7 @@ async def test_head_returns_the_response_without_a_body() -> None:
 async def test_get_many_returns_values_in_the_order_of_the_keys() -> None:
     said = (
         answer(200, b"1", HAS_VERSION),
-        refusal(404, "key_not_found"),
+        refusal(404, "key_not_found", "no"),
         answer(200, b"3", HAS_VERSION),
     )
     async with fake_server(saying(*said)) as url, open_client(url) as client:

@@ -23,7 +23,7 @@ const BATCH_VALUE_BYTES_MAX = 32 * 1024;
 const KNOWN_MS = 30_000;
 const UNANSWERED_MS = 1_000;
 const SILENT_MS = 1_500;
-const RIVALS_MS = 250;
+const ALTERNATIVES_MS = 250;
 const PROBE_TIMEOUT_MS = 3_000;
 const PROBE_EVERY_MS = 5_000;
 const AVOID_MS_MIN = 5_000;
@@ -134,7 +134,7 @@ export class Client {
       minVersion,
     };
     try {
-      const { status, headers, bytes } = await this.#send({ ...request, isValue: true }, signal);
+      const { status, headers, bytes } = await this.#send({ ...request, hasVersion: true }, signal);
       return status === 304 ? "unchanged" : new Value(bytes, headers);
     } catch (error) {
       if (error.code === "key_not_found" || error.code === "version_not_found") return null;
@@ -493,7 +493,7 @@ export class Client {
     while (!signal?.aborted) {
       try {
         const request = { path: keyPath(namespace, key), query: { raw: true }, headers };
-        return (await this.#send({ ...request, isValue: true }, signal)).bytes;
+        return (await this.#send({ ...request, hasVersion: true }, signal)).bytes;
       } catch (cause) {
         if (signal?.aborted || cause?.code === "precondition_failed") break;
         if (cause?.code === "version_lost") break; // a `reset` follows
@@ -600,8 +600,8 @@ export class Client {
 
   async #write(request, { acknowledge, signal }) {
     const headers = { ...request.headers, "KV-Acknowledge": acknowledge };
-    const response = await this.#send({ ...request, headers, isWrite: true }, signal);
-    return response.headers.get("KV-Version");
+    const write = { ...request, headers, isWrite: true, hasVersion: true };
+    return (await this.#send(write, signal)).headers.get("KV-Version");
   }
 
   async #json(request, signal) {
@@ -670,7 +670,7 @@ export class Client {
       timer.close();
     }
     this.lagSeconds = lagOf(response.headers);
-    const lacksVersion = request.isValue && !response.headers.has("KV-Version");
+    const lacksVersion = request.hasVersion && !response.headers.has("KV-Version");
     if (response.status !== 304 && (!response.ok || lacksVersion)) {
       const error = responseError(response, decodeText(bytes), isWrite, settleSeconds);
       this.#noteError(node, error, this.lagSeconds);
@@ -732,7 +732,7 @@ export class Client {
 class Addresses {
   #all;
   #best = 0;
-  #rivalsDueAt = -Infinity;
+  #alternativesDueAt = -Infinity;
 
   constructor(urls) {
     const [notedAt, knownUntil, probedAt, avoidedUntil] = Array(4).fill(-Infinity);
@@ -753,10 +753,10 @@ class Addresses {
   }
 
   // Return the best of some addresses, or `first` unless that is silent. Probe it if needed. If it
-  // lags, wait up to `rivalsMs` for the probes of the addresses that are unknown.
-  async choose(among, { first, rivalsMs = 0, signal }) {
+  // lags, wait up to `alternativesMs` for the probes of the addresses that are unknown.
+  async choose(among, { first, alternativesMs = 0, signal }) {
     const began = performance.now();
-    let rivalsUntil = began + rivalsMs;
+    let alternativesUntil = began + alternativesMs;
     let hasProbed = false;
     for (;;) {
       signal?.throwIfAborted();
@@ -765,18 +765,18 @@ class Addresses {
       const [address, now] = [this.#all[node], performance.now()];
       if (now >= address.knownUntil) {
         hasProbed = true;
-        rivalsUntil = now + Math.max(rivalsMs, RIVALS_MS);
+        alternativesUntil = now + Math.max(alternativesMs, ALTERNATIVES_MS);
         this.#probe(node);
         if (now >= address.probedAt + SILENT_MS) this.#note(node, SILENT);
       } else if (
         address.state !== LAGGING ||
-        now >= rivalsUntil ||
+        now >= alternativesUntil ||
         (hasProbed && address.isEdge) || // a shop that is cut off must not wait
         among.every((other) => this.#all[other].state !== UNKNOWN)
       ) {
         return node;
       }
-      this.#probeRivals(node);
+      this.#probeAlternatives(node);
       await sleep(Math.max(1, (now - began) / 8), signal);
     }
   }
@@ -788,7 +788,7 @@ class Addresses {
 
   noteAnswer(node, lagSeconds) {
     this.#note(node, lagSeconds ? LAGGING : CURRENT);
-    this.#probeRivalsSoon();
+    this.#probeAlternativesSoon();
   }
 
   noteFailure(node, { isRefusal }) {
@@ -797,20 +797,20 @@ class Addresses {
       const isRepeated = now < address.avoidedUntil + AVOID_MS_MAX;
       address.avoidMs = isRepeated ? Math.min(2 * address.avoidMs, AVOID_MS_MAX) : AVOID_MS_MIN;
       address.avoidedUntil = now + address.avoidMs;
-      this.#doubtRivals(node);
+      this.#markOthersUnknown(node);
     }
     this.#note(node, isRefusal ? address.state : Math.max(address.state, FAILED));
-    this.#probeRivalsSoon();
+    this.#probeAlternativesSoon();
   }
 
   #note(node, state) {
     const [address, now] = [this.#all[node], performance.now()];
-    if (state > address.state) this.#doubtRivals(node);
+    if (state > address.state) this.#markOthersUnknown(node);
     Object.assign(address, { state, notedAt: now, knownUntil: now + KNOWN_MS });
     this.#best = this.#bestOf(this.nodes);
   }
 
-  #doubtRivals(node) {
+  #markOthersUnknown(node) {
     if (node !== this.#best) return;
     for (const [other, address] of this.#all.entries()) {
       const isFresh = performance.now() < address.notedAt + UNANSWERED_MS;
@@ -831,20 +831,21 @@ class Addresses {
     return [state, state === UNKNOWN ? 0 : notedAt];
   }
 
-  #rivalsOf(node) {
+  #alternativesOf(node) {
     const [state, tie] = this.#rank(node);
     const isWell = state === CURRENT ? !tie : state === UNKNOWN && node === 0;
     return this.nodes.filter((other) => (isWell ? other < node : other !== node));
   }
 
-  #probeRivals(node) {
-    for (const other of this.#rivalsOf(node)) this.#probe(other);
+  #probeAlternatives(node) {
+    for (const other of this.#alternativesOf(node)) this.#probe(other);
   }
 
-  #probeRivalsSoon() {
-    if (performance.now() < this.#rivalsDueAt || this.#rivalsOf(this.#best).length === 0) return;
-    this.#rivalsDueAt = performance.now() + PROBE_DELAY_MS;
-    setTimeout(() => this.#probeRivals(this.#best), PROBE_DELAY_MS).unref?.();
+  #probeAlternativesSoon() {
+    if (performance.now() < this.#alternativesDueAt) return;
+    if (this.#alternativesOf(this.#best).length === 0) return;
+    this.#alternativesDueAt = performance.now() + PROBE_DELAY_MS;
+    setTimeout(() => this.#probeAlternatives(this.#best), PROBE_DELAY_MS).unref?.();
   }
 
   async #probe(node) {
@@ -906,8 +907,9 @@ class Rounds {
   }
 
   async chooseNode(signal) {
-    const rivalsMs = this.#untried.length < this.#addresses.nodes.length ? RIVALS_MS : 0;
-    const options = { first: this.#first, rivalsMs, signal };
+    const hasFailed = this.#untried.length < this.#addresses.nodes.length;
+    const alternativesMs = hasFailed ? ALTERNATIVES_MS : 0;
+    const options = { first: this.#first, alternativesMs, signal };
     this.node = await this.#addresses.choose(this.#untried, options);
     this.#addresses.noteRequest(this.node);
   }
@@ -916,7 +918,7 @@ class Rounds {
   async findsBetterNode(signal) {
     const addresses = this.#addresses;
     const able = addresses.nodes.filter((n) => n === this.node || !this.#misdirected.has(n));
-    const best = await addresses.choose(able, { rivalsMs: SILENT_MS, signal });
+    const best = await addresses.choose(able, { alternativesMs: SILENT_MS, signal });
     return addresses.isCurrent(best) && (best < this.node || !addresses.isCurrent(this.node));
   }
 
@@ -1341,8 +1343,7 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   } catch {
     // The page of a proxy.
   }
-  // Other programs have such documents too, with a code like 404 or "NotFound".
-  if (!error?.applied && !/^[a-z][^A-Z]*$/.test(error?.code ?? "")) error = undefined;
+  if (!error?.applied) error = undefined; // other programs also have an "error" with a "code"
   // A redirect, or a 5xx without "applied", may come from a proxy that had forwarded the write.
   const isRefused = error?.applied ? error.applied === "no" : status >= 400 && status < 500;
   const isUnknown = isWrite && (status === 504 || !isRefused);
