@@ -4,7 +4,7 @@ Decides: a thread writes the lines. While the output does not take them, they wa
 Keeps true:
 * I9. At most LOG_BUFFER_BYTES_MAX wait. Further lines are dropped and counted.
 * The thread exists only while lines wait, and holds no lock while it writes. So a process can fork.
-* While the output works, a line is written before `flush` returns. So a crash loses no line.
+* A line is usually written before `flush` returns. So a crash rarely loses one.
 In and out: text in; one write(2) for each text out, so that lines of several processes do not mix.
 
 O_NONBLOCK would not do. It has no effect on a file whose disk hangs, and it would also change the
@@ -69,7 +69,9 @@ class LogStream(io.TextIOBase):
             try:
                 self._thread.start()
             except RuntimeError:  # no thread can be started; the lines probably say why
-                self._write_lines()
+                self._thread = None
+                while self._lines and select.select([], [self._descriptor], [], 0)[1]:
+                    self._write_first_line()
         return len(text)
 
     def flush(self) -> None:
@@ -105,12 +107,15 @@ class LogStream(io.TextIOBase):
                 if not self._lines:
                     self._thread = None
                     return
-                _, line = self._lines[0]
-            is_written = self._write_whole(line)
-            with self._lock:
-                self._lines.popleft()
-                self._bytes -= len(line)
-                self._dropped += not is_written
+            self._write_first_line()
+
+    def _write_first_line(self) -> None:
+        _, line = self._lines[0]
+        is_written = self._write_whole(line)
+        with self._lock:
+            self._lines.popleft()
+            self._bytes -= len(line)
+            self._dropped += not is_written
 
     def _write_whole(self, line: bytes) -> bool:
         while line:

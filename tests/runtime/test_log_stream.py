@@ -50,7 +50,7 @@ def test_line_for_a_full_disk_is_counted() -> None:
         wait_until(stream.take_dropped)
 
 
-def test_line_is_written_although_no_thread_can_be_started(
+def test_without_threads_a_line_is_written_only_if_the_output_has_room(
     pipe: tuple[BinaryIO, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_thread: threading.Thread) -> None:
@@ -62,3 +62,6 @@ def test_line_is_written_although_no_thread_can_be_started(
     stream.write("child_failed\n")
     stream.flush()
     assert output.readline() == b"child_failed\n"
+    os.write(writer, bytes(fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)))
+    stream.write("child_died\n")
+    assert stream.waiting_s() > 0

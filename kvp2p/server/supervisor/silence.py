@@ -2,10 +2,10 @@
 
 Decides: which time counts as silence.
 1. Time in which the supervisor did not run either does not count: the whole node was paused.
-2. While the child waits for a processor, only the processor time that it gets counts. So a busy
-   machine restarts nothing, but an endless loop is found.
-3. Until the child is ready, it needs no heartbeat while it computes or waits for the disk. A
-   salvage may take hours.
+2. While the child waits for a processor, or makes progress between waits for the disk, only the
+   processor time that it gets counts. So a busy machine restarts nothing, but an endless loop does.
+3. A starting node process needs no heartbeat while it computes or waits for the disk, because a
+   salvage may take hours. `status` gets no answer from it meanwhile.
 In and out: the heartbeat and the state of a process in; seconds out.
 """
 
@@ -37,7 +37,7 @@ class Silence:
         self._processor_s = 0.0
         self._beat_ms = heartbeat.last_ms
 
-    def measure(self, *, is_ready: bool) -> float:
+    def measure(self, *, is_starting_node: bool) -> float:
         """Return the seconds of silence, and record them in the heartbeat."""
         now = monotonic()
         processor_s = processor_seconds(self._process_id)
@@ -48,10 +48,12 @@ class Silence:
             self._seconds = 0.0
         else:
             states = thread_states(self._process_id)
-            if not is_ready and (worked_s or states & {RUNNABLE, WAITS_FOR_DISK}):
+            if is_starting_node and (worked_s or states & {RUNNABLE, WAITS_FOR_DISK}):
                 self._seconds = 0.0
+            elif RUNNABLE in states or (WAITS_FOR_DISK in states and worked_s):
+                self._seconds += min(passed_s, worked_s)
             else:
-                self._seconds += min(passed_s, worked_s) if RUNNABLE in states else passed_s
+                self._seconds += passed_s
         self._measured_at, self._processor_s, self._beat_ms = now, processor_s, beat_ms
         self._heartbeat.set_silence(self._seconds)
         return self._seconds

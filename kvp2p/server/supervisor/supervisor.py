@@ -290,8 +290,9 @@ class Supervisor:
         for child in self._children:
             if child.silence is None:
                 continue
+            is_starting_node = child.spec.role == "node" and not child.is_ready
             # Go on measuring after a kill, because a hung disk may delay the end of the process.
-            silent_s = child.silence.measure(is_ready=child.is_ready)
+            silent_s = child.silence.measure(is_starting_node=is_starting_node)
             if silent_s >= RESTART_SECONDS and not child.is_killed:
                 child.is_killed = True
                 self._heartbeats[child.spec.name].count_restart()

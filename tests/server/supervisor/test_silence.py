@@ -23,14 +23,14 @@ class Child:
         self.heartbeat.beat()
         self.silence = Silence(1, self.heartbeat)
 
-    def spend(self, seconds: int, states: str, share: float = 0, *, is_ready: bool = True) -> float:
+    def spend(self, seconds: int, states: str, share: float = 0, *, is_new: bool = False) -> float:
         """Let time pass without a heartbeat, with a share of a processor. Return the silence."""
         self.states = states
         silent_s = 0.0
         for _ in range(seconds):
             self.now += 1
             self.processor_s += share
-            silent_s = self.silence.measure(is_ready=is_ready)
+            silent_s = self.silence.measure(is_starting_node=is_new)
         return silent_s
 
 
@@ -56,8 +56,9 @@ def test_stopped_blocked_or_looping_child_is_silent(
     assert child.spend(1, "S") == 0
 
 
-def test_child_that_waits_for_a_processor_is_late_but_not_hung(child: Child) -> None:
-    assert child.spend(120, "RS", 0.02) < 3
+@pytest.mark.parametrize("states", ["RS", "DS"])
+def test_child_on_a_busy_machine_is_late_but_not_hung(child: Child, states: str) -> None:
+    assert child.spend(120, states, 0.02) < 3
     assert (child.heartbeat.late_ms(), child.heartbeat.hung_ms()) == (120_000, 0)
 
 
@@ -67,7 +68,7 @@ def test_pause_of_the_whole_node_hardly_counts(child: Child) -> None:
     assert child.heartbeat.hung_ms() == 0
 
 
-def test_starting_child_may_work_for_long_but_not_stand_still(child: Child) -> None:
-    assert child.spend(600, "R", 1, is_ready=False) == 0
-    assert child.spend(600, "D", is_ready=False) == 0
-    assert child.spend(20, "T", is_ready=False) == RESTART_SECONDS
+def test_starting_node_process_may_work_for_long_but_not_stop(child: Child) -> None:
+    assert child.spend(600, "R", 1, is_new=True) == 0
+    assert child.spend(600, "D", is_new=True) == 0
+    assert child.spend(20, "T", is_new=True) == RESTART_SECONDS
