@@ -408,8 +408,8 @@ def test_status_shows_members_with_and_without_an_answer(kvp2p: Run, node: Node)
         assert dict(zip(heads, second, strict=True))["READY"] == "no answer"
         assert [first[1], second[1]] == ["1" * 8, "2" * 8]
         assert result.err == (
-            "n2 (22222222): no answer over the links.\n"
-            "1 of 2 members does not answer. To remove a member that is lost for good, run "
+            "Fault: n2 (22222222): no answer over the links.\n"
+            "Fault: 1 of 2 members does not answer. To remove a member that is lost for good, run "
             "`kvp2p member remove NODE`.\n"
             f"{RELEASE}\n"
             "n1 leads. Writes stop if it is lost; with a third member, they would go on.\n"
@@ -458,8 +458,8 @@ def test_status_does_not_call_nodes_equal_while_large_values_are_missing(
     node.says = {"pending_values": 2}
     told = kvp2p("status").err.splitlines()
     assert told[3:-1] == [
-        f"{name} still lacks parts of 2 large values, and shows the previous values until they "
-        "arrive."
+        f"Warning: {name} still lacks parts of 2 large values, and shows the previous values "
+        "until they arrive."
         for name in ("n1", "n2")
     ]
 
@@ -471,9 +471,12 @@ def test_status_reports_diverged_nodes_and_a_missing_leader(kvp2p: Run, node: No
     node.says = {"leader": False, "takes_writes": False, "write_refusal": "no leader is known"}
     node.has_other_hash_each_time = True
     assert kvp2p("status").err.splitlines()[2:-1] == [
-        "n1 and n2 take no writes: no leader is known.",
-        "No node accepts writes. Reads still work.",
-        "Members at the same POSITION have a different HASH: run `kvp2p scrub` at each member.",
+        "Fault: n1 and n2 take no writes: no leader is known.",
+        "Fault: No node accepts writes. Reads still work.",
+        (
+            "Fault: Members at the same POSITION have a different HASH: run `kvp2p scrub` at each "
+            "member."
+        ),
     ]
 
 

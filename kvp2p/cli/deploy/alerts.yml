@@ -224,6 +224,19 @@ groups:
             slow or hangs, a program that is paused within a read, a repair, or an encryption.
             `kvp2p status` has the details, and says what to do.
 
+      # A paused program fires Kvp2pPartFails. This is for one that runs, but never ends its read.
+      - alert: Kvp2pReadGrowsStore
+        expr: |
+          kvp2p_node_oldest_read_seconds > 600
+          and delta(kvp2p_node_store_bytes[10m]) > 64 * 1024 * 1024
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A long read makes the store of {{ $labels.instance }} grow"
+          description: >-
+            `kvp2p status` names the process. End it, unless it is a backup that will soon finish.
+            `kvp2p compact` can shrink the file afterwards.
+
       - alert: Kvp2pNodeNotReady
         expr: kvp2p_node_ready == 0
         for: 15m
@@ -248,12 +261,12 @@ groups:
 
       - alert: Kvp2pNodeLags
         expr: |
-          kvp2p_node_lag_seconds > 30
+          kvp2p_node_lag_seconds >= 10
           and on (job) kvp2p_node_leads == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has been behind the leader for more than 30 s"
+          summary: "{{ $labels.instance }} has been behind the leader for 10 s or more"
           description: >-
             The node answers reads with old data. Check its disk, and its link to the leader.
             `kvp2p status` shows missing links.

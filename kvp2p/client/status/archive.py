@@ -6,9 +6,18 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvp2p.client.admin_documents import ArchiveStatus
-from kvp2p.client.status.wording import shown_duration, shown_size, shown_time
+from kvp2p.client.status.wording import (
+    Remark,
+    fact,
+    fault,
+    shown_duration,
+    shown_size,
+    shown_time,
+    warning,
+)
 
 AGE_WARNING_MS: Final = 10_000  # longer than another member needs to take over
+AGE_FAULT_MS: Final = 60_000  # as in the alert Kvp2pArchiveBehind
 
 
 def archive_problem(archive: ArchiveStatus) -> str:
@@ -26,6 +35,15 @@ def archive_problem(archive: ArchiveStatus) -> str:
             f"the log of {archive.uploader or 'the leader'}."
         )
     return ""
+
+
+def archive_remark(archive: ArchiveStatus) -> Remark:
+    """Return what `kvp2p status` says about the archive."""
+    if problem := archive_problem(archive):
+        is_fault = archive.problem or archive.age_ms > AGE_FAULT_MS
+        return fault(problem) if is_fault else warning(problem)
+    age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
+    return fact(f"The archive in {archive.url} {age}.")
 
 
 def describe_archive(archive: ArchiveStatus) -> Iterator[tuple[str, str]]:

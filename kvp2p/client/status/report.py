@@ -15,7 +15,7 @@ from typing import Final
 
 from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.client.status import leadership
-from kvp2p.client.status.archive import archive_problem
+from kvp2p.client.status.archive import archive_remark
 from kvp2p.client.status.bucket import bucket_remarks
 from kvp2p.client.status.edges import describe_edges, shown_outbox
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
@@ -39,7 +39,6 @@ from kvp2p.client.status.wording import (
     fault,
     listed,
     shown_day,
-    shown_duration,
     warning,
 )
 from kvp2p.core.ids import Version, version_stamp, version_term
@@ -102,9 +101,7 @@ def remarks_about(
     for answer in sorted(answered, key=lambda answer: answer.status.position)[-1:]:
         yield from starmap(_warning_if, describe_quotas(answer.status.accounts))
         if (archive := answer.status.archive) is not None:
-            problem = archive_problem(archive)
-            age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
-            yield fault(problem) if problem else fact(f"The archive in {archive.url} {age}.")
+            yield archive_remark(archive)
         if (bucket := answer.status.bucket) is not None:
             yield from bucket_remarks(bucket)
     yield from map(fact, (*_disk_encryption(answered), *_next_expiry(answered)))

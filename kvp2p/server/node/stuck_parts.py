@@ -21,9 +21,10 @@ from kvp2p.store.full_disk import open_readers
 from kvp2p.store.lmdb_store import LmdbStore
 
 SLOW_SYNC_SECONDS: Final = 0.5  # guess: a write needs two syncs, and a leader must answer in 1.2 s
-STILL_SECONDS: Final = 10.0  # a reader stands still after this time without processor time; guess
+PAUSED_SECONDS: Final = 10.0  # a reader is paused after this long without processor time; guess
 GROWTH_BYTES: Final = 64 * 1024 * 1024  # a reader that works is named after this growth; guess
-_FAILURE_SECONDS: Final = 30.0  # for how long a failed fetch or upload counts; guess
+# Fetches and uploads fail if they have failed for STUCK_MS, with no pause as long as this. Guess.
+_FAILURE_PAUSE_SECONDS: Final = 30.0
 _FAILURE_COUNTERS: Final = ("kvp2p_cache_failed_reads_total", "kvp2p_bucket_failed_uploads_total")
 
 
@@ -45,9 +46,8 @@ class StuckParts:
         self._store = store
         self._heartbeats = heartbeats
         self._reads: dict[tuple[int, int], _Read] = {}  # by process and commit
-        self._started_at = monotonic()
         self._failures = 0.0
-        self._failed_at = -_FAILURE_SECONDS
+        self._failing_since = self._failed_at = -_FAILURE_PAUSE_SECONDS
 
     def check(self, counters: Mapping[str, float]) -> None:
         """Look at the readers of the store, and at the counters of the node."""
@@ -61,10 +61,10 @@ class StuckParts:
             if (processor_s := processor_seconds(read.process_id)) != read.processor_s:
                 read.processor_s, read.worked_at = processor_s, now
         failures = sum(counters.get(name, 0) for name in _FAILURE_COUNTERS)
-        # After a restart of this process, the others report their old failures again.
-        if failures > self._failures and now > self._started_at + STUCK_MS / 1_000:
-            self._failed_at = now
-        self._failures = failures
+        if failures > self._failures:
+            if now - self._failed_at >= _FAILURE_PAUSE_SECONDS:
+                self._failing_since = now
+            self._failures, self._failed_at = failures, now
 
     def found(self) -> dict[str, str]:
         """Return what is wrong with each stuck part, by the kind of the part."""
@@ -80,7 +80,7 @@ class StuckParts:
     def warnings(self) -> Iterator[str]:
         """Yield a text for each reader that works, but makes the file grow."""
         for read in self._reads.values():
-            if not _stands_still(read) and self._growth(read) >= GROWTH_BYTES:
+            if not _is_paused(read) and self._growth(read) >= GROWTH_BYTES:
                 yield f"{self._describe(read)}. `kvp2p compact` can shrink the file afterwards"
 
     def samples(self) -> dict[str, float]:
@@ -138,15 +138,16 @@ class StuckParts:
         return ""
 
     def _readers(self) -> str:
-        read = next(filter(_stands_still, self._reads.values()), None)
+        read = next(filter(_is_paused, self._reads.values()), None)
         if read is None:
             return ""
-        return f"{self._describe(read)}. That process stands still: let it continue, or end it"
+        return f"{self._describe(read)}. That process does not run: resume it, or end it"
 
     def _values(self) -> str:
-        if monotonic() - self._failed_at >= _FAILURE_SECONDS:
+        has_lasted = self._failed_at - self._failing_since >= STUCK_MS / 1_000
+        if not has_lasted or monotonic() - self._failed_at >= _FAILURE_PAUSE_SECONDS:
             return ""
-        return "it has just failed to fetch a value, or to store one in the bucket. See its log"
+        return "it keeps failing to fetch values, or to store them in the bucket. See its log"
 
     def _growth(self, read: _Read) -> int:
         return self._store.used_bytes() - read.file_bytes
@@ -159,5 +160,5 @@ class StuckParts:
         )
 
 
-def _stands_still(read: _Read) -> bool:
-    return monotonic() - read.worked_at >= STILL_SECONDS
+def _is_paused(read: _Read) -> bool:
+    return monotonic() - read.worked_at >= PAUSED_SECONDS

@@ -108,6 +108,11 @@ CASES = {
     "two voters": Case("", {"kvp2p_node_spare_voters": 0, "kvp2p_node_voters": 2}, NODES),
     "slow disk": Case("PartFails", {'kvp2p_node_faults{part="disk"}': 1}, minutes=2),
     "paused reader": Case("PartFails", {'kvp2p_node_faults{part="reader"}': 1}, minutes=2),
+    "endless read": Case(
+        "ReadGrowsStore",
+        {"kvp2p_node_oldest_read_seconds": "0+60", "kvp2p_node_store_bytes": "1e9+1e7"},
+    ),
+    "long read without writes": Case("", {"kvp2p_node_oldest_read_seconds": "0+60"}),
     "restarted process": Case("", {'kvp2p_node_faults{part="process"}': "0 1 0+0"}, minutes=2),
     "not ready": Case(
         "NodeNotReady", {"kvp2p_node_ready": 0, 'kvp2p_node_faults{part="ready"}': 1}

@@ -69,6 +69,7 @@ def test_failing_object_store_is_a_fault(fields: dict[str, Any]) -> None:
     [
         {"logged_problems": ["child_silent"]},
         {"audit_log": "7 lines of the audit log were dropped"},
+        {"archive": ArchiveStatus(age_ms=30_000, needs_snapshot=True)},
         {"plain_http": True},
         {"journal_rows": 3},
     ],

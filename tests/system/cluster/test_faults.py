@@ -128,6 +128,7 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         assert all(node.is_ready() for node in cluster.nodes)
         told = await in_thread(kvp2p_at, cluster.node("n1"), "status", status=1)
         risk = "the leader has no link to n3, and writes stop if another one is lost"
+        cause = "this node cannot reach n1 and n2"
         # The reason for a missing link appears only after a dial has timed out.
         # Nodes may also report the killed processes and the wrong clocks of other tests.
         skipped = ("cannot open a link", "has logged", "time service")
@@ -136,10 +137,10 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         ]
         assert lines.pop(2).startswith("The release is")
         assert lines[:4] == [
-            "All 3 members answer, but some links are missing.",
-            "n3 has no link to n1 and n2.",
-            f"n1 leads. The voters are n1, n2 and n3: {risk}.",
-            "n3 takes no writes: there is no leader, because this node cannot reach n1 and n2.",
+            "Fault: All 3 members answer, but some links are missing.",
+            "Fault: n3 has no link to n1 and n2.",
+            f"Fault: n1 leads. The voters are n1, n2 and n3: {risk}.",
+            f"Fault: n3 takes no writes: there is no leader, because {cause}.",
         ]
         await in_thread(cluster.mend_links)
         await until_equal(cluster)
@@ -162,7 +163,7 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
     told = kvp2p_at(cluster.node("n2"), "status", status=1).stderr
     cluster.mend_links()
     assert told.startswith(
-        "All 3 members answer, but some links are missing.\nn2 has no link to n3."
+        "Fault: All 3 members answer, but some links are missing.\nFault: n2 has no link to n3."
     )
 
 
