@@ -22,7 +22,7 @@ SUPERVISOR: Final = "supervisor"  # the name of its heartbeat; the others have t
 BEAT_SECONDS: Final = 1.0
 # Guess: four times the longest wait of a write, and well within the minute of a liveness probe.
 RESTART_SECONDS: Final = 20.0
-_SUPERVISOR_HUNG_MS: Final = 2 * STUCK_MS  # longer, because a busy machine counts for it
+_UNJUDGED_MS: Final = 2 * STUCK_MS  # longer, because a busy machine also causes it
 _LATE_MS: Final = 3_000  # a heartbeat that is younger may still be on time; guess
 
 # Each number has 8 aligned bytes, so no process reads half of a change.
@@ -30,9 +30,13 @@ _BEAT_MS, _LOG_WAIT_MS, _DROPPED_LINES, _SILENT_MS, _RESTARTS = range(5)
 
 
 class ProcessHeartbeat:
-    """The heartbeat of one process, and of those that replace it. Create it before the forks."""
+    """The heartbeat of one process, and of those that replace it. Create it before the forks.
 
-    def __init__(self) -> None:
+    `supervisor` is the heartbeat of the process that judges this one.
+    """
+
+    def __init__(self, supervisor: ProcessHeartbeat | None = None) -> None:
+        self._supervisor = supervisor
         self._numbers = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("Q")
 
     # --- the process itself
@@ -73,8 +77,12 @@ class ProcessHeartbeat:
     def hung_ms(self) -> int:
         """Return the silence that the supervisor has found, if it is STUCK_MS or more, or 0.
 
-        Unlike `late_ms`, this is 0 on a busy machine, and after a pause of the whole node.
+        Unlike `late_ms`, this is 0 on a busy machine. Without a supervisor that runs, it is
+        `late_ms` from _UNJUDGED_MS on.
         """
+        if self._supervisor is None or self._supervisor.hung_ms():
+            late_ms = self.late_ms()
+            return late_ms if late_ms >= _UNJUDGED_MS else 0
         silent_ms = self._numbers[_SILENT_MS]
         if silent_ms < STUCK_MS:
             return 0
@@ -96,21 +104,15 @@ class ProcessHeartbeat:
         return self._numbers[_RESTARTS]
 
 
-def supervisor_hung_ms(heartbeats: Mapping[str, ProcessHeartbeat]) -> int:
-    """Return for how long the supervisor has been silent, if that is too long, or 0."""
-    late_ms = heartbeats[SUPERVISOR].late_ms()
-    return late_ms if late_ms >= _SUPERVISOR_HUNG_MS else 0
-
-
 def api_outage(heartbeats: Mapping[str, ProcessHeartbeat]) -> str:
     """Return why the api process would not answer a request, as far as the heartbeats show."""
     api = heartbeats["api"]
-    if hung_ms := api.hung_ms():
-        return f"the api process of this node has been silent for {hung_ms // 1_000} s"
     is_running = api.last_ms and not api.late_ms()
-    if not is_running and (hung_ms := supervisor_hung_ms(heartbeats)):
+    if not is_running and (hung_ms := heartbeats[SUPERVISOR].hung_ms()):
         return (
             f"the supervisor of this node has been silent for {hung_ms // 1_000} s, and does not"
             " start the api process until the node is restarted"
         )
+    if hung_ms := api.hung_ms():
+        return f"the api process of this node has been silent for {hung_ms // 1_000} s"
     return ""

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvp2p.client.status.wording import listed, shown_size
 from kvp2p.core.limits import STUCK_MS
-from kvp2p.runtime.heartbeat import RESTART_SECONDS, ProcessHeartbeat, supervisor_hung_ms
+from kvp2p.runtime.heartbeat import RESTART_SECONDS, SUPERVISOR, ProcessHeartbeat
 from kvp2p.server.supervisor.process_group import process_name, processor_seconds
 from kvp2p.store.full_disk import open_readers
 from kvp2p.store.lmdb_store import LmdbStore
@@ -100,7 +100,7 @@ class StuckParts:
         }
 
     def _processes(self) -> str:
-        if hung_ms := supervisor_hung_ms(self._heartbeats):
+        if hung_ms := self._heartbeats[SUPERVISOR].hung_ms():
             return (
                 f"the supervisor of this node has been silent for {hung_ms // 1_000} s, and"
                 " restarts no process. Check the disk, and restart the node"

@@ -103,8 +103,8 @@ class Supervisor:
     ) -> None:
         self.must_start_again = False
         self._children = [_Child(spec) for spec in specs]
-        names = (SUPERVISOR, *(spec.name for spec in specs))
-        self._heartbeats = {name: ProcessHeartbeat() for name in names}
+        own = ProcessHeartbeat()
+        self._heartbeats = {SUPERVISOR: own} | {spec.name: ProcessHeartbeat(own) for spec in specs}
         self._pids_file = pids_file
         self._own_files = own_files
         self._log = log_output.get_logger("kvp2p.supervisor")

@@ -19,7 +19,9 @@ class Child:
     states: str = "S"
 
     def watch(self) -> None:
-        self.heartbeat = ProcessHeartbeat()
+        self.supervisor = ProcessHeartbeat()
+        self.supervisor.beat()
+        self.heartbeat = ProcessHeartbeat(self.supervisor)
         self.heartbeat.beat()
         self.silence = Silence(1, self.heartbeat)
 
@@ -30,6 +32,7 @@ class Child:
         for _ in range(seconds):
             self.now += 1
             self.processor_s += share
+            self.supervisor.beat()
             silent_s = self.silence.measure(is_starting_node=is_new)
         return silent_s
 
@@ -65,6 +68,15 @@ def test_child_on_a_busy_machine_is_late_but_not_hung(child: Child, states: str)
 def test_pause_of_the_whole_node_hardly_counts(child: Child) -> None:
     child.now += 3_600
     assert child.spend(1, "T") <= 2
+    assert child.heartbeat.hung_ms() == 0
+
+
+def test_child_counts_as_hung_although_its_supervisor_hangs_too(child: Child) -> None:
+    child.now += 9
+    assert child.heartbeat.hung_ms() == child.supervisor.hung_ms() == 0
+    child.now += 1
+    assert child.heartbeat.hung_ms() == child.supervisor.hung_ms() == 10_000
+    child.heartbeat.beat()
     assert child.heartbeat.hung_ms() == 0
 
 
