@@ -124,8 +124,7 @@ METRIC_HELP: Final = {
     ),
     "kvp2p_node_leads": "1 if this node is the leader. Without a leader, no node accepts writes.",
     "kvp2p_node_takes_writes": (
-        "1 if `/readyz?for=writes` answers 200: this node leads or reaches the leader, and the"
-        " voters have room."
+        "1 if this node leads or reaches the leader, and the voters have room."
     ),
     "kvp2p_node_term": "Number of the leader's term. It rises with each election.",
     "kvp2p_node_voters": "Nodes that elect the leader and acknowledge its writes.",

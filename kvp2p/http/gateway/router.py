@@ -247,6 +247,8 @@ class Router:
         wanted = parse_query(exchange.query, frozenset({b"for"})).get(b"for")
         if wanted == b"writes":
             reason = node.outage() or node.readiness.write_refusal
+            if not reason and self._guard.policy.log.refuses(PUT_KEY):
+                reason = "this node cannot write its audit log"
             is_ready = not reason
         elif wanted is not None:
             raise RequestError("bad_query", "the query parameter `for` must be `writes`")

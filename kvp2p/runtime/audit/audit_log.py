@@ -227,6 +227,10 @@ class AuditLog:
     def _is_full(self) -> bool:
         return bool(self._failure) or self._buffered_bytes > AUDIT_BUFFER_BYTES_MAX // 2
 
+    def refuses(self, operation: Operation) -> bool:
+        """Return whether `require_room` would refuse a change of this kind now."""
+        return self._stops_writes and self.may_log(operation) and self._is_full
+
     def require_room(self) -> None:
         """Raise RequestError if the next operation must not begin, because it cannot be logged.
 

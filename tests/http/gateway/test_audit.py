@@ -215,8 +215,10 @@ async def test_full_log_stops_writes_but_not_reads(
             )
         assert len(r.node.submitted) == writes
         assert (await r.ask("GET", "/v1/words/first")).body == b"v"
+        assert (await r.ask("GET", "/readyz?for=writes")).status == 503
         file.unlink()
         await until(lambda: not r.gateway._audit._failure)
+        assert (await r.ask("GET", "/readyz?for=writes")).status == 200
         assert (await r.ask("PUT", "/v1/words/k", b"v")).status == 200
         await until(lambda: len(lines_of(file)) == 3)
         assert [line["key"] for line in lines_of(file)] == ["first", "first", "k"]
