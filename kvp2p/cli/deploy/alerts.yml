@@ -235,7 +235,7 @@ groups:
           summary: "A long read makes the store of {{ $labels.instance }} grow"
           description: >-
             `kvp2p status` names the process. End it, unless it is a backup that will soon finish.
-            `kvp2p compact` can shrink the file afterwards.
+            `kvp2p compact --dir DIR` can shrink the file afterwards.
 
       - alert: Kvp2pNodeNotReady
         expr: kvp2p_node_ready == 0
