@@ -49,7 +49,8 @@ function summaryOf({ state, remarks }) {
   const others = remarks.filter((remark) => !remark.is_problem);
   const [kind, words] = STATES[state] ?? ["warn", `The state is ${state}`];
   const needsLook = state === "well" && problems.length > 0;
-  const item = ({ text }) => el("li", {}, withCode(text));
+  const label = (remark) => (remark.is_fault ? "Fault: " : remark.is_problem ? "Warning: " : "");
+  const item = (remark) => el("li", {}, withCode(label(remark) + remark.text));
   return el(
     `div.summary.${needsLook ? "warn" : kind}`,
     {},
