@@ -225,7 +225,8 @@ def test_full_file_stops_changes_if_the_settings_say_so(
 def test_full_disk_leaves_no_incomplete_line(tmp_path: Path) -> None:
     limit = 10_000  # a limit on the file size has the same effect as a full disk
     done = subprocess.run(
-        [sys.executable, "-c", WRITER, "a", "200"],
+        # Without -B, the limit would also cut the compiled modules that Python stores.
+        [sys.executable, "-B", "-c", WRITER, "a", "200"],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)),
