@@ -1,5 +1,6 @@
 """The history of a key over HTTP, with the authors that the audit log knows."""
 
+import threading
 import time
 from pathlib import Path
 
@@ -153,6 +154,22 @@ async def test_history_shows_the_authors_to_tokens_that_may_write(
         assert await authors_for(READER) == [None] * 4
         (short_tmp_path / "audit.log").unlink()
         assert await authors_for(ADMIN) == [None] * 4
+
+
+async def test_history_has_no_authors_while_a_search_of_the_audit_log_hangs(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_end = threading.Event()
+    monkeypatch.setattr("kvp2p.http.gateway.native.history.STUCK_MS", 10)
+    monkeypatch.setattr("kvp2p.http.gateway.native.history.find_authors", lambda *_: may_end.wait())
+    async with rig(short_tmp_path, audit=AuditSettings(keys="writes")) as r:
+        r.writer.put(b"k", b"1")
+        try:
+            for _ in range(2):  # the second request waits for the thread of the first
+                (version,) = (await r.ask("GET", "/v1/words/k?history")).json["versions"]
+                assert "by" not in version
+        finally:
+            may_end.set()
 
 
 async def test_only_a_few_requests_wait_for_a_search_of_the_audit_log(short_tmp_path: Path) -> None:
