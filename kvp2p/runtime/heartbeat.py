@@ -22,7 +22,8 @@ SUPERVISOR: Final = "supervisor"  # the name of its heartbeat; the others have t
 BEAT_SECONDS: Final = 1.0
 # Guess: four times the longest wait of a write, and well within the minute of a liveness probe.
 RESTART_SECONDS: Final = 20.0
-_UNJUDGED_MS: Final = 2 * STUCK_MS  # longer, because a busy machine also causes it
+# Only the supervisor can tell a busy machine from a hang. Without it, a hang must last longer.
+_UNJUDGED_MS: Final = 2 * STUCK_MS
 _LATE_MS: Final = 3_000  # a heartbeat that is younger may still be on time; guess
 
 # Each number has 8 aligned bytes, so no process reads half of a change.

@@ -13,9 +13,9 @@ Keeps true:
 In and out: operations that have ended in, lines out. `require_room` rejects further operations
 while the log cannot be written, if the settings say so.
 
-A thread writes the lines. So a full disk, a slow disk or a blocked pipe delays no request. It
-counts as a failure after WAIT_SECONDS_MAX. A line is written a moment after its operation has
-ended. If the process is killed in this moment, the line is lost.
+A thread writes the lines. So a full disk, a slow disk or a blocked pipe delays no request. A line
+is written a moment after its operation has ended. If the process is killed in this moment, the line
+is lost. A line that waits for over WAIT_SECONDS_MAX counts as a failure of the output.
 """
 
 from __future__ import annotations
