@@ -244,11 +244,19 @@ HTTP_LARGE_WRITE_WAIT_SECONDS: Final = 60.0
 # the gateway reads and drops all of it, so that the connection stays usable. Otherwise it closes
 # the connection.
 HTTP_DISCARDED_BODY_BYTES_MAX: Final = VALUE_BYTES_MAX + 1024 * 1024
-# Values of more than one chunk, and large responses to bulk gets, that a gateway sends at the same
-# time. Each holds a read transaction of the store open. Guess: the half that one token may have is
-# well above the 50 that the tests use.
+# Large responses to bulk gets and lists that a gateway sends at the same time, and the time for
+# each. A bulk get holds a read transaction of the store open. Guesses.
 HTTP_STREAMS_MAX: Final = 128
 HTTP_STREAM_SECONDS_MAX: Final = 60.0  # enough for 25 MiB at 3.5 Mbit/s
+# A download is ended when it is slower than this on average, not counting the time for one pause in
+# a body. This is 32 kbit/s, the thinnest line that the benchmarks have.
+HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN: Final = 4_000
+# A download lets other connections run after so many bytes. They take a gateway 0.1 ms, or about
+# 1 ms with TLS and an encrypted store (`scripts/bench downloads`).
+HTTP_DOWNLOAD_STEP_BYTES: Final = 1024 * 1024
+# With more downloads in a gateway, those of one token take turns, and none keeps its chunk in
+# memory while it waits. Guess: 16 MiB of chunks.
+HTTP_DOWNLOADS_CROWD: Final = 64
 # The kernel keeps at most this many unsent bytes of a connection that streams a value. Without this
 # limit it would accept up to 4 MiB, and the gateway would notice too late that the client has
 # stopped reading.
@@ -557,8 +565,12 @@ PENDING_VERSIONS_MAX: Final = 256
 # --- The LMDB file
 
 STORE_READERS_MAX: Final = 512  # reader slots: enough for dozens of processes that use several each
-# Reader slots for streams of large values, of all gateways. The rest is for short reads.
-STORE_STREAMS_MAX: Final = 384
+# Reader slots for bulk gets and for downloads, of all gateways. The rest is for short reads.
+STORE_STREAMS_MAX: Final = 320
+STORE_DOWNLOAD_READERS_MAX: Final = 64  # all downloads that begin at the same commit share one
+# A download keeps the transaction of its row for so long, in which writes cannot reuse free pages.
+# Guess: enough for 25 MiB at 100 Mbit/s.
+STORE_DOWNLOAD_HOLD_SECONDS: Final = 2.0
 # Ended read transactions that are kept for reuse. To begin one again takes 0.13 µs, and to create a
 # new one 0.5 µs.
 SPARE_TRANSACTIONS_MAX: Final = 16
@@ -619,8 +631,11 @@ CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
 ARRIVING_WAIT_SECONDS: Final = 2.0  # a read waits this long for the first value of a key; guess
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
-# Values of more than one chunk that a process sends while they are fetched, and bulk gets that
-# need the cache. None keeps a transaction open. Guess.
+CACHE_READ_SECONDS_MAX: Final = 60.0  # the node serves one read of a value for so long; guess
+# A download opens its value anew after this time, before the node ends its read. So an evicted file
+# does not keep its space for as long as a slow client takes.
+CACHE_DOWNLOAD_HOLD_SECONDS: Final = CACHE_READ_SECONDS_MAX - 2 * CACHE_WAIT_SECONDS
+# Bulk gets that need the cache, in one process. None keeps a transaction open. Guess.
 HTTP_MISS_STREAMS_MAX: Final = 512
 # Values that the bulk gets of one process have read from the cache. A token may have one half.
 HTTP_BULK_CACHED_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX

@@ -117,7 +117,8 @@ class HttpSettings:
     connections_max: int = HTTP_CONNECTIONS_MAX
     #: Time for the head of a request or for a TLS handshake, from its first byte.
     head_timeout_ms: int = int(HTTP_HEAD_TIMEOUT_SECONDS * 1_000)
-    #: A connection is closed if a body or a response makes no progress for this long.
+    #: A connection is closed if a body or a response makes no progress for this long. The download
+    #: of a large value is closed if it is this far behind a rate of 4 000 bytes a second.
     body_timeout_ms: int = int(HTTP_BODY_TIMEOUT_SECONDS * 1_000)
     #: A connection without a request is closed after this time.
     idle_timeout_ms: int = int(HTTP_IDLE_TIMEOUT_SECONDS * 1_000)

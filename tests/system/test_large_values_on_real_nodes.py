@@ -14,7 +14,6 @@ import trio
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_BODY_BYTES_HELD_MAX,
-    HTTP_STREAMS_MAX,
     VALUE_BYTES_MAX,
 )
 from scripts.programs.cluster.node import Node
@@ -167,7 +166,6 @@ async def test_each_of_fifty_slow_readers_needs_the_memory_of_two_chunks(
     nodes: list[Node], index: int
 ) -> None:
     node = nodes[index]
-    assert HTTP_STREAMS_MAX >= 50
     value = repeated_value(40)
     assert get(node, "shared", put(nodes[0], "shared", value)) == value
     memory = Memory(nodes)

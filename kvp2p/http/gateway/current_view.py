@@ -4,8 +4,8 @@ Keeps true: everything in one response comes from one transaction, and the token
 same transaction. A view is opened after its requests were received, so each request sees all writes
 that ended before it was sent.
 In and out: `open` returns the view. A task must call `close` before it waits for anything, because
-the store cannot reuse freed pages while an old view is open. Only a streamed value keeps its view
-longer (`hand_over`).
+the store cannot reuse freed pages while an old view is open. Only a long response may keep its
+view (`hand_over`).
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class CurrentView:
         ) or view.has_all_chunks(version)
 
     def hand_over(self) -> None:
-        """Give the open view to a stream, which ends it. The next request gets a new view."""
+        """Give the open view to a response, which ends it. The next request gets a new view."""
         self.view = None
 
     def close(self) -> None:

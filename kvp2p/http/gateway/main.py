@@ -45,7 +45,7 @@ _TLS: Final = client_port_context()
 
 def run(config: NodeConfig, process: ChildProcess, rates: SharedRates, index: int) -> None:
     """Serve the data port until SIGTERM. `index` is the number of this gateway, from 1."""
-    _raise_descriptor_limit(config.http.connections_max + _SPARE_DESCRIPTORS)
+    _raise_descriptor_limit(config.http.connections_max)
     with Replica(config.directory) as replica:
         process.show_in_ps(replica.node_name)
         # All current objects live as long as the process. The garbage collector can skip them.
@@ -126,10 +126,12 @@ def _log_namespace_ports(config: NodeConfig, replica: Replica) -> None:
             _LOG.info("bound_to_namespace", place=place, namespace=bound.namespace)
 
 
-def _raise_descriptor_limit(wanted: int) -> None:
+def _raise_descriptor_limit(connections: int) -> None:
+    needed = connections + _SPARE_DESCRIPTORS
+    wanted = needed + 2 * connections  # a download from the cache may have a file and a socket
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
     if soft != resource.RLIM_INFINITY and soft < limit:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
-    if limit < wanted:
-        _LOG.warning("few_descriptors", limit=limit, wanted=wanted)
+    if limit < needed:
+        _LOG.warning("few_descriptors", limit=limit, wanted=needed)

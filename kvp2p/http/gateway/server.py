@@ -28,7 +28,12 @@ import structlog
 import trio
 
 from kvp2p.core.errors import StoreError
-from kvp2p.core.limits import EDGE_UPLOADS_MAX, HTTP_ACCEPTS_MAX, UPLOADS_MAX
+from kvp2p.core.limits import (
+    EDGE_UPLOADS_MAX,
+    HTTP_ACCEPTS_MAX,
+    STORE_DOWNLOAD_READERS_MAX,
+    UPLOADS_MAX,
+)
 from kvp2p.http.expiry_clock import ExpiryClock
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
 from kvp2p.http.gateway.connection.connection import Connection
@@ -52,7 +57,8 @@ from kvp2p.http.gateway.native.watch import Watchers
 from kvp2p.http.gateway.request.body import BodyRules
 from kvp2p.http.gateway.request.guard import DataPortGuard
 from kvp2p.http.gateway.request.routes import Resolver, resolve, resolve_without_token
-from kvp2p.http.gateway.response.delayed import DelayedResponses, WaitingPlaces
+from kvp2p.http.gateway.response.delayed import DelayedResponses
+from kvp2p.http.gateway.response.downloads import Downloads
 from kvp2p.http.gateway.response.responses import refresh_heads
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.http.gateway.router import Router
@@ -70,6 +76,7 @@ from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.config import API_SOCKET_FILE, NodeConfig
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.log_output import problem_samples
+from kvp2p.runtime.tokens.fair_shares import WaitingPlaces
 from kvp2p.runtime.tokens.request_policy import RequestPolicy
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules
@@ -124,7 +131,9 @@ class Gateway:
             nursery, view, resume_queue.resume_all, self._rules, places, self.streams.steps
         )
         counters = Counters()
-        values = ValueResponses(view, self.streams, delayed)
+        readers_max = STORE_DOWNLOAD_READERS_MAX // config.gateways
+        self.downloads = Downloads(view, places, self.streams.steps, readers_max)
+        values = ValueResponses(view, self.downloads, self.streams, delayed)
         memory = BodyMemory(uploads_max=UPLOADS_MAX // config.gateways)
         wait_ms = settings.min_version_wait_ms
         self._watchers = Watchers(
@@ -178,7 +187,7 @@ class Gateway:
             submitter=submitter,
             resume_queue=resume_queue,
             slow_requests=slow_requests,
-            repeated_gets=RepeatedGets(view, policy, slow_requests),
+            repeated_gets=RepeatedGets(view, self.downloads, policy, slow_requests),
             poll=ClientPoll(batch, pauses, counters),
         )
         self._listeners: dict[socket.socket, Resolver] = dict.fromkeys(listeners, resolve)
@@ -343,6 +352,7 @@ class Gateway:
         self._replica.check()
         self._certificate.refresh()
         self._flags.cache.drop_unused(monotonic())
+        self.downloads.release_slow()
         try:
             with suppress(StoreError):  # each request reports it
                 self._end_revoked()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -92,6 +93,20 @@ class TlsSocket:
             while left:
                 left = left[self._tls.send(left) :]
         return len(data) - len(left)
+
+    def sendmsg(self, buffers: Iterable[memoryview]) -> int:
+        """Send several buffers, as `send` does."""
+        total = 0
+        for buffer in filter(None, buffers):
+            try:
+                total += (sent := self.send(buffer))
+            except BlockingIOError:
+                if total:
+                    break
+                raise
+            if sent < len(buffer):
+                break
+        return total
 
     def shutdown(self, how: int) -> None:
         """Tell the other side that no more data follows.

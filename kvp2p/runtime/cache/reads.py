@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from io import BytesIO
+from time import monotonic
 
 import trio
 
@@ -34,7 +35,7 @@ class CacheReads:
     def __init__(self, layout: Callable[[], CacheLayout]) -> None:
         self._layout = layout
         self.hits = self.misses = self.hit_bytes = self.miss_bytes = self.failures = 0
-        # For responses that a slow source may delay. They must not use up the streams of hits.
+        # For bulk gets that a slow source may delay. They must not use up the streams of others.
         self.streams = ValueStreams(HTTP_MISS_STREAMS_MAX)
         self.held_bytes = Shares()  # of whole values that callers keep in memory
 
@@ -77,12 +78,11 @@ class CacheReads:
 class CacheRead:
     """One read of a value. Before each `next_chunk`, call `wait` or `try_hit`. Close it."""
 
-    __slots__ = ("_content", "_index", "_is_closed", "_is_counted", "_reads", "_value", "chunks")
-
     def __init__(
         self, reads: CacheReads, value: CachedValue, index: int, *, is_counted: bool
     ) -> None:
         self.chunks = len(value.cipher.chunks.ids)
+        self.opened_at = monotonic()
         self._reads = reads
         self._value = value
         self._index = index
@@ -95,10 +95,10 @@ class CacheRead:
         """All chunks of the value."""
         return self._value.cipher.chunks
 
-    def limit_to(self, indexes: range) -> None:
-        """Read only these chunks. Call this before the first one."""
-        self._index = indexes.start
-        self.chunks = indexes.stop
+    def move_to(self, index: int) -> None:
+        """Make this chunk the next one."""
+        self._index = index
+        self._content = None
 
     @property
     def is_hit(self) -> bool:

@@ -33,9 +33,9 @@ from kvp2p.core.ids import EpochId, NamespaceId, Version
 from kvp2p.core.limits import (
     CACHE_FETCHES_MAX,
     CACHE_MEMORY_BYTES_MAX,
+    CACHE_READ_SECONDS_MAX,
     CACHE_READERS_MAX,
     CACHE_WAIT_SECONDS,
-    HTTP_STREAM_SECONDS_MAX,
 )
 from kvp2p.net.linux import create_memory_file
 from kvp2p.net.rate_limited_log import RateLimitedLog
@@ -62,7 +62,7 @@ _STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
 _REFRESHES_MAX: Final = 4  # at a time
 _REFRESH_ATTEMPTS_MAX: Final = 30
 _REFRESH_PAUSE_SECONDS: Final = 2.0
-_SLOW_READ_SECONDS: Final = HTTP_STREAM_SECONDS_MAX - CACHE_WAIT_SECONDS  # the fetch goes on
+_SLOW_READ_SECONDS: Final = CACHE_READ_SECONDS_MAX - CACHE_WAIT_SECONDS  # the fetch goes on
 _STILL_ARRIVING: Final = "it is still arriving over a slow line"
 _NO_SLOT: Final = "other fetches, which are slow, have taken all the time"
 _NO_MEMORY: Final = "too many values pass through its memory, because the cache has no room"
@@ -267,7 +267,7 @@ class ValueCache:
 
     async def _serve(self, connection: trio.socket.SocketType) -> None:
         try:
-            with connection, suppress(OSError), trio.move_on_after(HTTP_STREAM_SECONDS_MAX):
+            with connection, suppress(OSError), trio.move_on_after(CACHE_READ_SECONDS_MAX):
                 request = await connection.recv(_REQUEST_BYTES_MAX)
                 own = self.layout().format
                 if request and request[0] != own:

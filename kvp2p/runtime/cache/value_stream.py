@@ -1,12 +1,11 @@
-"""Large values that are sent to clients chunk by chunk.
+"""Long responses that are sent in parts: those to bulk gets and to lists.
 
-Decides: how many values a process streams at the same time, and how long one stream may take.
+Decides: how many of them a process streams at the same time, and how long one stream may take.
 Keeps true:
-* I9. A stream holds one chunk in memory. Each stream keeps a read transaction open, which takes a
-  reader slot of the store and keeps freed pages from being reused. So the number and the
-  duration of streams are limited. Each token has a share of them.
-* I3. All chunks come from the transaction that the row was read in, so a stream never mixes two
-  values. If a chunk cannot be read, the connection is closed.
+* I9. A stream holds one part in memory. It may keep a read transaction open, which takes a reader
+  slot of the store and keeps freed pages from being reused. So the number and the duration of
+  streams are limited. Each token has a share of them.
+* I3. All parts come from one transaction. If a part cannot be read, the connection is closed.
 
 Streams over the limit are rejected and not queued: a stream may take 60 s, and few clients would
 wait that long.
@@ -14,7 +13,7 @@ wait that long.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Protocol
 
@@ -25,7 +24,7 @@ from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
 
 
 def streams_max(gateways: int) -> int:
-    """Return how many values each gateway of a node may stream.
+    """Return how many responses each gateway of a node may stream.
 
     The gateways share the reader slots of the store, and must leave some for other reads.
     """
@@ -33,7 +32,7 @@ def streams_max(gateways: int) -> int:
 
 
 class Source(Protocol):
-    """The content of a stream: one value, or many values in one response. It must be closed."""
+    """The content of a stream. It must be closed."""
 
     def next_chunk(self) -> bytes:
         """Return the next chunk, or b"" at the end. Raises StoreError."""
@@ -64,19 +63,18 @@ class ValueStreams:
         If the holder has used up its share of the streams, this raises RequestError `overloaded`
         without calling `open_source`.
         """
-        self.shares.require(holder, self.streams_max, "large downloads")
+        self.shares.require(holder, self.streams_max, "large responses to bulk gets and lists")
         source = open_source()
         self.shares.add(holder)
         return ValueStream(self, holder, at, source)
 
 
 class ValueStream:
-    """A value that is being sent. It must be closed.
+    """A response that is being sent. It must be closed.
 
     `head` is the head of the response, `at` the namespace and key of the value. `body_bytes` is the
     size of the value. If the body turns out longer, `on_more_bytes` gets the number of further
-    bytes. `deadline` is in monotonic seconds. If there is a `wait`, the sender calls it before each
-    `next_chunk`. It raises ValueUnavailable.
+    bytes. `deadline` is in monotonic seconds.
     """
 
     def __init__(self, streams: ValueStreams, holder: Holder, at: RowKey, source: Source) -> None:
@@ -88,7 +86,6 @@ class ValueStream:
         self.head = b""
         self.body_bytes = 0
         self.on_more_bytes: Callable[[int], None] = lambda _: None
-        self.wait: Callable[[], Awaitable[None]] | None = None
         self._read_bytes = 0
         self._first_chunk = b""
 

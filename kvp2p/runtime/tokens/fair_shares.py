@@ -67,7 +67,7 @@ class Shares:
     def require(self, holder: Holder, size: int, what: str) -> None:
         """Raise RequestError `overloaded` unless a holder may take one more slot.
 
-        `what` names the slots in the message, such as "large downloads".
+        `what` names the slots in the message, such as "uploads".
         """
         if not self.allows(holder, size):
             raise RequestError("overloaded", self.why_not(holder, size, what), size)
@@ -90,6 +90,18 @@ class Shares:
 
     def release(self, holder: Holder | None, count: int = 1) -> None:
         self.add(holder, -count)
+
+
+class WaitingPlaces(Shares):
+    """The connections of a gateway that watch, download, or wait. `size` is their limit."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__()
+        self.size = size
+
+    def require_one(self, holder: Holder) -> None:
+        """Raise RequestError `overloaded` if a holder has used up its share."""
+        self.require(holder, self.size, "watches, downloads and waiting reads")
 
 
 class StepQueue:

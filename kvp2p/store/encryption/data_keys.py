@@ -225,7 +225,7 @@ class DataKeys:
 
     def decrypt(self, encrypted: bytes, context: bytes) -> bytes:
         """Decrypt a value. Raises StoreCorrupt if it was damaged or moved."""
-        value_key = encrypted[:VALUE_KEY_BYTES]
+        value_key = bytes(encrypted[:VALUE_KEY_BYTES])  # it may be a view of the file
         try:
             cipher = self._ciphers.get(value_key) or self._add_cipher(value_key)
         except KeyError as error:

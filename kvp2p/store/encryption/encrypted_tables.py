@@ -169,7 +169,7 @@ class EncryptedTables(LmdbTables):
     def _decrypt(self, table: str, key: bytes, value: bytes) -> bytes:
         """Return the plain value. Raises StoreCorrupt."""
         if _is_encrypted(table, key, value):
-            encrypted = bytes(value[len(LOG_MARK) :] if table == LOG else value)
+            encrypted = value[len(LOG_MARK) :] if table == LOG else value
             return self._keys.decrypt(encrypted, CONTEXTS[table] + key)
         if self._ring.has_plain or not _must_be_encrypted(table, key, value):
             return value

@@ -1,9 +1,9 @@
 """Reads large values from their chunks.
 
 Keeps true
-* Readers never get a damaged chunk. Each content must match the chunk's id, which is a hash of the
-  content, and the expected length. This check takes 0.3 ms for 256 KiB (measured).
-* I9: `OpenValue` has only one chunk at a time in memory.
+* I12: readers never get a damaged chunk. The checksum of its record covers its id and its content.
+  The id is a hash of the content, but takes 20 to 100 times as long to compute. So it is checked
+  only where a chunk enters the store, and by a scrub.
 In and out: rows that readers see and their read transaction in, values out. Damage raises
 StoreCorrupt. `core/state/chunk_rows.py` decides which row readers see while chunks are
 missing.
@@ -13,10 +13,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from io import BytesIO
+from typing import NamedTuple
 
-from kvp2p.core.data.row import ChunkList, chunk_id, decode_chunk_list, row_body
+import lmdb
+
+from kvp2p.core.data.row import ChunkList, decode_chunk_list, row_body
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.read_transaction import StoreReadTransaction
 
 
 def chunk_list_of(row: bytes) -> ChunkList:
@@ -34,10 +39,8 @@ def read_chunk(transaction: ReadTransaction, chunks: ChunkList, index: int) -> b
     if content is None:
         raise StoreCorrupt(f"the chunk {chunk.hex()} of a complete value is missing")
     rest = chunks.value_bytes - index * chunks.chunk_bytes
-    if len(content) != min(rest, chunks.chunk_bytes) or chunk_id(content) != chunk:
-        raise StoreCorrupt(
-            f"the chunk {chunk.hex()} is damaged: its content does not match its id or length"
-        )
+    if len(content) != min(rest, chunks.chunk_bytes):
+        raise StoreCorrupt(f"the chunk {chunk.hex()} is damaged: it has the wrong length")
     return content
 
 
@@ -54,38 +57,29 @@ def read_whole_value(transaction: ReadTransaction, row: bytes) -> bytes:
     return value.getvalue()
 
 
-class OpenValue:
-    """Reads a large value chunk by chunk. Close it at the end.
+class ChunkReader(NamedTuple):
+    """A read transaction that stays open until `close`, and the number of the commit that it sees.
 
-    Until it is closed, it keeps a read transaction open. So its chunks can be read even if the key
-    is deleted in the meantime, but LMDB cannot reuse the pages that deletes free. `end` ends the
-    transaction.
+    Meanwhile it takes a reader slot, and LMDB cannot reuse the pages that later commits free.
     """
 
-    __slots__ = ("_chunks", "_end", "_next", "_transaction")
+    transaction: ReadTransaction
+    commit: int
+    close: Callable[[], None]
 
-    def __init__(
-        self,
-        transaction: ReadTransaction,
-        chunks: ChunkList,
-        end: Callable[[], None],
-        first: int = 0,
-    ) -> None:
-        self._chunks = chunks
-        self._transaction = transaction
-        self._end: Callable[[], None] | None = end
-        self._next = first
+    @classmethod
+    def open(cls, store: LmdbStore) -> ChunkReader:
+        """Begin a transaction whose plain chunks are memoryviews of the file. Raises StoreError.
 
-    def next_chunk(self) -> bytes:
-        """Return the next chunk, or b"" at the end of the value. Raises StoreCorrupt."""
-        assert self._end is not None, "the value is closed"
-        if self._next == len(self._chunks.ids):
-            return b""
-        self._next += 1
-        return read_chunk(self._transaction, self._chunks, self._next - 1)
-
-    def close(self) -> None:
-        """End the transaction. Further calls have no effect."""
-        end, self._end = self._end, None
-        if end is not None:
-            end()
+        After `close` these show garbage, and no exception is raised.
+        """
+        try:
+            raw = store.begin(views=True)
+            try:
+                reader = StoreReadTransaction(store.tables(raw), store.decoded)
+            except Exception:
+                raw.abort()
+                raise
+        except lmdb.Error as error:
+            raise store.translated(error) from error
+        return cls(reader, raw.id(), raw.abort)

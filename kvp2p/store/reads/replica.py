@@ -42,7 +42,6 @@ from kvp2p.core.data.row import (
     PLAIN_HEAD,
     PLAIN_VALUE,
     ROW_START,
-    ChunkList,
     Kind,
     decode_headers,
     is_chunked,
@@ -76,7 +75,7 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.arriving_values import readable_row, wait_until_arrived
 from kvp2p.store.reads.cached_values import CacheLayout, needs_cache, read_cached_value
 from kvp2p.store.reads.known_namespaces import KnownNamespaces
-from kvp2p.store.reads.large_values import OpenValue, read_whole_value
+from kvp2p.store.reads.large_values import ChunkReader, read_whole_value
 from kvp2p.store.reads.listing import (
     Page,
     is_hidden,
@@ -147,12 +146,13 @@ def _key_bytes(key: str | bytes) -> bytes:
 class View:
     """A read transaction with little overhead, for gateways. It returns copies."""
 
-    __slots__ = ("_now_s", "_replica", "_transaction")
+    __slots__ = ("_now_s", "_reader", "_replica", "_transaction")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._now_s = 0.0  # the clock is read once, when a row with an expiry needs it
         self._transaction: lmdb.Transaction[bytes]
+        self._reader: StoreReadTransaction | None = None
 
     def __enter__(self) -> Self:
         try:
@@ -176,6 +176,7 @@ class View:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._transaction.abort()
         del self._transaction  # see `Replica._open_all_again`
+        self._reader = None
         if isinstance(error, lmdb.Error):
             raise self._replica.store.translated(error) from error
 
@@ -202,8 +203,10 @@ class View:
     @property
     def transaction(self) -> StoreReadTransaction:
         """This view as a full `ReadTransaction`. It ends with the view."""
-        store = self._replica.store
-        return StoreReadTransaction(store.tables(self._transaction), store.decoded)
+        if self._reader is None:
+            store = self._replica.store
+            self._reader = StoreReadTransaction(store.tables(self._transaction), store.decoded)
+        return self._reader
 
     def resolve(self, namespace: str | bytes) -> NamespaceId:
         """Return the id of a namespace in this view, as `Replica.resolve` does."""
@@ -247,11 +250,9 @@ class View:
                 return False
         return True
 
-    def open_value(self, chunks: ChunkList, first: int = 0) -> OpenValue:
-        """Return a large value that is read chunk by chunk, from the index `first`. Closing the
-        value also ends this view, so the caller must not end the view itself.
-        """
-        return OpenValue(self.transaction, chunks, lambda: self.__exit__(None, None, None), first)
+    def as_chunk_reader(self) -> ChunkReader:
+        """Return this view as a reader of chunks. Closing that ends the view."""
+        return ChunkReader(self.transaction, self.commit, partial(self.__exit__, None, None, None))
 
 
 class Replica:

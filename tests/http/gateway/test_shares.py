@@ -101,23 +101,23 @@ async def test_url_tokens_share_the_downloads_of_their_parent_and_lose_them_at_i
 ) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", bytes(8 * MIB))
-        r.gateway.streams.streams_max = 4
+        r.gateway.downloads.places.size = 4
         set_signing_key(r)
         gets = []
         for prefix in ("", "&prefix=k") * 2:
             signed = await r.ask("POST", f"/v1/words?url_token{prefix}", token=READER)
             gets.append(request("GET", f"/v1/words/k?token={signed.json['token']}", token=None))
         async with unread(r, gets[:2]) as wires:
-            await until(lambda: r.gateway.streams.open_count == 2)
+            await until(lambda: r.gateway.downloads.open_count == 2)
             async with unread(r, [*gets[2:], request("GET", "/v1/words/k", token=READER)]) as more:
                 assert [(await wire.reply()).code for wire in more] == ["overloaded"] * 3
             async with unread(r, [request("GET", "/v1/words/k")]) as (other,):
-                await until(lambda: r.gateway.streams.open_count == 3)
+                await until(lambda: r.gateway.downloads.open_count == 3)
                 if end == "revoked":
                     r.writer.revoke(READER)
                 else:
                     r.gateway.token_checker._wall_s = lambda: time.time() + 3_600
-                await until(lambda: r.gateway.streams.open_count == 1)
+                await until(lambda: r.gateway.downloads.open_count == 1)
                 assert len((await other.reply()).body) == 8 * MIB
             for wire in wires:
                 assert await received_bytes(wire) < 8 * MIB

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -25,8 +26,9 @@ from kvp2p.core.state.batches import ApplyBatch, ChunkBatch
 from kvp2p.core.state.store_port import Identity
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads import arriving_values
-from kvp2p.store.reads.large_values import chunk_list_of
+from kvp2p.store.reads.large_values import ChunkReader, read_chunk
 from kvp2p.store.reads.replica import Replica
+from kvp2p.store.tables.layout import CHUNKS, CONTENT_MARK
 from tests.store import batches
 from tests.store.batches import row_without_chunks, write
 
@@ -70,9 +72,13 @@ class Follower:
             )
         assert not result.chunks_refused
 
-    def damage(self, chunk: ChunkId, content: bytes) -> None:
-        with self.store.write() as writer:
-            writer.put_chunk(chunk, content)
+
+def flip_bit_of_chunk(store: LmdbStore, chunk: ChunkId) -> None:
+    """Change a bit of a chunk's content, as a failing disk would."""
+    key = chunk + CONTENT_MARK
+    with store.environment.handle.begin(store.environment.tables[CHUNKS], write=True) as raw:
+        stored = raw.get(key, b"")
+        raw.put(key, bytes([stored[0] ^ 1]) + stored[1:])
 
 
 @pytest.fixture
@@ -187,23 +193,19 @@ def test_damaged_or_missing_chunk_raises_store_corrupt(node: Follower, damage: s
     node.receive(b"key", LARGE)
     node.pull(LARGE, 0, 1, 2)
     _, chunks = cut(LARGE)
-    if damage == "gone":
+    if damage == "changed":
+        flip_bit_of_chunk(node.store, chunks.ids[1])
+    else:
         with node.store.write() as writer:
             writer.set_chunk_state(chunks.ids[1], None)
-    else:
-        content = LARGE[CHUNK_BYTES : 2 * CHUNK_BYTES]
-        node.damage(chunks.ids[1], content[::-1] if damage == "changed" else content[:-1])
-    with pytest.raises(StoreCorrupt, match=chunks.ids[1].hex()):
+            if damage == "cut":
+                writer.put_chunk(chunks.ids[1], LARGE[CHUNK_BYTES : 2 * CHUNK_BYTES - 1])
+    with pytest.raises(StoreCorrupt):
         node.replica.get("things", "key")
-    with node.replica.view() as view:
-        row = view.visible_row(SPACE, b"key")
-        assert row is not None
-    view = node.replica.view().__enter__()
-    value = view.open_value(chunk_list_of(row))
-    assert value.next_chunk() == LARGE[:CHUNK_BYTES]
-    with pytest.raises(StoreCorrupt, match=chunks.ids[1].hex()):
-        value.next_chunk()
-    value.close()
+    with closing(ChunkReader.open(node.store)) as reader:
+        assert read_chunk(reader.transaction, chunks, 0) == LARGE[:CHUNK_BYTES]
+        with pytest.raises(StoreCorrupt):
+            read_chunk(reader.transaction, chunks, 1)
 
 
 def test_chunk_of_an_unexpected_length_raises_store_corrupt(node: Follower) -> None:
@@ -212,32 +214,8 @@ def test_chunk_of_an_unexpected_length_raises_store_corrupt(node: Follower) -> N
     with node.store.write() as writer:
         apply_batch(writer, ChunkBatch(chunks.ids, tuple(zip(chunks.ids, contents, strict=True))))
     node.apply(Put(SPACE, b"key", encode_chunk_list(chunks), is_chunked=True))
-    with pytest.raises(StoreCorrupt, match="its id or length"):
+    with pytest.raises(StoreCorrupt, match="the wrong length"):
         node.replica.get("things", "key")
-
-
-def test_open_value_is_read_to_its_end_after_it_was_replaced(node: Follower) -> None:
-    node.store.history_bytes_max = 0
-    node.receive(b"key", LARGE)
-    node.pull(LARGE, 0, 1, 2)
-    view = node.replica.view().__enter__()
-    row = view.visible_row(SPACE, b"key")
-    assert row is not None
-    value = view.open_value(chunk_list_of(row))
-    parts = [value.next_chunk()]
-    node.apply(Put(SPACE, b"key", b"small"))
-    # Write several times, because LMDB reuses freed pages only from the second commit on.
-    for number in range(10):
-        node.receive(b"key", os.urandom(2 * CHUNK_BYTES + number))
-    assert node.replica.get("things", "key") == b"small"
-    with node.store.read() as transaction:
-        assert transaction.chunk(cut(LARGE)[1].ids[2]) is None
-    while part := value.next_chunk():
-        parts.append(part)
-    assert b"".join(parts) == LARGE
-    assert value.next_chunk() == b""
-    value.close()
-    value.close()
 
 
 def test_view_reports_a_version_as_missing_when_a_pending_row_replaced_it(

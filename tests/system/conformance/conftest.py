@@ -28,7 +28,13 @@ from tests.system.conformance.case import Case
 from tests.system.conformance.running import Place, running_miniflare, running_workerd, write_worker
 
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
-WITH_NODE = ["test_binding.py", "test_recipes.py", "test_templates.py", "test_wrangler.py"]
+WITH_NODE = [
+    "test_binding.py",
+    "test_recipes.py",
+    "test_slow_visitors.py",
+    "test_templates.py",
+    "test_wrangler.py",
+]
 collect_ignore = WITH_NODE if IS_LEFT_OUT else []
 
 CLOCK_AHEAD_S = 61

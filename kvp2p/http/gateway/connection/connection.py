@@ -6,7 +6,7 @@ accepts no more of a large value. A framing error or a slow client ends the conn
 do not.
 In and out: bytes come from the `ClientPoll` and go to the `RequestParser`, requests from there to
 the `Pipeline`. A connection has no task of its own. `response_sender.py` starts one only when the
-client reads slowly or a value is streamed.
+client reads slowly or a response is long.
 Source: RFC 9112 (2022) section 9.6: how to close without losing the last response.
 
 A connection has no timer of its own: one task of the gateway compares the `deadline` of each
@@ -31,6 +31,7 @@ from kvp2p.http.gateway.connection.response_sender import ResponseSender
 from kvp2p.http.gateway.request.client_address import Sender
 from kvp2p.http.gateway.request.parser import RequestParser
 from kvp2p.http.gateway.request.routes import Resolver
+from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.tokens.token_limits import client_address
 
@@ -71,7 +72,7 @@ class Connection:
         self._is_reading = True  # whether the socket is read, and the gateway is not stopping
         self._repeated_get = partial(context.repeated_gets.answer, resolve, other_end)
         # Answers a GET that repeats an earlier one. It is set only while the connection is idle.
-        self.repeated_get: Callable[[bytes], bytes | None] | None = None
+        self.repeated_get: Callable[[bytes], bytes | Download | None] | None = None
         self._idle_seconds = context.settings.idle_timeout_ms / 1_000
         self.read_deadline = monotonic() + self._idle_seconds
         self.is_closed = False
@@ -112,12 +113,16 @@ class Connection:
         except Exception:  # noqa: BLE001  a bug may end this connection, but not the others
             self._fail()
 
-    def send(self, response: bytes, now: float) -> None:
+    def send(self, response: bytes | Download, now: float) -> None:
         """Send the response of `repeated_get`."""
         self.read_deadline = now + self._idle_seconds
-        if not self._sender.send_now(response):
-            self.repeated_get = None
-            self.proceed()
+        if not isinstance(response, bytes):
+            self._sender.add(response.head)
+            self._sender.add_stream(response, response.authorization)
+        elif self._sender.send_now(response):
+            return
+        self.repeated_get = None
+        self.proceed()
 
     def resume(self) -> None:
         """Continue. The caller must end the `RequestBatch` afterwards."""
@@ -197,6 +202,8 @@ class Connection:
         elif not self._client_has_finished:
             poll.watch(self)
             self._is_reading = not self._context.is_draining
+            if is_done:
+                self.repeated_get = self._repeated_get
 
     def _set_deadline(self, *, is_full: bool, is_busy: bool) -> None:
         settings = self._context.settings

@@ -15,6 +15,7 @@ from typing import Protocol
 import trio
 
 from kvp2p.core.limits import (
+    CHUNK_BYTES,
     HTTP_CONNECTIONS_PER_ROUND,
     HTTP_READING_SECONDS,
     HTTP_RECEIVE_BYTES,
@@ -27,6 +28,7 @@ from kvp2p.http.gateway.connection.slow_requests import SlowRequests
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.http.gateway.merged_puts import RequestBatch
 from kvp2p.http.gateway.request.body import BodyRules
+from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.http.gateway.response.responses import STATUS_DIGITS
 from kvp2p.http.gateway.router import Router
 from kvp2p.http.gateway.submitter import Submitter
@@ -134,11 +136,11 @@ class PolledClient(Protocol):
     def socket(self) -> Readable: ...
 
     @property
-    def repeated_get(self) -> Callable[[bytes], bytes | None] | None: ...
+    def repeated_get(self) -> Callable[[bytes], bytes | Download | None] | None: ...
 
     def abort(self) -> None: ...
 
-    def send(self, response: bytes, now: float) -> None: ...
+    def send(self, response: bytes | Download, now: float) -> None: ...
 
     def receive(self, data: bytes, arrived_at: float | None) -> None:
         """Process what the client has sent. No bytes mean that it sends nothing more.
@@ -224,7 +226,8 @@ class ClientPoll:
         self, received: list[tuple[PolledClient, bytes]], now: float, arrived_at: float | None
     ) -> None:
         counters = self._counters
-        repeated = []
+        repeated: list[tuple[PolledClient, bytes | Download]] = []
+        download_bytes = 0
         others = []
         for client, data in received:
             counters.bytes_received += len(data)
@@ -232,17 +235,27 @@ class ClientPoll:
                 response = (get := client.repeated_get) and get(data)
             except Exception:  # noqa: BLE001  the general path reports the bug
                 response = None
-            if response:
-                repeated.append((client, response))
-            else:
+            if not response:
                 client.receive(data, arrived_at)
                 others.append(client)
+                continue
+            repeated.append((client, response))
+            if not isinstance(response, bytes):
+                download_bytes += response.body_bytes
+                if download_bytes >= CHUNK_BYTES:  # more would not stay in the processor's cache
+                    self._send(repeated, now)
+                    repeated, download_bytes = [], 0
         # Send after the last lookup. So a client process is woken once for many responses, which
         # takes less time in the kernel.
-        for client, response in repeated:
-            client.send(response, now)
-            counters.responses[b"GET", response[STATUS_DIGITS]] += 1
         if repeated:
-            counters.reads.observe(monotonic() - now, len(repeated))
+            self._send(repeated, now)
         for client in others:
             client.proceed()
+
+    def _send(self, repeated: list[tuple[PolledClient, bytes | Download]], now: float) -> None:
+        counters = self._counters
+        for client, response in repeated:
+            client.send(response, now)
+            head = response if isinstance(response, bytes) else response.head
+            counters.responses[b"GET", head[STATUS_DIGITS]] += 1
+        counters.reads.observe(monotonic() - now, len(repeated))

@@ -80,7 +80,7 @@ class NewClient:
     def proceed(self) -> None:
         """Do nothing: `serve` has sent the responses."""
 
-    def send(self, _response: bytes, _now: float) -> None:
+    def send(self, _response: object, _now: float) -> None:
         raise AssertionError("a new client repeats no request")
 
     async def _encrypt(self) -> None:

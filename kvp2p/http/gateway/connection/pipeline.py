@@ -90,7 +90,6 @@ class Pipeline:
         self._uploading: Exchange | None = None
         self._owes_continue = False  # whether the client waits for "100 Continue"
         self._may_wait = True
-        self._stream_authorization: bytes | None = None  # of the last response with a stream
         self._slice_ends = 0.0
         self.is_preempted = False  # whether this connection has paused to let others run
         self.arrived_at = 0.0  # when the bytes that are parsed now reached this machine
@@ -237,7 +236,7 @@ class Pipeline:
     def is_sending_to_revoked(self) -> bool:
         """Return whether a large response is under way whose token is no longer valid."""
         if self._sender.is_streaming:
-            return self._why_revoked(self._stream_authorization) is not None
+            return self._why_revoked(self._sender.stream_authorization) is not None
         upload = self._uploading and self._uploading.upload
         return (
             isinstance(upload, Forwarding)
@@ -305,6 +304,9 @@ class Pipeline:
         ):
             # `advance` stopped because too many bytes were unsent. Now they are sent, so continue.
             self.advance()
+            sender.flush()
+        if self._owes_continue and not self.pending:  # it may have waited for a download
+            self._continue()
             sender.flush()
 
     def advance(self) -> None:
@@ -433,8 +435,7 @@ class Pipeline:
             self.drop_pending()
         self._sender.add(response)
         if exchange.stream is not None:
-            self._stream_authorization = exchange.authorization
-            self._sender.add_stream(exchange.stream)
+            self._sender.add_stream(exchange.stream, exchange.authorization)
         elif exchange.watcher is not None:
             self.watcher = watcher = exchange.watcher
             self._sender.limit_unsent_bytes()

@@ -39,11 +39,14 @@ from kvp2p.http.gateway.request.client_address import Sender, is_from_proxy
 from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, ValueFormat
 from kvp2p.http.gateway.request.headers import KNOWN_NAME, HeaderFields
 from kvp2p.http.gateway.request.routes import Resolver
+from kvp2p.http.gateway.response.downloads import Download, Downloads, StoredDownload
 from kvp2p.http.gateway.response.values import cached_head, not_modified
 from kvp2p.runtime.audit.audit_log import GET_KEY
 from kvp2p.runtime.tokens.request_policy import RequestPolicy
 from kvp2p.runtime.tokens.token_limits import allows_address
 from kvp2p.runtime.url_paths import decode_key
+from kvp2p.store.reads.cached_values import needs_cache
+from kvp2p.store.reads.large_values import chunk_list_of
 
 # A request line with the path before the key, the key, and the query. This only finds the parts:
 # `routes.py` has decided what they mean.
@@ -79,8 +82,11 @@ class _KeptGet:
 class RepeatedGets:
     """The GETs that one gateway has answered since the last change of a token or a namespace."""
 
-    def __init__(self, view: CurrentView, policy: RequestPolicy, slow: SlowRequests) -> None:
+    def __init__(
+        self, view: CurrentView, downloads: Downloads, policy: RequestPolicy, slow: SlowRequests
+    ) -> None:
         self._view = view
+        self._downloads = downloads
         self._checker = view.token_checker
         self._rules = policy.rules
         self._slow = slow
@@ -124,7 +130,7 @@ class RepeatedGets:
         is_restricted = token is not None and token.is_restricted
         self._kept[name] = _KeptGet(namespace, value_format, like, token, is_restricted)
 
-    def answer(self, resolve: Resolver, sender: Sender, data: bytes) -> bytes | None:
+    def answer(self, resolve: Resolver, sender: Sender, data: bytes) -> bytes | Download | None:
         """Return the response if `data` is exactly one repeated GET. Otherwise return None."""
         found = _GET.match(data)
         if found is None or len(data) > HTTP_URL_BYTES_MAX or data[-3:] != _END:
@@ -162,22 +168,41 @@ class RepeatedGets:
                 response = not_modified(value_format, row)
             elif is_value(row):
                 response = value_format.response(row)
-            else:
+            elif is_object(row):
                 return self._from_cache(get, key, row)
+            else:
+                return self._download(get, sender, data, key, row)
         except REFUSALS:
             return None
-        if get.is_restricted and not self._admit(get, sender, data, response):
+        if get.is_restricted and not self._admit(get, sender, data, len(response)):
             return None
         return response
 
+    def _download(
+        self, get: _KeptGet, sender: Sender, data: bytes, key: bytes, row: bytes
+    ) -> Download | None:
+        """Return the response for a value in chunks, if the store has them."""
+        view = self._view.open()
+        if view.is_edge and needs_cache(view.transaction, row):
+            return None
+        chunks = chunk_list_of(row)
+        at = get.namespace, key
+        download = StoredDownload(self._downloads, get.exchange.authorization, at, chunks)
+        download.head = get.value_format.response(row, chunks.value_bytes)
+        response_bytes = len(download.head) + chunks.value_bytes
+        if get.is_restricted and not self._admit(get, sender, data, response_bytes):
+            download.close()
+            return None
+        return download
+
     def _from_cache(self, get: _KeptGet, key: bytes, row: bytes) -> bytes | None:
-        """Return the response if the cache has the value, and it needs no stream."""
-        if get.is_restricted or not is_object(row):  # a refused request must not count as a hit
+        """Return the response if the cache has the value, and it is one chunk."""
+        if get.is_restricted:  # a refused request must not count as a hit
             return None
         value = self._view.cache.small_hit((get.namespace, key), row)
         return value and cached_head(get.value_format, row, is_hit=True) + value
 
-    def _admit(self, get: _KeptGet, sender: Sender, data: bytes, response: bytes) -> bool:
+    def _admit(self, get: _KeptGet, sender: Sender, data: bytes, response_bytes: int) -> bool:
         """Count a request for the limits of its token. Return False if they refuse it."""
         token = get.token
         assert token is not None, "only a token has limits"
@@ -188,7 +213,7 @@ class RepeatedGets:
                 self._slow.open_queue(get.exchange)
             if not is_allowed:
                 return False
-        return self._rules.spend(token, len(data) + len(response)) is None
+        return self._rules.spend(token, len(data) + response_bytes) is None
 
 
 @lru_cache(256)  # guess. Many clients send the same headers with each request

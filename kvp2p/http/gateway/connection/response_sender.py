@@ -1,12 +1,12 @@
-"""Sends the responses of one connection. Large values are read and sent chunk by chunk.
+"""Sends the responses of one connection. Long ones are read and sent in steps.
 
-Decides: when bytes are passed to the kernel.
-Keeps true: bytes leave in the order in which they were added. While a value is streamed, nothing is
-added. [I9] The pipeline answers no request while `waiting_bytes` is HTTP_RESPONSE_BUFFER_BYTES_MAX
-or more. A stream counts as that many bytes, so no further request is answered before it ends.
-In and out: `flush` sends all ready bytes in one call. If the kernel does not accept all of them, a
-task sends the rest. This task also sends streamed values, and lets other tasks run after each
-chunk.
+Decides: when bytes are passed to the kernel, and when a client reads too slowly.
+Keeps true: bytes leave in the order in which they were added. While a download or a stream is sent,
+nothing is added. [I9] The pipeline answers no request while `waiting_bytes` is
+HTTP_RESPONSE_BUFFER_BYTES_MAX or more. A download or a stream counts as that many bytes, so no
+further request is answered before it ends.
+In and out: `flush` sends all ready bytes in one call, and the first step of a download with them. A
+task sends the rest, and lets other tasks run after each step.
 """
 
 from __future__ import annotations
@@ -22,14 +22,21 @@ import structlog
 import trio
 
 from kvp2p.core.errors import StoreError, ValueUnavailable
-from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX, HTTP_STREAM_NOT_SENT_BYTES
+from kvp2p.core.limits import (
+    HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN,
+    HTTP_DOWNLOAD_STEP_BYTES,
+    HTTP_RESPONSE_BUFFER_BYTES_MAX,
+    HTTP_STREAM_NOT_SENT_BYTES,
+)
 from kvp2p.http.gateway.counters import Counters
+from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.cache.value_stream import ValueStream
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER of 0 s: `close` drops all unsent bytes
+_NOTHING: Final = memoryview(b"")
 _DAMAGED: Final = (
     "the connection was closed in the middle of the value; "
     "run `kvp2p scrub` to find all damaged rows"
@@ -39,8 +46,12 @@ _DAMAGED: Final = (
 class ResponseSender:
     """The sending half of a connection.
 
-    The client is too slow if it accepts no bytes for `timeout_seconds`. `on_sent` is called when
-    the task of `_send_rest` has sent everything, `abort` when the connection must be closed.
+    The client is too slow if it accepts no bytes for `timeout_seconds`. A download has that time
+    once, and more for each byte that was sent. So pauses do not end it: buffers on the way, such as
+    those of a proxy, make a steady visitor look like one that reads in rare bursts.
+
+    `on_sent` is called when the task of `_send_rest` has sent everything, `abort` when the
+    connection must be closed.
     """
 
     def __init__(
@@ -58,27 +69,28 @@ class ResponseSender:
         self._socket = sock
         self._on_sent = on_sent
         self._abort = abort
-        self._stream: ValueStream | None = None
-        self._send_deadline = math.inf
+        self._stream: Download | ValueStream | None = None
+        self.stream_authorization: bytes | None = None
+        self._stream_deadline = self._send_deadline = math.inf
+        self._rest = _NOTHING  # bytes that the kernel has not accepted; they precede `parts`
+        self._limits_unsent_bytes = False
         self.is_closed = False
         self.is_sending = False  # whether the task of `_send_rest` runs
         self.parts: list[bytes] = []
-        # The unsent bytes in `parts` and in `_send_rest`. An unfinished stream counts as
+        # The unsent bytes in `_rest` and in `parts`. An unfinished download or stream counts as
         # HTTP_RESPONSE_BUFFER_BYTES_MAX.
         self.waiting_bytes = 0
 
     @property
     def deadline(self) -> float:
         """Return when the client counts as too slow, in monotonic seconds."""
-        return (
-            self._send_deadline
-            if self._stream is None
-            else min(self._send_deadline, self._stream.deadline)
-        )
+        if isinstance(self._stream, Download):
+            return self._stream_deadline
+        return min(self._send_deadline, self._stream_deadline)
 
     @property
     def is_streaming(self) -> bool:
-        """Return whether a value is being streamed. Until it ends, nothing may be added."""
+        """Return whether a download or a stream is being sent. Until then, nothing may be added."""
         return self._stream is not None
 
     def add(self, data: bytes) -> None:
@@ -87,16 +99,21 @@ class ResponseSender:
         self.parts.append(data)
         self.waiting_bytes += len(data)
 
-    def add_stream(self, stream: ValueStream) -> None:
-        """Send a value after the bytes that were added. The sender closes the stream."""
+    def add_stream(self, stream: Download | ValueStream, authorization: bytes | None) -> None:
+        """Send a body after the bytes that were added. The sender closes it."""
         assert self._stream is None, "a connection has one stream at a time"
         self.limit_unsent_bytes()
         self._stream = stream
+        self.stream_authorization = authorization
+        self._stream_deadline = (
+            monotonic() + self._timeout_seconds if isinstance(stream, Download) else stream.deadline
+        )
         self.waiting_bytes += HTTP_RESPONSE_BUFFER_BYTES_MAX
 
     def limit_unsent_bytes(self) -> None:
         """Let the kernel keep few unsent bytes, so that a client that stops reading is noticed."""
-        if self._socket.family != socket.AF_UNIX:
+        if not self._limits_unsent_bytes and self._socket.family != socket.AF_UNIX:
+            self._limits_unsent_bytes = True
             self._socket.setsockopt(
                 socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, HTTP_STREAM_NOT_SENT_BYTES
             )
@@ -106,13 +123,10 @@ class ResponseSender:
         if self.is_sending or self.is_closed:
             return
         if self.parts:
-            data, self.parts = b"".join(self.parts), []
-            sent = self._send(data)
-            if sent < len(data):
-                self._start_task(memoryview(data)[sent:])
-                return
-        if self._stream is not None:
-            self._start_task(memoryview(b""))
+            self._step()
+        if self.waiting_bytes and not self.is_closed:
+            self.is_sending = True
+            self._nursery.start_soon(self._send_rest)
 
     def send_now(self, data: bytes) -> bool:
         """Send bytes while nothing else is unsent. If the result is False, call `flush`."""
@@ -126,74 +140,98 @@ class ResponseSender:
         self.add(data[sent:])
         return False
 
-    def _start_task(self, rest: memoryview) -> None:
-        if not self.is_closed:
-            self.is_sending = True
-            self._nursery.start_soon(self._send_rest, rest)
-
-    def _send(self, data: bytes | memoryview) -> int:
+    def _step(self) -> None:
+        """Send the next bytes, as far as the kernel accepts them."""
+        if not self._rest:
+            self._rest, self.parts = memoryview(b"".join(self.parts)), []
+        stream = self._stream
         try:
-            sent = self._socket.send(data)
+            if stream is None or self.parts:
+                self._send()
+            elif isinstance(stream, Download):
+                self._continue_download(stream)
+            else:
+                self._continue_stream(stream)
+        except Exception as error:  # noqa: BLE001  a bug may end this connection, but not the others: they share the nursery
+            self._fail(error)
+
+    def _continue_download(self, download: Download) -> None:
+        step_ends_at = download.unsent_bytes - HTTP_DOWNLOAD_STEP_BYTES
+        while True:
+            piece = download.unsent()
+            sent = self._send(piece)
+            download.advance(sent)
+            if not download.unsent_bytes:
+                self._end_stream()
+                return
+            self._stream_deadline += sent / HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN
+            if not piece or sent < len(piece) or download.unsent_bytes <= step_ends_at:
+                download.pause()
+                return
+
+    def _continue_stream(self, stream: ValueStream) -> None:
+        if not self._rest:
+            self._rest = memoryview(stream.next_chunk())
+            self.waiting_bytes += len(self._rest)
+        if self._rest:
+            self._send()
+        else:
+            self._end_stream()
+
+    def _send(self, piece: memoryview = _NOTHING) -> int:
+        """Send `_rest`, and then a piece of a download. Return the sent bytes of that piece."""
+        rest = self._rest
+        if not (rest or piece):
+            return 0
+        try:
+            sent = self._socket.sendmsg((rest, piece)) if piece else self._socket.send(rest)
         except BlockingIOError:
             return 0
         except OSError:
             self._abort()
             return 0
-        self.waiting_bytes -= sent
         self._counters.bytes_sent += sent
-        return sent
+        if sent < len(rest):
+            self._rest = rest[sent:]
+            self.waiting_bytes -= sent
+            return 0
+        self._rest = _NOTHING
+        self.waiting_bytes -= len(rest)
+        return sent - len(rest)
 
-    async def _send_rest(self, rest: memoryview) -> None:
-        """Send `rest`, and all bytes that are added meanwhile, as fast as the client reads."""
+    async def _send_rest(self) -> None:
+        """Send all bytes, also those that are added meanwhile, as fast as the client reads."""
         try:
-            while not self.is_closed:
-                if not rest:
-                    if not self.parts and self._stream is not None and self._stream.wait:
-                        self._send_deadline = math.inf  # the client is not the slow one
-                        await self._stream.wait()
-                    rest = memoryview(self._next())
-                    if not rest:
-                        break
+            while self.waiting_bytes and not self.is_closed:
                 self._send_deadline = monotonic() + self._timeout_seconds
                 await trio.lowlevel.wait_writable(self._socket)
-                rest = rest[self._send(rest) :]
+                if isinstance(self._stream, Download) and not (self._rest or self.parts):
+                    await self._stream.wait()
+                if not self.is_closed:
+                    self._step()
         except trio.ClosedResourceError:
             return
-        except ValueUnavailable:  # the cache has logged why
-            self._abort()
+        except Exception as error:  # noqa: BLE001  as in `_step`
+            self._fail(error)
         self._send_deadline = math.inf
         self.is_sending = False
         self._on_sent()
 
-    def _next(self) -> bytes:
-        data, self.parts = b"".join(self.parts), []
-        if data:
-            return data
-        chunk = b""
-        if self._stream is not None:
-            try:
-                chunk = self._stream.next_chunk()
-            except StoreError as error:
-                namespace, key = self._stream.at
-                _LOG.error(
-                    "value_damaged",
-                    namespace=namespace.hex(),
-                    key=key,
-                    error=str(error),
-                    advice=_DAMAGED,
-                )
-                self._abort()
-            except Exception:  # noqa: BLE001  a bug may end this connection, but not the others: they share the nursery
-                _LOG.exception("connection_failed")
-                self._abort()
-            self.waiting_bytes += len(chunk)
-            if not chunk:
-                self._end_stream()
-        return chunk
+    def _fail(self, error: Exception) -> None:
+        namespace, key = self._stream.at if self._stream else (b"", b"")
+        log = _LOG.bind(namespace=namespace.hex(), key=key)
+        if isinstance(error, ValueUnavailable):
+            log.info("download_cut", reason=error.reason)
+        elif isinstance(error, StoreError):
+            log.error("value_damaged", error=str(error), advice=_DAMAGED)
+        else:
+            log.error("connection_failed", exc_info=error)
+        self._abort()
 
     def _end_stream(self) -> None:
         stream, self._stream = self._stream, None
         if stream is not None:
+            self._stream_deadline = math.inf
             self.waiting_bytes -= HTTP_RESPONSE_BUFFER_BYTES_MAX
             stream.close()
 
@@ -206,6 +244,7 @@ class ResponseSender:
             # bytes, up to some megabytes, for minutes.
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         self._socket.close()
+        self._rest = _NOTHING
         self.parts.clear()
         if self._stream is not None:
             self._counters.streams_cut += 1

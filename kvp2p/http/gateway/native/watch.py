@@ -46,7 +46,6 @@ from kvp2p.http.gateway.request.query import (
     flag_of,
     prefix_of,
 )
-from kvp2p.http.gateway.response.delayed import WaitingPlaces
 from kvp2p.http.gateway.response.errors import DAMAGED
 from kvp2p.http.gateway.response.event_stream import (
     CHUNKED,
@@ -56,7 +55,7 @@ from kvp2p.http.gateway.response.event_stream import (
     stream_head,
 )
 from kvp2p.http.gateway.response.responses import row_members, value_members
-from kvp2p.runtime.tokens.fair_shares import NO_TOKEN
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, WaitingPlaces
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.store.reads.listing import is_missing_namespace

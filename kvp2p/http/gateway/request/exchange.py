@@ -25,13 +25,14 @@ from kvp2p.http.error_statuses import value_too_large
 from kvp2p.http.gateway.connection.response_sender import ResponseSender
 from kvp2p.http.gateway.request.client_address import Sender
 from kvp2p.http.gateway.request.headers import HeaderFields
+from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.http.gateway.response.responses import HEADS, VALUE
 from kvp2p.http.json_text import ascii_metadata
 from kvp2p.http.value_headers import DEFAULT_LINES
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.fair_shares import Holder
 
-Response = bytes | ValueStream
+Response = bytes | Download | ValueStream
 # The errors that a handler may raise. Each becomes a response.
 REFUSALS: Final = (RequestError, CloudflareError, StoreError)
 
@@ -192,7 +193,7 @@ class Exchange:
     # What the GET of a key has used: its namespace, its format, and `TokenChecker.generation`.
     read: tuple[NamespaceId, ValueFormat, int] | None = None
     response: bytes | None = None
-    stream: ValueStream | None = None  # the body that follows `response`, if it is large
+    stream: Download | ValueStream | None = None  # the body that follows `response`, if it is large
     watcher: EventSource | None = None  # sends the body that follows `response`
     stop_waiting: Callable[[], None] | None = None  # ends the wait of a read at once
     observer: Callable[[Exchange], None] | None = None  # is called even if the client has gone

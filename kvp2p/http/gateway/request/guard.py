@@ -21,6 +21,7 @@ from kvp2p.http.gateway.request.exchange import BINDING, REST, Exchange, KeyOutc
 from kvp2p.http.gateway.response.responses import STATUS_DIGITS, without_body
 from kvp2p.http.gateway.workers_binding.handler import is_encoded
 from kvp2p.runtime.audit import audit_log
+from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.runtime.tokens.url_tokens import IN_URL
 
@@ -64,6 +65,7 @@ class DataPortGuard:
         self.policy.count(request, len(sent))
         if exchange.stream is not None:
             self.policy.count(request, exchange.stream.body_bytes)
+        if isinstance(exchange.stream, ValueStream):
             exchange.stream.on_more_bytes = partial(self.policy.count, request)
         if request.operation is None:
             return

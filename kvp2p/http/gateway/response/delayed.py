@@ -4,7 +4,7 @@ Keeps true:
 * A bug in one request ends only that request. All tasks share one nursery, so an exception that
   leaves a task would cancel all others.
 * A waiting request keeps its connection. So each token has a share of the connections for its
-  waiting requests and its watches.
+  waiting requests, its watches and its downloads.
 * The token and its limit of bytes are checked again after the wait. Otherwise a token could start
   many reads while it is within its limit, and get all their values.
 """
@@ -26,25 +26,13 @@ from kvp2p.core.limits import HTTP_LISTS_AHEAD_SECONDS_MAX
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, Response
 from kvp2p.http.gateway.response.errors import error_response_for
-from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
+from kvp2p.runtime.tokens.fair_shares import Holder, StepQueue, WaitingPlaces
 from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.store.reads.arriving_values import is_pending, read_when_arrived
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 T = TypeVar("T")
 R = TypeVar("R")
-
-
-class WaitingPlaces(Shares):
-    """The connections of a gateway that watch, or wait for a response. `size` is their limit."""
-
-    def __init__(self, size: int) -> None:
-        super().__init__()
-        self.size = size
-
-    def require_one(self, holder: Holder) -> None:
-        """Raise RequestError `overloaded` if a holder has used up its share."""
-        self.require(holder, self.size, "watches and waiting reads")
 
 
 @dataclass(slots=True, eq=False)

@@ -12,10 +12,9 @@ import re
 from binascii import hexlify
 from typing import Final
 
-from kvp2p.core.data.row import ChunkList, row_value_bytes, row_version
+from kvp2p.core.data.row import row_value_bytes, row_version
 from kvp2p.http.gateway.request.exchange import Exchange, Route
 from kvp2p.http.gateway.response.responses import HEADS, error_response
-from kvp2p.runtime.cache.value_stream import Source
 
 _RANGE: Final = re.compile(rb"bytes=(?:(\d{1,32})-(\d{0,32})|-(\d{1,32}))", re.IGNORECASE)
 _LENGTH: Final = b"\r\nContent-Length: %d\r\n"
@@ -52,32 +51,3 @@ def partial_head(head: bytes, span: range | None, size: int) -> bytes:
         return head
     lines = _LENGTH % len(span) + b"Content-Range: bytes %d-%d/%d\r\n" % (span[0], span[-1], size)
     return (HEADS[206] + head.removeprefix(HEADS[200])).replace(_LENGTH % size, lines, 1)
-
-
-def chunks_in(span: range | None, chunks: ChunkList) -> range:
-    """Return the indexes of the chunks that a response needs."""
-    if span is None:
-        return range(len(chunks.ids))
-    return range(span[0] // chunks.chunk_bytes, span[-1] // chunks.chunk_bytes + 1)
-
-
-def cut(chunk: bytes, span: range | None, chunks: ChunkList) -> bytes:
-    """Return the bytes of a range that are in its first chunk."""
-    return chunk if span is None else chunk[span.start % chunks.chunk_bytes :][: len(span)]
-
-
-class RangeSource:
-    """Cuts a range out of a source that has the chunks of `chunks_in`."""
-
-    def __init__(self, source: Source, span: range | None, chunks: ChunkList) -> None:
-        self._source = source
-        self._chunks = chunks
-        self._rest = span or range(chunks.value_bytes)
-
-    def next_chunk(self) -> bytes:
-        part = cut(self._source.next_chunk(), self._rest, self._chunks) if self._rest else b""
-        self._rest = self._rest[len(part) :]
-        return part
-
-    def close(self) -> None:
-        self._source.close()

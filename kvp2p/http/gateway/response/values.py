@@ -1,16 +1,15 @@
 """The GET of a key, for all protocols: from a namespace and a key to the bytes of the response.
 
-Decides: which values are streamed: those of more than one chunk. Very long lists are, too.
-Keeps true: [I9] a response that is not streamed holds one chunk at most. A damaged value is not
-sent, and its key is logged. [B7] A value that cannot be fetched is 503, unless its key has changed.
+Decides: which values are downloads: all that are not in their row. Very long lists are streams.
+Keeps true: a damaged value is not sent, and its key is logged. [B7] A value that cannot be fetched
+is 503, unless its key has changed.
 """
 
 from __future__ import annotations
 
 from binascii import hexlify
-from contextlib import closing
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from io import BytesIO
 from typing import Final
 
@@ -34,13 +33,11 @@ from kvp2p.core.limits import (
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
 )
 from kvp2p.http.gateway.current_view import CurrentView
-from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, Response, ValueFormat
+from kvp2p.http.gateway.request.exchange import Exchange, Response, ValueFormat
 from kvp2p.http.gateway.response.delayed import DelayedResponses
+from kvp2p.http.gateway.response.downloads import CachedDownload, Downloads, StoredDownload
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.ranges import (
-    RangeSource,
-    chunks_in,
-    cut,
     not_satisfiable,
     partial_head,
     requested_range,
@@ -53,7 +50,7 @@ from kvp2p.http.gateway.response.responses import (
 from kvp2p.runtime.cache.reads import CacheRead
 from kvp2p.runtime.cache.value_stream import ValueStreams
 from kvp2p.store.reads.cached_values import needs_cache
-from kvp2p.store.reads.large_values import chunk_list_of, read_chunk
+from kvp2p.store.reads.large_values import chunk_list_of
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 _CACHE_STATUS: Final = b"CF-Cache-Status"
@@ -64,9 +61,10 @@ _DAMAGED: Final = "run `kvp2p scrub` to find all damaged rows, and to repair the
 
 @dataclass(frozen=True, slots=True)
 class ValueResponses:
-    """Creates the responses, and opens the streams. The methods raise one of REFUSALS."""
+    """Creates the responses. The methods raise one of REFUSALS."""
 
     view: CurrentView
+    downloads: Downloads
     streams: ValueStreams
     delayed: DelayedResponses
 
@@ -114,17 +112,7 @@ class ValueResponses:
             head = value_format.response(row, chunks.value_bytes)
             if exchange.method == b"HEAD":
                 return head
-            head = partial_head(head, span, chunks.value_bytes)
-            needed = chunks_in(span, chunks)
-            if len(needed) == 1:
-                return head + cut(read_chunk(view.transaction, chunks, needed[0]), span, chunks)
-            stream = self.streams.open(
-                self.view.holder(exchange.authorization),
-                at,
-                lambda: RangeSource(view.open_value(chunks, needed[0]), span, chunks),
-            )
-            self.view.hand_over()
-            stream.read_ahead()
+            download = StoredDownload(self.downloads, exchange.authorization, at, chunks, span)
         except StoreCorrupt as error:
             _LOG.error(
                 "value_damaged", namespace=at[0].hex(), key=at[1], error=str(error), advice=_DAMAGED
@@ -132,9 +120,8 @@ class ValueResponses:
             raise RequestError(
                 "unavailable", "this node's copy of the value is damaged; use another node"
             ) from error
-        stream.head = head
-        stream.body_bytes = len(span) if span else chunks.value_bytes
-        return stream
+        download.head = partial_head(head, span, chunks.value_bytes)
+        return download
 
     def _from_cache(
         self,
@@ -173,7 +160,7 @@ class ValueResponses:
     def _open_cached(self, at: RowKey, row: bytes, span: range | None) -> CacheRead:
         read = self.view.cache.open(at, row)
         if span is not None:
-            read.limit_to(chunks_in(span, read.listed))
+            read.move_to(span.start // read.listed.chunk_bytes)
         return read
 
     def _cached_response(
@@ -186,23 +173,11 @@ class ValueResponses:
         read: CacheRead,
     ) -> Response:
         """Return the response for a read that has its first chunk. This closes the read."""
-        chunks = read.listed
-        size = read.listed.value_bytes
-        head = partial_head(cached_head(value_format, row, is_hit=read.is_hit), span, size)
-        try:
-            if len(chunks_in(span, chunks)) > 1:
-                streams = self.streams if read.is_hit else self.view.cache.streams
-                holder = self.view.holder(exchange.authorization)
-                stream = streams.open(holder, at, lambda: RangeSource(read, span, chunks))
-                stream.head = head
-                stream.wait = read.wait
-                stream.body_bytes = len(span) if span else size
-                return stream
-        except REFUSALS:
-            read.close()
-            raise
-        with closing(read):
-            return head + cut(read.next_chunk(), span, chunks)
+        head = cached_head(value_format, row, is_hit=read.is_hit)
+        again = partial(self.view.cache.open, at, row, is_first=False)
+        download = CachedDownload(self.downloads, exchange.authorization, at, read, span, again)
+        download.head = partial_head(head, span, read.listed.value_bytes)
+        return download
 
     def document(self, exchange: Exchange, response: bytes) -> Response:
         """Return a JSON response, as a stream if it is more than a connection may hold.

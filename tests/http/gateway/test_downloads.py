@@ -1,7 +1,6 @@
-"""Streams of large values to clients: their content, their order and their limits."""
+"""Downloads of large values: their content, their order, and damage."""
 
 import os
-import socket
 from pathlib import Path
 
 import pytest
@@ -11,16 +10,16 @@ from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.limits import (
     CHUNK_BYTES,
-    HTTP_STREAM_NOT_SENT_BYTES,
     HTTP_STREAMS_MAX,
     INLINE_VALUE_BYTES_MAX,
+    STORE_DOWNLOAD_READERS_MAX,
+    STORE_READERS_MAX,
     STORE_STREAMS_MAX,
 )
 from kvp2p.core.state.store_port import PendingRow
-from kvp2p.net.linux import TCP_NOTSENT_LOWAT
-from kvp2p.runtime.cache import value_stream as streams_module
-from kvp2p.runtime.cache.value_stream import ValueStream, streams_max
-from kvp2p.runtime.config import HttpSettings
+from kvp2p.http.gateway.response.downloads import StoredDownload
+from kvp2p.runtime.cache.value_stream import streams_max
+from kvp2p.runtime.config import GATEWAYS_MAX, HttpSettings
 from tests.http.gateway.rig import (
     NAMESPACE,
     READER,
@@ -32,6 +31,7 @@ from tests.http.gateway.rig import (
     rig,
     version_of,
 )
+from tests.store.reads.test_large_value_reader import flip_bit_of_chunk
 from tests.waiting import until
 
 MIB = 1 << 20
@@ -46,8 +46,8 @@ async def head_of(wire: Wire) -> dict[str, str]:
     return dict(line.split(": ", 1) for line in head.lower().split("\r\n")[1:])
 
 
-def stream_count(r: Rig) -> int:
-    return r.gateway.streams.open_count
+def download_count(r: Rig) -> int:
+    return r.gateway.downloads.open_count
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ async def test_large_value_is_read_with_its_metadata_and_expiry(
             "metadata": {"a": 1},
             "version": version,
         }
-        assert stream_count(r) == 0
+        assert download_count(r) == 0
 
 
 async def test_pipelined_requests_with_large_values_are_answered_in_order(
@@ -132,99 +132,7 @@ async def test_last_response_of_a_connection_may_be_a_large_value(short_tmp_path
 
 
 @pytest.mark.slow
-async def test_slow_reader_gets_the_old_value_while_it_is_replaced(
-    short_tmp_path: Path,
-) -> None:
-    async with rig(short_tmp_path) as r, await r.connect() as wire:
-        r.writer.store.history_bytes_max = 0
-        old, new = os.urandom(20 * MIB), os.urandom(20 * MIB)
-        r.writer.put_large(b"k", old)
-        await wire.send(GET)
-        await head_of(wire)
-        assert stream_count(r) == 1
-        for number in range(4):
-            r.writer.put_large(b"k", new if number == 3 else os.urandom(MIB))
-        async with await r.connect() as other:
-            assert (await other.ask(GET)).body == new
-        assert chunk_id(old[-CHUNK_BYTES:]) not in r.writer.chunks()
-        assert (await wire.reply()).body == old
-        assert (await wire.ask(GET)).body == new
-        assert stream_count(r) == 0
-
-
-@pytest.mark.slow
-async def test_stream_for_a_slow_reader_holds_one_chunk(
-    short_tmp_path: Path,
-) -> None:
-    async with rig(short_tmp_path) as r:
-        value = os.urandom(20 * MIB)
-        r.writer.put_large(b"k", value)
-        wires = [await r.connect() for _ in range(10)]
-        for wire in wires:
-            await wire.send(GET)
-            await head_of(wire)
-        await until(
-            lambda: all(connection._sender.is_sending for connection in r.gateway._connections)
-        )
-        kept = [connection._sender.waiting_bytes for connection in r.gateway._connections]
-        assert all(count <= MIB + CHUNK_BYTES for count in kept), (
-            "a stream counts as 1 MiB, plus its current chunk"
-        )
-        assert not any(connection._sender.parts for connection in r.gateway._connections)
-        # The kernel holds at most this many unsent bytes for each connection.
-        for connection in r.gateway._connections:
-            assert (
-                connection.socket.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
-                == HTTP_STREAM_NOT_SENT_BYTES
-            )
-        for wire in wires:
-            assert (await wire.reply()).body == value
-            await trio.aclose_forcefully(wire.stream)
-
-
-@pytest.mark.slow
-async def test_stream_ends_when_the_client_reads_nothing(
-    short_tmp_path: Path,
-) -> None:
-    impatient = HttpSettings(body_timeout_ms=500, idle_timeout_ms=200)
-    async with rig(short_tmp_path, impatient) as r:
-        # Store the value before the client connects: this takes longer than the idle timeout.
-        r.writer.put_large(b"k", os.urandom(20 * MIB))
-        async with await r.connect() as wire:
-            await wire.send(GET)
-            await until(lambda: r.gateway.context.counters.streams_cut == 1)
-            await until(lambda: stream_count(r) == 0 and not r.gateway._connections)
-        assert r.gateway.context.counters.connections_timed_out == 1
-        assert r.gateway.context.counters.streams_cut == 1
-
-
-@pytest.mark.slow
-async def test_stream_ends_after_its_time_limit(
-    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(streams_module, "HTTP_STREAM_SECONDS_MAX", 1.0)
-    settings = HttpSettings(body_timeout_ms=10_000, idle_timeout_ms=200)
-    async with rig(short_tmp_path, settings) as r:
-        value = os.urandom(20 * MIB)
-        # Store the value before the client connects: this takes longer than the idle timeout.
-        r.writer.put_large(b"k", value)
-        received = 0
-        async with await r.connect() as wire:
-            began = trio.current_time()
-            await wire.send(GET)
-            try:
-                while data := await wire.stream.receive_some(MIB // 4):
-                    received += len(data)
-                    await trio.sleep(0 if r.gateway.context.counters.streams_cut else 0.1)
-            except trio.BrokenResourceError:
-                pass
-        assert received < len(value)
-        assert trio.current_time() - began >= 1.0
-        assert r.gateway.context.counters.streams_cut == 1
-
-
-@pytest.mark.slow
-async def test_slow_steady_reader_of_a_stream_is_not_idle(short_tmp_path: Path) -> None:
+async def test_slow_steady_reader_of_a_download_is_not_idle(short_tmp_path: Path) -> None:
     settings = HttpSettings(body_timeout_ms=5_000, idle_timeout_ms=200)
     async with rig(short_tmp_path, settings) as r:
         value = os.urandom(12 * MIB)
@@ -239,38 +147,13 @@ async def test_slow_steady_reader_of_a_stream_is_not_idle(short_tmp_path: Path) 
         assert received.endswith(value[: len(received) - received.index(b"\r\n\r\n") - 4])
 
 
-@pytest.mark.slow
-async def test_streams_over_the_limit_are_429_and_other_requests_work(
-    short_tmp_path: Path,
-) -> None:
-    async with rig(short_tmp_path) as r, await r.connect() as wire:
-        value = os.urandom(20 * MIB)
-        r.writer.put_large(b"k", value)
-        r.writer.put_large(b"m", value[:CHUNK_BYTES])
-        r.gateway.streams.streams_max = 4  # one token gets half of them
-        slow = [await r.connect() for _ in range(2)]
-        for slow_wire in slow:
-            await slow_wire.send(GET)
-            await head_of(slow_wire)
-        reply = await wire.ask(GET)
-        assert (reply.status, reply.code, reply.error["limit"]) == (429, "overloaded", 4)
-        assert reply.headers["retry-after"] == "1"
-        assert (await wire.ask(request("GET", "/v1/words/m"))).body == value[:CHUNK_BYTES]
-        assert (await wire.ask(request("HEAD", "/v1/words/k"))).headers["content-length"] == str(
-            len(value)
-        )
-        assert (await slow[0].reply()).body == value
-        assert (await wire.ask(GET)).body == value
-        for slow_wire in slow:
-            await trio.aclose_forcefully(slow_wire.stream)
-        await until(lambda: stream_count(r) == 0)
-
-
 def test_streams_of_all_gateways_leave_reader_slots_for_other_reads() -> None:
     assert streams_max(1) == streams_max(2) == HTTP_STREAMS_MAX
-    for gateways in range(1, 65):
+    for gateways in range(1, GATEWAYS_MAX + 1):
         assert streams_max(gateways) >= 1
         assert streams_max(gateways) * gateways <= STORE_STREAMS_MAX
+        assert STORE_DOWNLOAD_READERS_MAX // gateways >= 1
+    assert STORE_STREAMS_MAX + STORE_DOWNLOAD_READERS_MAX + 2 * GATEWAYS_MAX <= STORE_READERS_MAX
 
 
 @pytest.mark.parametrize("chunk", [0, 1])
@@ -281,8 +164,7 @@ async def test_damaged_chunk_is_never_sent(
         value = os.urandom(3 * CHUNK_BYTES)
         r.writer.put_large(b"k", value)
         content = value[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]
-        with r.writer.store.write() as txn:
-            txn.put_chunk(chunk_id(content), content[:-1] + bytes([content[-1] ^ 1]))
+        flip_bit_of_chunk(r.writer.store, chunk_id(content))
         await wire.send(GET)
         received = b""
         if not chunk:
@@ -296,10 +178,9 @@ async def test_damaged_chunk_is_never_sent(
         # All bytes that the client has received are correct. The reset may have discarded the last
         # bytes that the gateway sent.
         assert value[: chunk * CHUNK_BYTES].startswith(received.partition(b"\r\n\r\n")[2])
-        assert stream_count(r) == 0
+        assert download_count(r) == 0
         assert (await r.ask("GET", "/healthz")).status == 200
     log = capsys.readouterr().out
-    assert chunk_id(content).hex() in log
     assert "value_damaged" in log
     assert "key=b'k'" in log
 
@@ -308,8 +189,8 @@ async def test_damaged_value_of_one_chunk_is_503(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         value = os.urandom(100_000)
         r.writer.put_large(b"k", value)
-        with r.writer.store.write() as txn:
-            txn.put_chunk(chunk_id(value), value[::-1])
+        assert (await wire.ask(GET)).body == value  # so the next GET repeats this one
+        flip_bit_of_chunk(r.writer.store, chunk_id(value))
         reply = await wire.ask(GET)
         assert (reply.status, reply.code) == (503, "unavailable")
         assert (await wire.ask(request("GET", "/healthz"))).status == 200
@@ -317,7 +198,7 @@ async def test_damaged_value_of_one_chunk_is_503(short_tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fails_at_first", [True, False])
-async def test_bug_in_a_stream_ends_only_its_own_connection(
+async def test_bug_in_a_download_ends_only_its_own_connection(
     short_tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -326,28 +207,28 @@ async def test_bug_in_a_stream_ends_only_its_own_connection(
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.writer.put_large(b"k", os.urandom(MIB))
 
-        def fail(stream: ValueStream) -> bytes:
-            if fails_at_first or stream.head:  # the head is set after the first chunk
+        def fail(_: StoredDownload, index: int) -> bytes:
+            if fails_at_first or index:
                 raise ZeroDivisionError("a bug")
-            return b"first"
+            return bytes(CHUNK_BYTES)
 
-        monkeypatch.setattr("kvp2p.runtime.cache.value_stream.ValueStream.next_chunk", fail)
+        monkeypatch.setattr(StoredDownload, "_read", fail)
         await wire.send(GET)
         assert await wire.is_closed() is fails_at_first, "after the first chunk, there is a reset"
-        assert stream_count(r) == 0
+        assert download_count(r) == 0
         assert (await r.ask("GET", "/healthz")).status == 200
     assert "a bug" in capsys.readouterr().out
 
 
 @pytest.mark.slow
-async def test_stream_ends_when_its_client_leaves(short_tmp_path: Path) -> None:
+async def test_download_ends_when_its_client_leaves(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", os.urandom(20 * MIB))
         async with await r.connect() as wire:
             await wire.send(GET * 3)
             await head_of(wire)
-            assert stream_count(r) == 1
-        await until(lambda: stream_count(r) == 0 and not r.gateway._connections)
+            assert download_count(r) == 1
+        await until(lambda: download_count(r) == 0 and not r.gateway._connections)
 
 
 async def test_client_that_stops_sending_still_gets_the_whole_value(short_tmp_path: Path) -> None:
@@ -361,7 +242,7 @@ async def test_client_that_stops_sending_still_gets_the_whole_value(short_tmp_pa
 
 
 @pytest.mark.slow
-async def test_stream_finishes_while_the_gateway_drains(short_tmp_path: Path) -> None:
+async def test_download_finishes_while_the_gateway_drains(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire, await r.connect() as idle:
         value = os.urandom(20 * MIB)
         r.writer.put_large(b"k", value)
@@ -391,7 +272,7 @@ async def test_read_can_wait_for_the_version_of_a_large_value(short_tmp_path: Pa
             "GET", "/v1/words/k", headers={"KV-Min-Version": hex_version(r.writer.stamp)}
         )
         assert (await wire.ask(waiting)).body == new
-        assert stream_count(r) == 0
+        assert download_count(r) == 0
         # This client leaves before the version arrives.
         gate = trio.Event()
         r.node.gate = gate
@@ -404,7 +285,7 @@ async def test_read_can_wait_for_the_version_of_a_large_value(short_tmp_path: Pa
             await until(lambda: len(r.node.awaited) == 2)
         gate.set()
         assert (await wire.ask(GET)).body == new
-        await until(lambda: stream_count(r) == 0)
+        await until(lambda: download_count(r) == 0)
         r.node.await_answer = lambda _: refused("not_caught_up", "behind")
         reply = await wire.ask(
             request("GET", "/v1/words/k", headers={"KV-Min-Version": hex_version(1 << 60)})
@@ -412,14 +293,14 @@ async def test_read_can_wait_for_the_version_of_a_large_value(short_tmp_path: Pa
         assert (reply.status, reply.code) == (503, "not_caught_up")
 
 
-async def test_read_that_waits_for_a_version_opens_no_stream(short_tmp_path: Path) -> None:
+async def test_read_that_waits_for_a_version_opens_no_download(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.writer.put_large(b"k", os.urandom(2 * MIB))
-        streams = r.gateway.streams
-        streams.streams_max = 0  # opening a stream would return 429
+        places = r.gateway.downloads.places
+        places.size = 1  # for the wait; a download beside it would get 429
 
         def catch_up(_: object) -> Outcome:
-            streams.streams_max = HTTP_STREAMS_MAX
+            places.size = 10
             r.writer.put_large(b"k", new)
             return Outcome(Ending.ACKED)
 
@@ -431,7 +312,9 @@ async def test_read_that_waits_for_a_version_opens_no_stream(short_tmp_path: Pat
         assert (await wire.ask(waiting)).body == new
 
 
-async def test_stream_is_closed_when_its_client_left_during_the_wait(short_tmp_path: Path) -> None:
+async def test_download_is_closed_when_its_client_left_during_the_wait(
+    short_tmp_path: Path,
+) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", os.urandom(2 * MIB))
         r.node.gate = trio.Event()
@@ -447,7 +330,7 @@ async def test_stream_is_closed_when_its_client_left_during_the_wait(short_tmp_p
         r.node.gate.set()
         await until(lambda: exchange.response is not None)
         assert exchange.stream is not None
-        assert stream_count(r) == 0
+        assert download_count(r) == 0
 
 
 async def test_version_is_not_covered_while_its_value_lacks_chunks(short_tmp_path: Path) -> None:
@@ -485,3 +368,31 @@ async def test_large_value_needs_the_permission_to_read(short_tmp_path: Path) ->
         assert (await wire.ask(request("GET", "/v1/words/k", token=READER))).status == 200
         assert (await wire.ask(request("GET", "/v1/words/k", token=WRITER))).status == 403
         assert (await wire.ask(request("GET", "/v1/words/k", token="nobody"))).status == 401
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_slow_requests")
+async def test_repeated_get_of_a_large_value_skips_the_general_path(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        values = {size: os.urandom(size) for size in (40_000, 300_000, 20 * MIB)}
+        for size, value in values.items():
+            r.writer.put_large(b"%d" % size, value)
+        gets = {size: request("GET", f"/v1/words/{size}", token=READER) for size in values}
+        await wire.ask(gets[40_000])
+        vars(r.gateway.context.router).update(start=None)
+        for size, value in values.items():
+            assert (await wire.ask(gets[size])).body == value
+        await wire.send(gets[20 * MIB])
+        await head_of(wire)
+        r.writer.revoke(READER)
+        await until(lambda: r.gateway.context.counters.streams_cut == 1)
+
+
+async def test_continue_follows_a_download_that_the_kernel_accepts_at_once(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.writer.put_large(b"k", bytes(40_000))
+        headers = {"Expect": "100-continue", "Content-Length": "1"}
+        await wire.send(GET + request("PUT", "/v1/words/s", headers=headers))
+        assert [(await wire.reply()).status for _ in range(2)] == [200, 100]

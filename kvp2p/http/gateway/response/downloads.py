@@ -1,0 +1,277 @@
+"""Downloads: responses whose body is a value in chunks, from the store or from the cache.
+
+Decides: what a download holds while it waits for its client, and for how long.
+Keeps true:
+* I3. A download never mixes two values. It has the list of chunks of one row, and a chunk's id or
+  its cipher allows only one content. If a chunk cannot be read, the connection is reset.
+* I9. At first a download holds the transaction of its row, or the file of its value, so that the
+  value cannot go away. After a while it releases that, and reads each chunk anew. So a slow client
+  costs a socket, but no reader slot, no pages of the store, and no chunk in memory.
+* I12. Each chunk is checked right before it is sent.
+* A view of the store's pages is dropped before its transaction ends. The kernel copies the bytes
+  during the call that sends them. With `sendfile` it could read a page after LMDB has reused it.
+In and out: a row in. `connection/response_sender.py` takes the bytes with `unsent` and `advance`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+import trio
+
+from kvp2p.core.data.log_entry import RowKey
+from kvp2p.core.data.row import ChunkList
+from kvp2p.core.errors import ValueUnavailable
+from kvp2p.core.limits import (
+    CACHE_DOWNLOAD_HOLD_SECONDS,
+    CHUNK_BYTES,
+    HTTP_DOWNLOADS_CROWD,
+    STORE_DOWNLOAD_HOLD_SECONDS,
+)
+from kvp2p.http.gateway.current_view import CurrentView
+from kvp2p.runtime.cache.reads import CacheRead
+from kvp2p.runtime.tokens.fair_shares import Holder, StepQueue, WaitingPlaces
+from kvp2p.store.reads.large_values import ChunkReader, read_chunk
+
+_NOTHING: Final = memoryview(b"")
+
+
+class Downloads:
+    """The downloads of one gateway. Together they hold at most `readers_max` transactions."""
+
+    def __init__(
+        self, view: CurrentView, places: WaitingPlaces, steps: StepQueue, readers_max: int
+    ) -> None:
+        self.view = view
+        self.places = places
+        self.steps = steps
+        self.readers_max = readers_max
+        self.open_count = 0
+        # The downloads that hold a transaction or a file, and until when (monotonic seconds).
+        self.holding: dict[Download, float] = {}
+        # By their commit, oldest first: the transactions, and the downloads that share each.
+        self._readers: dict[int, tuple[ChunkReader, set[Download]]] = {}
+
+    @property
+    def are_crowded(self) -> bool:
+        """Whether there are so many that they take turns, and keep no chunk in between."""
+        return self.open_count > HTTP_DOWNLOADS_CROWD
+
+    def release_slow(self) -> None:
+        """Let downloads release what they have held for too long. Call this every second."""
+        now = monotonic()
+        for download in [download for download, until in self.holding.items() if until <= now]:
+            download.release()
+
+    def share_reader(self, download: Download) -> ChunkReader:
+        """Return a transaction that sees the same as the open view. Raises StoreError."""
+        view = self.view.open()
+        commit = view.commit
+        if commit not in self._readers:
+            if len(self._readers) >= self.readers_max:
+                _, oldest = next(iter(self._readers.values()))
+                for user in list(oldest):
+                    user.release()
+            reader = ChunkReader.open(self.view.replica.store)
+            if reader.commit != commit:  # the node has just committed, and may have dropped chunks
+                reader.close()
+                reader = view.as_chunk_reader()
+                self.view.hand_over()
+            self._readers[commit] = reader, set()
+        reader, users = self._readers[commit]
+        users.add(download)
+        return reader
+
+    def leave_reader(self, download: Download, reader: ChunkReader) -> None:
+        """Undo `share_reader`."""
+        _, users = self._readers[reader.commit]
+        users.remove(download)
+        if not users:
+            del self._readers[reader.commit]
+            reader.close()
+
+
+class Download(ABC):
+    """The bytes `span` of the value at `at`, or all of them. It must be closed.
+
+    One of more than a chunk takes one of its token's places, or raises RequestError `overloaded`.
+    """
+
+    head = b""  # of the response
+
+    def __init__(
+        self,
+        downloads: Downloads,
+        authorization: bytes | None,
+        at: RowKey,
+        chunks: ChunkList,
+        span: range | None,
+    ) -> None:
+        self._downloads = downloads
+        self.authorization = authorization
+        self.at = at
+        self._chunks = chunks
+        self._offset = span.start if span else 0
+        self.body_bytes = self.unsent_bytes = len(span) if span else chunks.value_bytes
+        self._piece = _NOTHING  # the unsent part of the present chunk
+        self._holder: Holder | None = None
+        if self.body_bytes > CHUNK_BYTES:
+            self._holder = downloads.view.holder(authorization)
+            downloads.places.require_one(self._holder)
+            downloads.places.add(self._holder)
+        downloads.open_count += 1
+        self._is_closed = False
+
+    @abstractmethod
+    def _read(self, index: int) -> bytes:
+        """Return a chunk, or b"" if it must be fetched first."""
+
+    def unsent(self) -> memoryview:
+        """Return the next bytes, or none if they must be fetched first. Use them before `pause`.
+
+        Raises ValueUnavailable if the value is gone, and StoreError.
+        """
+        if not self._piece:
+            self._cut(self._read(self._offset // self._chunks.chunk_bytes))
+        return self._piece
+
+    def _cut(self, chunk: bytes) -> None:
+        start = self._offset % self._chunks.chunk_bytes
+        self._piece = memoryview(chunk)[start : start + self.unsent_bytes]
+
+    def advance(self, sent_bytes: int) -> None:
+        """Note that the kernel has accepted the first bytes of `unsent`."""
+        self._offset += sent_bytes
+        self.unsent_bytes -= sent_bytes
+        self._piece = self._piece[sent_bytes:]
+
+    def pause(self) -> None:
+        """Prepare for a wait. Call this before other tasks run."""
+        if self._downloads.are_crowded:
+            self._piece = _NOTHING
+
+    async def wait(self) -> None:
+        """Return when the next bytes may be sent. Raises ValueUnavailable and StoreError."""
+        if self._holder is not None and self._downloads.are_crowded:
+            await self._downloads.steps.wait(self._holder)
+
+    def release(self) -> None:
+        """Release the transaction or the file. The download can go on."""
+        self._piece = _NOTHING
+        self._downloads.holding.pop(self, None)
+
+    def close(self) -> None:
+        """End the download. Idempotent."""
+        if not self._is_closed:
+            self._is_closed = True
+            self.release()
+            self._downloads.open_count -= 1
+            if self._holder is not None:
+                self._downloads.places.release(self._holder)
+
+
+class StoredDownload(Download):
+    """A download from the store. Its row must be from the open view.
+
+    It reads its first chunk at once, and raises StoreError if that is damaged.
+    """
+
+    _shared: ChunkReader | None = None  # sees the row
+    _own: ChunkReader | None = None  # after `release`, there is one for each step
+
+    def __init__(
+        self,
+        downloads: Downloads,
+        authorization: bytes | None,
+        at: RowKey,
+        chunks: ChunkList,
+        span: range | None = None,
+    ) -> None:
+        super().__init__(downloads, authorization, at, chunks, span)
+        try:
+            self._shared = downloads.share_reader(self)
+            downloads.holding[self] = monotonic() + STORE_DOWNLOAD_HOLD_SECONDS
+            self.unsent()
+        except Exception:
+            self.close()
+            raise
+
+    def _read(self, index: int) -> bytes:
+        if self._shared is not None:
+            return read_chunk(self._shared.transaction, self._chunks, index)
+        self._own = self._own or ChunkReader.open(self._downloads.view.replica.store)
+        state = self._own.transaction.chunk_state(self._chunks.ids[index])
+        if state is None or not state.is_stored:
+            raise ValueUnavailable("it was replaced or deleted, and the history does not have it")
+        return read_chunk(self._own.transaction, self._chunks, index)
+
+    def pause(self) -> None:
+        super().pause()
+        if self._shared is None:
+            self.release()
+
+    def release(self) -> None:
+        super().release()
+        if self._shared is not None:
+            self._downloads.leave_reader(self, self._shared)
+        if self._own is not None:
+            self._own.close()
+        self._shared = self._own = None
+
+
+class CachedDownload(Download):
+    """A download from the cache. `read` has its first chunk. The download closes it.
+
+    `open_again` returns a new read of the same value.
+    """
+
+    def __init__(
+        self,
+        downloads: Downloads,
+        authorization: bytes | None,
+        at: RowKey,
+        read: CacheRead,
+        span: range | None,
+        open_again: Callable[[], CacheRead],
+    ) -> None:
+        try:
+            super().__init__(downloads, authorization, at, read.listed, span)
+        except Exception:
+            read.close()
+            raise
+        self._open_again = open_again
+        self._cached: CacheRead | None = None
+        self._cut(self._hold(read).next_chunk())
+
+    def _hold(self, read: CacheRead) -> CacheRead:
+        self._cached = read
+        self._downloads.holding[self] = read.opened_at + CACHE_DOWNLOAD_HOLD_SECONDS
+        return read
+
+    def _read(self, index: int) -> bytes:
+        read = self._cached or self._hold(self._open_again())
+        read.move_to(index)
+        return read.next_chunk() if read.try_hit() else b""
+
+    async def wait(self) -> None:
+        await super().wait()
+        while not (self._is_closed or self.unsent()):
+            read = self._cached
+            assert read is not None, "`unsent` has opened it"
+            try:
+                await read.wait()
+                if read is self._cached:
+                    self._cut(read.next_chunk())
+            except (ValueUnavailable, trio.ClosedResourceError):
+                if monotonic() < read.opened_at + CACHE_DOWNLOAD_HOLD_SECONDS:
+                    raise
+                self.release()  # a read has a limited time, but a slow fetch goes on
+
+    def release(self) -> None:
+        super().release()
+        if self._cached is not None:
+            self._cached.close()
+        self._cached = None
