@@ -29,6 +29,7 @@ figures:
     start           the start of a node with ten million keys
     local           the fixtures of kvp2p.testing: one member, three, and an empty namespace
     memory          memory of the node, gateway and api processes, with few keys and with many
+    downloads       GET of 20 kB to 5 MB against nginx, also with TLS; 1000 clients that stall
     large           values of 25 MiB: their throughput, and how much they delay small writes
     large-memory    memory while 50 values of 25 MiB are written, or read, at once
 
@@ -61,6 +62,7 @@ from scripts.programs.bench.figures import (
     catch_up_bytes,
     clients,
     delivery,
+    downloads,
     edges,
     encryption,
     failover,
@@ -112,6 +114,7 @@ FIGURES: dict[str, Measure] = {
     "start": start.measure,
     "local": local_cluster.measure,
     "memory": memory.measure,
+    "downloads": downloads.measure,
     "large": large_values.measure,
     "large-memory": large_value_memory.measure,
 }

@@ -30,6 +30,7 @@ from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.steps import Response, large_s
 from kvp2p.core import limits
 from kvp2p.testing.ports import choose_ports
+from scripts.programs.certificates import write_certificate
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
@@ -39,7 +40,7 @@ from tests.programs import KVP2P, output_of
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import kvp2p_at, running_cluster
 from tests.system.conformance.running import running
-from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy, write_certificate
+from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy
 from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.long

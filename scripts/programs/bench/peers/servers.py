@@ -79,8 +79,8 @@ def redis(directory: Path, keys: int, program: str = "redis-server") -> Iterator
     (port,) = choose_ports(1)
     settings = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
     run = (program, "--port", str(port), "--bind", HOST, "--dir", str(directory), *settings)
-    with _running(run, port) as process:
-        name = f"Redis {_version(program)}"
+    with running(run, port) as process:
+        name = f"Redis {version_of(program)}"
         yield [Server("Redis", name, port, [process], protocols.redis).filled(keys)]
 
 
@@ -95,7 +95,7 @@ def etcd(directory: Path, keys: int, members: int = 1) -> Iterator[list[Server]]
     # After these transactions, etcd 3.4 reads more slowly until it is restarted.
     with _etcd_members(directory, ports) as (port, processes):
         yield [
-            Server(f"etcd_{api}", f"etcd {_version('etcd')}, {api}", port, processes, protocol)
+            Server(f"etcd_{api}", f"etcd {version_of('etcd')}, {api}", port, processes, protocol)
             for api, protocol in (("JSON", protocols.etcd_json), ("gRPC", protocols.etcd_grpc))
         ]
 
@@ -144,10 +144,10 @@ def nats(directory: Path, keys: int) -> Iterator[list[Server]]:
     """Run NATS with a key-value bucket on disk, which it syncs every 2 minutes."""
     (port,) = choose_ports(1)
     run = ("nats-server", "-a", HOST, "-p", str(port), "-js", "-sd", str(directory))
-    with _running(run, port) as process:
+    with running(run, port) as process:
         with Load(port, (), protocols.nats_create_bucket()).client(1) as client:
             client.run(START_SECONDS_MAX, 1)
-        name = f"NATS {_version('nats-server')} (does not sync)"
+        name = f"NATS {version_of('nats-server')} (does not sync)"
         yield [Server("NATS", name, port, [process], protocols.nats).filled(keys)]
 
 
@@ -172,8 +172,8 @@ def workers(directory: Path, namespace: Namespace, keys: int) -> Iterator[dict[s
     config.write_text(_WORKERD_CONFIG.format(port=ours, **namespace.address._asdict()))
     program = _WORKER.with_name("miniflare_server.cjs")
     with (
-        _running((workerd_program(modules), "serve", str(config)), ours) as workerd,
-        _running(("node", str(program), str(modules), str(theirs), str(directory)), theirs) as node,
+        running((workerd_program(modules), "serve", str(config)), ours) as workerd,
+        running(("node", str(program), str(modules), str(theirs), str(directory)), theirs) as node,
     ):
         few = min(keys, MINIFLARE_KEYS_MAX)
         ask(f"{HOST}:{theirs}", "PUT", f"/?keys={few}")
@@ -190,14 +190,14 @@ def _worker_load(port: int, processes: Sequence[int], keys: int) -> Load:
     return Load(port, processes, protocols.http(repeat(request)), GETS_PER_REQUEST)
 
 
-def _version(program: str) -> str:
-    run = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
+def version_of(program: str, option: str = "--version") -> str:
+    run = subprocess.run([program, option], capture_output=True, text=True, check=True)
     found = re.search(r"\d+\.\d+(\.\d+)?", run.stdout + run.stderr)
     return found[0] if found else "of unknown version"
 
 
 @contextmanager
-def _running(run: Sequence[str], port: int) -> Iterator[int]:
+def running(run: Sequence[str], port: int) -> Iterator[int]:
     """Run a program until the block ends. Yield its process id when it listens on `port`."""
     with _starting(run) as process:
         _wait_for(port)
