@@ -441,6 +441,23 @@ test("the page of another server acknowledges no write", async (context) => {
   await assert.rejects(client.put(space, "k", "v"), { applied: "unknown" });
 });
 
+test("only a pause ends a slow download", async (context) => {
+  const withPauses = (pauseMs) => (init) => {
+    let left = 10;
+    const pull = async (body) => {
+      await new Promise((resolve) => setTimeout(resolve, pauseMs));
+      init.signal.throwIfAborted();
+      left-- ? body.enqueue(new Uint8Array([left])) : body.close();
+    };
+    const headers = { "KV-Version": "1".repeat(40) };
+    return new Response(new ReadableStream({ pull }, { highWaterMark: 0 }), { headers });
+  };
+  answerWith(context, withPauses(50), withPauses(600));
+  const client = connect("http://a", { timeoutSeconds: 0.3, retrySeconds: 0 });
+  assert.equal((await client.get(space, "k")).bytes.join(""), "9876543210");
+  await assert.rejects(client.get(space, "k"), /silent for/);
+});
+
 test("a token function that never returns holds up no call", async () => {
   const token = () => new Promise(() => {});
   const hasty = connect(urls[0], { token, timeoutSeconds: 0.01 });

@@ -6,8 +6,8 @@ export interface ClientOptions {
   /** A token, a URL token, or a function that returns one. It is called for each request. */
   token: string | (() => string | Promise<string>);
   /**
-   * The time for one request at one node. Default: 30. A value of over 32 KiB gets 70 s more, and
-   * 2 s for each MiB.
+   * The time until a node answers, and for each pause in its answer. Default: 30. A value of over
+   * 32 KiB gets 70 s more, and 2 s for each MiB.
    */
   timeoutSeconds?: number;
   /** How long a call retries when all nodes fail. 0 tries each node once. Default: 10. */

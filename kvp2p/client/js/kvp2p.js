@@ -661,8 +661,8 @@ export class Client {
     try {
       timer.start(this.#timeoutMs + waitMs + (request.method === "PUT" ? largeMs(bodyBytes) : 0));
       response = await fetch(target.url, { ...target.init, signal: timer.signal });
-      timer.start(this.#timeoutMs + largeMs(Number(response.headers.get("Content-Length"))));
-      bytes = new Uint8Array(await response.arrayBuffer());
+      const pauseMs = this.#timeoutMs + largeMs(Number(response.headers.get("Content-Length")));
+      bytes = await readBody(response, () => timer.start(pauseMs));
     } catch (error) {
       signal?.throwIfAborted();
       throw this.#noteError(node, connectionError(this.#urls[node], error, isWrite, settleSeconds));
@@ -1449,6 +1449,25 @@ function connectionError(url, cause, isWrite = false, settleSeconds = 0) {
     return new KvError("outcome_unknown", `${message}; ${advice}`, details);
   }
   return new KvError("unreachable", message, { retryable: true, cause });
+}
+
+// Calls `onWait` before each part. So a timer limits the pauses, and a thin line is no failure.
+async function readBody(response, onWait) {
+  const reader = response.body?.getReader();
+  const parts = [];
+  while (reader) {
+    onWait();
+    const { done, value } = await reader.read();
+    if (done) break;
+    parts.push(value);
+  }
+  const bytes = new Uint8Array(parts.reduce((total, part) => total + part.length, 0));
+  let at = 0;
+  for (const part of parts) {
+    bytes.set(part, at);
+    at += part.length;
+  }
+  return bytes;
 }
 
 // The extra time for a large value. A node may let it wait for 70 s, and then takes 2 s a MiB.
