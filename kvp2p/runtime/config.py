@@ -33,6 +33,7 @@ from kvp2p.core.limits import (
     HOST_CHARS_MAX,
     HTTP_BODY_TIMEOUT_SECONDS,
     HTTP_CONNECTIONS_MAX,
+    HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN,
     HTTP_HEAD_TIMEOUT_SECONDS,
     HTTP_IDLE_TIMEOUT_SECONDS,
     MEMBERS_MAX,
@@ -117,9 +118,11 @@ class HttpSettings:
     connections_max: int = HTTP_CONNECTIONS_MAX
     #: Time for the head of a request or for a TLS handshake, from its first byte.
     head_timeout_ms: int = int(HTTP_HEAD_TIMEOUT_SECONDS * 1_000)
-    #: A connection is closed if a body or a response makes no progress for this long. The download
-    #: of a large value is closed if it is this far behind a rate of 4 000 bytes a second.
+    #: A connection is closed if a body or a response makes no progress for this long.
     body_timeout_ms: int = int(HTTP_BODY_TIMEOUT_SECONDS * 1_000)
+    #: The download of a large value may pause for longer. It is ended when it is `body_timeout_ms`
+    #: behind this rate.
+    download_bytes_per_second_min: int = HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN
     #: A connection without a request is closed after this time.
     idle_timeout_ms: int = int(HTTP_IDLE_TIMEOUT_SECONDS * 1_000)
     #: Who may use the data port without TLS: "loopback" (programs on this machine), "always" or
@@ -144,6 +147,9 @@ class HttpSettings:
         _require_range("connections_max", self.connections_max, 1, 65_536)
         for name in ("head_timeout_ms", "body_timeout_ms", "idle_timeout_ms"):
             _require_range(name, getattr(self, name), 100, 3_600_000)
+        _require_range(
+            "download_bytes_per_second_min", self.download_bytes_per_second_min, 1, 10**9
+        )
         _require_one_of("plain_http", self.plain_http, PLAIN_HTTP)
         if (self.certificate_file is None) != (self.key_file is None):
             raise ConfigError("certificate_file and key_file must be set together")

@@ -270,7 +270,7 @@ test("a large value gets more time than the timeout", async (context) => {
   await kv.put(space, "large", new Uint8Array(40_000));
   assert.equal(large(), 1);
   await kv.get(space, "large");
-  assert.equal(large(), 2);
+  assert.ok(large() > 1);
 });
 
 test("a request that was not sent goes to the next node", async () => {

@@ -237,11 +237,9 @@ async def test_only_the_average_rate_ends_a_download(
 
 
 @pytest.mark.slow
-async def test_download_below_the_least_rate_is_reset(
-    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(response_sender, "HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN", 2 * MIB)
-    async with rig(short_tmp_path, HttpSettings(body_timeout_ms=200)) as r:
+async def test_download_below_the_least_rate_is_reset(short_tmp_path: Path) -> None:
+    settings = HttpSettings(body_timeout_ms=200, download_bytes_per_second_min=2 * MIB)
+    async with rig(short_tmp_path, settings) as r:
         r.writer.put_large(b"k", VALUE)
         async with Wire(await narrow_stream(r)) as wire:
             await wire.send(GET)

@@ -64,7 +64,7 @@ ABUSE: tuple[PlayRow, ...] = (
         play="never_reads_large_value",
         ends="disconnected",
         is_told=False,
-        note="`body_timeout_ms` after it last read a byte",
+        note="when it is `body_timeout_ms` behind `download_bytes_per_second_min`",
     ),
     PlayRow(
         what="a client that sends many requests and never reads",

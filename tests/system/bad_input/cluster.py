@@ -68,6 +68,7 @@ EXPIRING_KEY = join_token_key(EXPIRING_SECRET)
 SETTINGS = {
     "log_format": "json",
     "http.head_timeout_ms": int(HEAD_TIMEOUT_S * 1_000),
+    "http.download_bytes_per_second_min": 2_000_000,
     "http.body_timeout_ms": int(BODY_TIMEOUT_S * 1_000),
     "http.idle_timeout_ms": int(IDLE_TIMEOUT_S * 1_000),
     "mesh.handshake_timeout_ms": round(HANDSHAKE_TIMEOUT_S * 1_000),

@@ -57,7 +57,7 @@ class Connection:
         self._sender = ResponseSender(
             context.nursery,
             context.counters,
-            context.settings.body_timeout_ms / 1_000,
+            context.settings,
             sock,
             self._resume_after_sending,
             self.abort,

@@ -23,7 +23,6 @@ import trio
 
 from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.limits import (
-    HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN,
     HTTP_DOWNLOAD_STEP_BYTES,
     HTTP_RESPONSE_BUFFER_BYTES_MAX,
     HTTP_STREAM_NOT_SENT_BYTES,
@@ -33,6 +32,7 @@ from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.cache.value_stream import ValueStream
+from kvp2p.runtime.config import HttpSettings
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER of 0 s: `close` drops all unsent bytes
@@ -46,7 +46,7 @@ _DAMAGED: Final = (
 class ResponseSender:
     """The sending half of a connection.
 
-    The client is too slow if it accepts no bytes for `timeout_seconds`. A download has that time
+    The client is too slow if it accepts no bytes for `body_timeout_ms`. A download has that time
     once, and more for each byte that was sent. So pauses do not end it: buffers on the way, such as
     those of a proxy, make a steady visitor look like one that reads in rare bursts.
 
@@ -58,14 +58,15 @@ class ResponseSender:
         self,
         nursery: trio.Nursery,
         counters: Counters,
-        timeout_seconds: float,
+        settings: HttpSettings,
         sock: socket.socket | TlsSocket,
         on_sent: Callable[[], None],
         abort: Callable[[], None],
     ) -> None:
         self._nursery = nursery
         self._counters = counters
-        self._timeout_seconds = timeout_seconds
+        self._timeout_seconds = settings.body_timeout_ms / 1_000
+        self._bytes_per_second_min = settings.download_bytes_per_second_min
         self._socket = sock
         self._on_sent = on_sent
         self._abort = abort
@@ -164,7 +165,7 @@ class ResponseSender:
             if not download.unsent_bytes:
                 self._end_stream()
                 return
-            self._stream_deadline += sent / HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN
+            self._stream_deadline += sent / self._bytes_per_second_min
             if not piece or sent < len(piece) or download.unsent_bytes <= step_ends_at:
                 download.pause()
                 return
