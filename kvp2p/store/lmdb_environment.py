@@ -6,7 +6,7 @@ Keeps true
   leave. With `metasync=False`, one of 309 such files had lost an acknowledged write. With
   `sync=False`, some files crashed the interpreter.
 * A process opens each file only once, as LMDB requires. All parts of the process share the open
-  file.
+  file. So the first part that opens it decides whether the kernel reads ahead.
 * Each read transaction has a slot in the lock file that the node uses. A process that cannot get
   such slots cannot open the store.
 In and out: a directory in, an open `Environment` with its tables out.
@@ -54,6 +54,7 @@ from kvp2p.store.full_disk import (
     means_full_disk,
 )
 from kvp2p.store.owner_rights import as_owner_of
+from kvp2p.store.prefetch import Prefetcher, page_finder
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat, check_format, decode_format
 from kvp2p.store.tables.upgrade_steps import known_tables
@@ -150,7 +151,8 @@ def _table_names(transaction: lmdb.Transaction[Any]) -> set[str]:
 class Environment:
     """An open file with its tables. `users` counts how often this process has it open.
 
-    `lock` is the descriptor from `lock_data_file`.
+    `lock` is the descriptor from `lock_data_file`. Only a file without readahead has a
+    `prefetcher`.
     """
 
     directory: Path
@@ -161,6 +163,7 @@ class Environment:
     # LMDB's table handles by name. py-lmdb has no public type for them.
     tables: dict[str, Any] = field(default_factory=dict)
     users: int = 1
+    prefetcher: Prefetcher | None = None
 
     def bytes_in_use(self, transaction: lmdb.Transaction[Any]) -> int:
         """Return the size of all pages that are in use, as the transaction sees them."""
@@ -267,19 +270,24 @@ def make_environment(directory: Path, map_bytes: int) -> Environment:
     except OSError as error:
         raise StoreError(f"no store can be created in {directory}: {error}") from error
     with _lock:
-        environment = _open_file(directory, map_bytes, readonly=False)
+        environment = _open_file(directory, map_bytes, readonly=False, readahead=True)
     if environment.handle.stat()["entries"]:
         environment.release()
         raise StoreError(f"{directory} already has a store; nothing was changed")
     return environment
 
 
-def open_environment(directory: Path, map_bytes: int | None, *, readonly: bool) -> Environment:
+def open_environment(
+    directory: Path, map_bytes: int | None, *, readonly: bool, readahead: bool = True
+) -> Environment:
     """Open the store in a directory. If this process has already opened it, share the open file.
 
     Without `map_bytes`, the setting in the node's `kvp2p.toml` counts. Raises StoreVersionError for
     another format, StoreAccessError if this process cannot use the store safely, StoreLocked during
     a compaction, and StoreError when there is no complete store.
+
+    With `readahead`, the kernel also reads the pages around each one that is not in memory. That
+    speeds up a scan, but is wasted on single keys.
     """
     file = file_key(directory)
     if file is None:
@@ -295,7 +303,8 @@ def open_environment(directory: Path, map_bytes: int | None, *, readonly: bool) 
             return shared
         if (directory / DATA_FILE).stat().st_size == 0:
             raise _not_complete(directory)
-        environment = _open_file(directory, map_bytes or _map_setting(directory), readonly=readonly)
+        map_bytes = map_bytes or _map_setting(directory)
+        environment = _open_file(directory, map_bytes, readonly=readonly, readahead=readahead)
         try:
             _open_tables(environment)
             _require_in_place(directory, environment.file)
@@ -353,8 +362,10 @@ def _require_in_place(directory: Path, file: FileKey) -> None:
         )
 
 
-def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> Environment:
+def _open_file(directory: Path, map_bytes: int, *, readonly: bool, readahead: bool) -> Environment:
     """Lock the data file, open it, and check that this process gets reader slots."""
+    find_pages = None if readahead else page_finder()
+    readahead = find_pages is None  # without a prefetch, large values need it
     with ExitStack() as on_error:
         try:
             with as_owner_of(directory) as place:
@@ -366,17 +377,20 @@ def _open_file(directory: Path, map_bytes: int, *, readonly: bool) -> Environmen
                 # A killed process with the same id may have left slots, as in a restarted
                 # container. They look alive now, so the file would grow for ever. Closing frees
                 # them.
-                _map_file(place, map_bytes, readonly=readonly).close()
-                handle = _map_file(place, map_bytes, readonly=readonly)
+                _map_file(place, map_bytes, readonly=readonly, readahead=readahead).close()
+                handle = _map_file(place, map_bytes, readonly=readonly, readahead=readahead)
             on_error.callback(handle.close)
             _require_slot(directory, handle)
+            prefetcher = find_pages and Prefetcher(lock, handle.stat()["psize"], find_pages)
         except (OSError, lmdb.Error) as error:
             raise _open_error(directory, error, readonly=readonly) from error
         on_error.pop_all()
-    return Environment(directory, file, handle, lock, readonly)
+    return Environment(directory, file, handle, lock, readonly, prefetcher=prefetcher)
 
 
-def _map_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Environment:
+def _map_file(
+    directory: Path, map_bytes: int, *, readonly: bool, readahead: bool
+) -> lmdb.Environment:
     limit = address_space_bytes()
     if limit is not None:
         map_bytes = min(map_bytes, limit // 2)
@@ -386,6 +400,7 @@ def _map_file(directory: Path, map_bytes: int, *, readonly: bool) -> lmdb.Enviro
                 str(directory),
                 map_size=map_bytes,
                 readonly=readonly,
+                readahead=readahead,
                 create=not readonly,
                 mode=0o600,
                 max_readers=STORE_READERS_MAX,

@@ -132,16 +132,17 @@ class LmdbStore:
         map_bytes: int | None = None,
         readonly: bool = False,
         is_replica: bool = False,
+        readahead: bool = True,
         free: Callable[[], int] | None = None,
     ) -> LmdbStore:
         """Open the store in a directory.
 
-        `open_environment` describes `map_bytes` and the errors. Raises MasterKeyError if the
-        store is encrypted and its master key cannot be read. With `is_replica`, the caller reads
-        only what a `Replica` reads, and so may open some newer formats.
+        `open_environment` describes `map_bytes`, `readahead` and the errors. Raises MasterKeyError
+        if the store is encrypted and its master key cannot be read. With `is_replica`, the caller
+        reads only what a `Replica` reads, and so may open some newer formats.
         """
         directory = Path(path).absolute()
-        environment = open_environment(directory, map_bytes, readonly=readonly)
+        environment = open_environment(directory, map_bytes, readonly=readonly, readahead=readahead)
         free = free or (lambda: free_bytes(directory))
         store = cls(environment, free, is_replica=is_replica)
         try:

@@ -20,6 +20,8 @@ import lmdb
 from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt
 from kvp2p.store.checks.damage_flag import report_damage
 from kvp2p.store.lmdb_environment import Environment
+from kvp2p.store.prefetch import LARGE_RECORD_BYTES
+from kvp2p.store.tables.layout import CHUNKS, CONTENT_MARK, STATE_MARK
 from kvp2p.store.tables.records import intact_value, is_key_intact, with_checksums
 
 _REORDER_PASSES_MAX: Final = 4  # one corrects a wrong key in a branch page; the rest is a guess
@@ -98,10 +100,21 @@ class LmdbTables:
     # --- reads
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        stored = self._transaction.get(key, None, self._handles[table])
+        handle = self._handles[table]
+        if prefetcher := self._environment.prefetcher:
+            if table == CHUNKS:
+                if key[-1:] == CONTENT_MARK:  # this also finds an encrypted content, beside it
+                    prefetcher.prefetch_chunk(self._environment.handle, handle, key)
+            elif prefetcher.lookups_left > 0:
+                prefetcher.prefetch(self._environment.handle, handle, key)
+        stored = self._transaction.get(key, None, handle)
         if stored is None:
+            if prefetcher and table == CHUNKS and key[-1:] == STATE_MARK:  # a chunk is beside it
+                prefetcher.prefetch_chunk(self._environment.handle, handle, key)
             self.confirm_absent(table, key)
             return None
+        if prefetcher and table != CHUNKS and len(stored) > LARGE_RECORD_BYTES:
+            prefetcher.note_large_record()
         return self._checked(table, key, stored)
 
     def confirm_absent(self, table: str, key: bytes) -> None:
@@ -125,7 +138,13 @@ class LmdbTables:
             has_more = not after or cursor.next()
         else:
             has_more = cursor.next() if cursor.key() else cursor.first()
+        prefetcher = self._environment.prefetcher
         for key, stored in cursor.iternext() if has_more else ():
+            if len(stored) > LARGE_RECORD_BYTES and prefetcher:
+                prefetcher.note_large_record()
+                if prefetcher.lookups_left > 0:  # py-lmdb reads each value, even for a list
+                    following = bytes(key) + b"\0"
+                    prefetcher.prefetch(self._environment.handle, self._handles[table], following)
             value = intact_value(table, key, stored)
             if value is None:
                 raise self._damage(table)

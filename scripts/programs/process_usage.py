@@ -1,11 +1,31 @@
-"""Processor time and memory of processes, from /proc (Linux, proc(5))."""
+"""Processor time, memory and disk use of processes, from /proc (Linux, proc(5))."""
 
 from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
+
+
+class DiskUse(NamedTuple):
+    """The bytes that were read from disks and written to them, and all calls that write."""
+
+    read_bytes: int
+    written_bytes: int
+    write_calls: int
+
+
+def disk_use(process_ids: Sequence[int]) -> DiskUse:
+    """Return what processes have read and written so far."""
+    counts: Counter[str] = Counter()
+    for process_id in process_ids:
+        for line in Path(f"/proc/{process_id}/io").read_text().splitlines():
+            name, count = line.split(":")
+            counts[name] += int(count)
+    return DiskUse(counts["read_bytes"], counts["write_bytes"], counts["syscw"])
 
 
 def cpu_seconds(process_ids: Sequence[int]) -> float:

@@ -43,7 +43,7 @@ def run(
     config: NodeConfig, process: ChildProcess, writes: socket.socket, reads: socket.socket
 ) -> None:
     """Serve both listeners. The working directory must be the node's data directory."""
-    with Replica(config.directory) as replica:
+    with Replica(config.directory, readahead=True) as replica:
         process.show_in_ps(replica.node_name)
         importlib.import_module("obstore.store")  # now, and not while the first client waits
         gc.freeze()

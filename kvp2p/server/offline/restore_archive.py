@@ -207,7 +207,7 @@ def open_archive(
         workplace = _Workplace(place, at_ms)
         state = reader.restore(folder, at_ms, workplace.open, on_progress)
         now_s = min(at_ms / 1_000, time.time())
-        return Replica(workplace.store_path, now=lambda: now_s), state
+        return Replica(workplace.store_path, now=lambda: now_s, readahead=True), state
 
 
 @contextmanager

@@ -299,4 +299,4 @@ def open_backup(
                 f" {error.__cause__.strerror}. Set TMPDIR to a directory with room for the backup"
             ) from error
         made_at = datetime.fromisoformat(restored.manifest.made_at).timestamp()
-        return Replica(restored.directory, now=lambda: made_at), restored.manifest
+        return Replica(restored.directory, now=lambda: made_at, readahead=True), restored.manifest

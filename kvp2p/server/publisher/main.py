@@ -75,7 +75,7 @@ def run(
 ) -> None:
     """Serve edges until SIGTERM. The working directory must be the node's data directory."""
     os.nice(NICENESS)
-    with Replica(config.directory) as replica:
+    with Replica(config.directory, readahead=True) as replica:
         process.show_in_ps(replica.node_name)
         gc.freeze()
         gc.set_threshold(10_000)  # each link has about 100 objects, which live for long

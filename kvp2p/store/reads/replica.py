@@ -71,6 +71,7 @@ from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.lmdb_tables import LmdbTables
+from kvp2p.store.prefetch import LARGE_RECORD_BYTES
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.arriving_values import readable_row, wait_until_arrived
 from kvp2p.store.reads.cached_values import CacheLayout, needs_cache, read_cached_value
@@ -268,6 +269,8 @@ class Replica:
     StoreVersionError means that this program needs another release of kvp2p. Each read may raise
     that too, when the node has upgraded its store.
 
+    A process that scans the store asks for `readahead` (see `open_environment`).
+
     On an edge, each method raises RequestError `namespace_not_held` in place of
     `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely. A
     namespace that needs a later release of this library raises `upgrade_required`.
@@ -280,6 +283,7 @@ class Replica:
         now: Callable[[], float] | None = None,
         wall_s: Callable[[], float] = time.time,
         account: AccountId | None = None,
+        readahead: bool = False,
     ) -> None:
         directory = Path(path)
         if file_key(directory) is None and (directory / STORE_DIRECTORY).exists():
@@ -287,12 +291,16 @@ class Replica:
         self._given_now = now
         self._wall_s = wall_s
         self._account = account
+        self._readahead = readahead
         self._directory = directory.absolute()
         self._open(directory)
         _replicas.add(self)
 
     def _open(self, directory: Path) -> None:
-        self.store = LmdbStore.open(directory, readonly=True, is_replica=True)
+        self.store = LmdbStore.open(
+            directory, readonly=True, is_replica=True, readahead=self._readahead
+        )
+        self._prefetcher = self.store.environment.prefetcher
         self.tables: dict[str, Any] = self.store.environment.tables
         self._rows = self.tables[ROWS]
         self.begin: Callable[..., lmdb.Transaction[bytes]] = self.store.environment.handle.begin
@@ -465,10 +473,15 @@ class Replica:
     def stored_row(self, transaction: lmdb.Transaction[bytes], full_key: bytes) -> bytes | None:
         """Return the stored row of a key, or None. `full_key` is the namespace id and the key."""
         if len(full_key) < MARKER_BYTES and transaction.id() == self._whole_transaction:
+            prefetcher = self._prefetcher  # as in `LmdbTables.get`
+            if prefetcher is not None and prefetcher.lookups_left > 0:
+                prefetcher.prefetch(self.store.environment.handle, self._rows, full_key)
             stored = transaction.get(full_key, None, self._rows)
             if stored is None:
                 LmdbTables(transaction, self.store.environment).confirm_absent(ROWS, full_key)
                 return None
+            if len(stored) > LARGE_RECORD_BYTES and prefetcher is not None:
+                prefetcher.note_large_record()
             if (row := intact_value(ROWS, full_key, stored)) is not None:
                 is_plain = row < self.plain_rows_end
                 return row if is_plain else self.store.decrypt_row(transaction, ROWS, full_key, row)

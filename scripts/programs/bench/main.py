@@ -26,6 +26,7 @@ figures:
     encryption      reads, lists, GET and PUT with an encrypted store, against one that is not
     peers           the goals for reads and writes, against etcd, Redis, NATS and Miniflare
     clients         the clients against redis-py, the commands, and GETs with limited tokens
+    cold            GETs, lists and a backup with a cold page cache: time, and bytes read
     start           the start of a node with ten million keys
     local           the fixtures of kvp2p.testing: one member, three, and an empty namespace
     memory          memory of the node, gateway and api processes, with few keys and with many
@@ -61,6 +62,7 @@ from scripts.programs.bench.figures import (
     catch_up,
     catch_up_bytes,
     clients,
+    cold,
     delivery,
     downloads,
     edges,
@@ -111,6 +113,7 @@ FIGURES: dict[str, Measure] = {
     "encryption": encryption.measure,
     "peers": peers.measure,
     "clients": clients.measure,
+    "cold": cold.measure,
     "start": start.measure,
     "local": local_cluster.measure,
     "memory": memory.measure,
@@ -179,14 +182,14 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--against",
         metavar="COMMIT",
         help="compare with a commit, a release or the folder of a checkout: the bulk writes of the "
-        "figure `peers`, or without a figure, GET and PUT on three nodes",
+        "figure `peers`, the figure `cold`, or without a figure, GET and PUT on three nodes",
     )
     parsed = parser.parse_args(arguments)
     unknown = [name for name in parsed.figures if name not in FIGURES]
     if unknown:
         parser.error(f"there is no figure {unknown[0]!r}; there are {', '.join(FIGURES)}")
-    if parsed.against and parsed.figures not in ([], ["peers"]):
-        parser.error("--against takes no figure except `peers`")
+    if parsed.against and parsed.figures not in ([], ["peers"], ["cold"]):
+        parser.error("--against takes no figure except `peers` or `cold`")
     try:
         parsed.against = parsed.against and checkout_of(parsed.against)
     except CannotError as error:
@@ -218,7 +221,10 @@ def main() -> int:
     )
     figures = FIGURES
     if arguments.against and arguments.figures:
-        figures = {"peers": partial(peers.measure, checkout=arguments.against)}
+        figures = {
+            "peers": partial(peers.measure, checkout=arguments.against),
+            "cold": partial(cold.measure, checkout=arguments.against),
+        }
     elif arguments.against:
         figures = {"against": partial(other_checkout.measure, arguments.against)}
     elif arguments.part:
