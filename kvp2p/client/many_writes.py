@@ -59,7 +59,7 @@ class ManyWrites:
         self._batches: list[dict[str, str]] = []  # the JSON of each operation, by its key
         self._large: list[KeyPut] = []
         self._ends: dict[str, _KeyEnd] = {}
-        batch_bytes = 0
+        texts: dict[str, str] = {}
         for operation in operations:
             if operation.key in self.keys:
                 if operation != self.keys[operation.key]:
@@ -70,13 +70,16 @@ class ManyWrites:
                 _ENCODER.encode(operation_document(replace(operation, value="")))  # may raise
                 self._large.append(operation)
                 continue
-            text = _ENCODER.encode(operation_document(operation))
+            texts[operation.key] = _ENCODER.encode(operation_document(operation))
+        batch_bytes = 0
+        for key in sorted(texts):  # neighbours share the pages of a store, which then writes fewer
+            text = texts[key]
             batch_bytes += len(text) + 1
             is_full = not self._batches or len(self._batches[-1]) == BATCH_OPERATIONS_MAX
             if is_full or batch_bytes > BATCH_BYTES:
                 self._batches.append({})
                 batch_bytes = len(text) + 1
-            self._batches[-1][operation.key] = text
+            self._batches[-1][key] = text
 
     def send(
         self, namespace: str, put_large: Callable[[KeyPut], Plan[WrittenVersion]]

@@ -133,7 +133,7 @@ test("a key of a batch is sent again only if it was refused for now", async (con
     return Response.json({ results: answers.shift() }, { status: 207 });
   });
   const deleting = (keys) => kv.deleteMany("a".repeat(32), keys).catch((cause) => cause);
-  const { written, unknown } = await deleting(["a", "b", "c"]);
+  const { written, unknown } = await deleting(["b", "a", "c"]);
   assert.deepEqual(sent, [["a", "b", "c"], ["a"]]);
   assert.deepEqual([[...written.keys()], [...unknown.keys()]], [["a", "c"], ["b"]]);
   const error = await deleting(Array.from({ length: 1_500 }, (_, index) => `${index}`));

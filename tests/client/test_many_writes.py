@@ -49,6 +49,11 @@ def drive(
             result = answer(*sent[-1])
 
 
+def test_batches_have_the_keys_in_their_order() -> None:
+    sent, _ = drive(1_500, lambda _, keys: results(*[WRITTEN] * len(keys)))
+    assert [key for _, keys in sent for key in keys] == sorted(map(str, range(1_500)))
+
+
 def test_only_keys_that_a_node_may_accept_later_are_sent_again() -> None:
     first = results(
         WRITTEN,
@@ -74,7 +79,7 @@ def test_call_gives_up_when_each_node_has_left_a_batch_unknown(answer: object) -
     assert [(url, len(keys)) for url, keys in sent][1:] in ([("a", 1_000)], [("b", 1_000)])
     assert incomplete is not None
     assert (len(incomplete.unknown), len(incomplete.refused)) == (2_000, 500)
-    assert incomplete.refused["2499"].code == "not_sent"
+    assert incomplete.refused["999"].code == "not_sent", "it is the last in the order of keys"
 
 
 def test_next_node_takes_the_batches_after_an_unknown_one() -> None:

@@ -1364,8 +1364,7 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
 
 // Return the batches, and the puts that need a request of their own. Throws for invalid arguments.
 function splitOperations(operations) {
-  const [batches, large, keys] = [[], [], new Set()];
-  let bytes = 0;
+  const [batches, small, large, keys] = [[], [], [], new Set()];
   for (const operation of operations) {
     const { op, key, value } = operation;
     if (typeof key !== "string") throw new TypeError("each key must be a string");
@@ -1374,10 +1373,13 @@ function splitOperations(operations) {
     const isLarge =
       op === "put" && (value instanceof Blob || bytesOf(value).length > BATCH_VALUE_BYTES_MAX);
     const json = JSON.stringify(operationJson(isLarge ? { ...operation, value: "" } : operation));
-    if (isLarge) {
-      large.push(operation);
-      continue;
-    }
+    if (isLarge) large.push(operation);
+    else small.push({ key, json });
+  }
+  // Neighbours share the pages of a store, which then writes fewer.
+  small.sort((a, b) => (a.key < b.key ? -1 : 1));
+  let bytes = 0;
+  for (const { key, json } of small) {
     const size = bytesOf(json).length + 1;
     bytes += size;
     if (!batches.length || batches.at(-1).length === BATCH_KEYS_MAX || bytes > BATCH_BYTES) {
