@@ -1,14 +1,15 @@
 """Sends many writes to one namespace: for `kvp2p import`, `undo` and `delete --prefix`.
 
 Decides: which writes share a request, how many requests are in flight, and after which errors no
-more are sent.
+more are sent. Callers pass the writes in the order of their keys. Then a request changes few pages
+of a store, and not one or two for each key.
 Keeps true:
 * No write that may be stored is sent again. The report counts acknowledged, refused, unknown and
   unsent writes, even after Ctrl-C or SIGTERM [I10].
 * A value that expires too soon to be stored counts as expired.
 * If the state after an undo or a replacing import fits a quota, the order of keys does not matter.
 * The number and the total size of the requests in flight are limited. All other values wait in a
-  spool [I9].
+  spool, and so may the writes themselves [I9].
 In and out: writes in; a `Tally` out, which `report_tally` prints.
 
 Each request has a thread, which only calls the client. The main thread does all the counting.
@@ -21,17 +22,18 @@ import math
 import signal
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import islice
+from operator import itemgetter
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import Session, failure_for, print_json
-from kvp2p.cli.spool import SpooledValue
+from kvp2p.cli.spool import Spool, SpooledList, SpooledValue, sorted_on_disk
 from kvp2p.client import (
     BatchIncomplete,
     ConditionFailed,
@@ -87,6 +89,46 @@ class KeyWrite(NamedTuple):
         return 0 if self.value is None else self.value.size
 
 
+class WriteList:
+    """Writes in a spool, which also has their values."""
+
+    def __init__(self, spool: Spool, writes: Iterable[KeyWrite] = ()) -> None:
+        self._spool = spool
+        self._records = SpooledList(spool, map(_record_of, writes))
+
+    def append(self, write: KeyWrite) -> None:
+        self._records.append(_record_of(write))
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def __iter__(self) -> Iterator[KeyWrite]:
+        return (_write_of(record, self._spool) for record in self._records)
+
+    def names(self) -> Iterator[str]:
+        """Return only the keys, which is faster."""
+        return map(itemgetter(0), self._records)
+
+
+Writes = Sequence[KeyWrite] | WriteList
+
+
+def sorted_writes(writes: Iterable[KeyWrite], spool: Spool) -> Iterator[KeyWrite]:
+    """Sort writes whose values are in `spool` by their keys. Equal keys stay in their order."""
+    records = sorted_on_disk(map(_record_of, writes), itemgetter(0))
+    return (_write_of(record, spool) for record in records)
+
+
+def _record_of(write: KeyWrite) -> tuple[Any, ...]:
+    headers = dict(write.headers) if write.headers else None
+    return write.key, write.value and write.value[1:], (*write[2:-1], headers)
+
+
+def _write_of(record: tuple[Any, ...], spool: Spool) -> KeyWrite:
+    key, place, rest = record
+    return KeyWrite(key, place and SpooledValue(spool, *place), *rest)
+
+
 @dataclass(slots=True)
 class Tally:
     """The outcomes of the writes.
@@ -126,10 +168,11 @@ def expires_too_soon(expires_at: int | None) -> bool:
 def write_all(
     session: Session,
     namespace: str,
-    writes: Sequence[KeyWrite],
+    writes: Writes,
+    spool: Spool,
     parallel: int = PARALLEL_DEFAULT,
     *,
-    last: Sequence[KeyWrite] = (),
+    last: Writes = (),
     is_atomic: bool = False,
 ) -> Tally:
     """Send the writes of different keys, in batches or as one atomic write, and show the progress.
@@ -139,6 +182,7 @@ def write_all(
     one request at a time.
 
     The deletes in `last` are sent only if no other write has failed, or if a quota needs the room.
+    `spool` has the values.
     """
     tally = Tally(len(writes) + len(last))
     if not tally.total:
@@ -148,7 +192,7 @@ def write_all(
             count_progress("writing", tally.total) as advance,
             session.client(RETRY_S) as client,
         ):
-            sender = _KeySender(client, namespace, tally, advance, is_atomic=is_atomic)
+            sender = _KeySender(client, namespace, spool, tally, advance, is_atomic=is_atomic)
             with _calling_on_signals(sender.interrupt):
                 sender.send(writes, last, parallel)
     except Failure as failure:
@@ -171,6 +215,26 @@ def _calling_on_signals(callback: Callable[[], None]) -> Iterator[None]:
 _Errors = Mapping[str, RequestFailed | OutcomeUnknown]  # of the keys that were not acknowledged
 
 
+class _WaitingRequests:
+    """Requests that are made only when they are next. `first` is empty if none is left."""
+
+    def __init__(self) -> None:
+        self.first: list[KeyWrite] = []
+        self._sources: list[Iterator[list[KeyWrite]]] = []  # the last one comes first
+
+    def add_first(self, requests: Iterator[list[KeyWrite]]) -> None:
+        self._sources += [iter([self.first]), requests]
+        self.take()
+
+    def take(self) -> list[KeyWrite]:
+        taken, self.first = self.first, []
+        while self._sources and not self.first:
+            self.first = next(self._sources[-1], [])
+            if not self.first:
+                self._sources.pop()
+        return taken
+
+
 class _KeySender:
     """Starts the requests, and counts their outcomes."""
 
@@ -178,6 +242,7 @@ class _KeySender:
         self,
         client: Client,
         namespace: str,
+        spool: Spool,
         tally: Tally,
         advance: Callable[[], None],
         *,
@@ -185,15 +250,16 @@ class _KeySender:
     ) -> None:
         self._client = client
         self._namespace = namespace
+        self._spool = spool
         self._tally = tally
         self._advance = advance
         self._is_atomic = is_atomic
         self._is_interrupted = False
-        self._waiting: deque[list[KeyWrite]] = deque()
+        self._waiting = _WaitingRequests()
         self._ended: SimpleQueue[tuple[list[KeyWrite], _Errors | BaseException]] = SimpleQueue()
         self._postponed_codes: frozenset[str] = frozenset()
-        self._postponed: list[KeyWrite] = []
-        self._held_back: Sequence[KeyWrite] = ()
+        self._postponed = WriteList(spool)
+        self._held_back: Writes = ()
         self._failed_requests = 0  # in a row
         self._last_refusal: RequestFailed | None = None
         self._parallel = 1
@@ -201,7 +267,7 @@ class _KeySender:
     def interrupt(self) -> None:
         self._is_interrupted = True
 
-    def send(self, writes: Sequence[KeyWrite], last: Sequence[KeyWrite], parallel: int) -> None:
+    def send(self, writes: Writes, last: Writes, parallel: int) -> None:
         """Send all writes, or set `cut_short`. Raises Failure after Ctrl-C, or if a spool fails."""
         if self._is_atomic:
             self._send_each([*writes, *last], 1, frozenset())
@@ -221,25 +287,24 @@ class _KeySender:
         if refusal is not None and refusal.status == 403 and not self._tally.acked:
             self._tally.cut_short = self._tally.cut_short or failure_for(refusal)
 
-    def _send_each(
-        self, writes: Sequence[KeyWrite], parallel: int, postponed_codes: frozenset[str]
-    ) -> None:
+    def _send_each(self, writes: Writes, parallel: int, postponed_codes: frozenset[str]) -> None:
         """Send writes. Those that are refused with one of the codes are left in `_postponed`."""
         self._postponed_codes = postponed_codes
-        self._postponed = []
-        self._waiting = self._requests_for(writes)
+        self._postponed = WriteList(self._spool)
+        self._waiting = _WaitingRequests()
+        self._waiting.add_first(self._requests_for(writes))
         self._parallel = parallel
         open_count = open_bytes = 0
         # Send the first request alone, so that only one fails if the token is wrong.
         open_max = 1
-        while open_count or (self._waiting and self._tally.cut_short is None):
+        while open_count or (self._waiting.first and self._tally.cut_short is None):
             if self._is_interrupted and self._ended.empty():
                 raise interrupted()
-            if self._waiting and self._tally.cut_short is None and not self._is_interrupted:
-                size = _bytes_of(self._waiting[0])
+            if self._waiting.first and self._tally.cut_short is None and not self._is_interrupted:
+                size = _bytes_of(self._waiting.first)
                 has_room = open_count < open_max and open_bytes + size <= UNDERWAY_BYTES_MAX
                 if has_room or not open_count:
-                    self._start(self._waiting.popleft())
+                    self._start(self._waiting.take())
                     open_count += 1
                     open_bytes += size
                     continue
@@ -254,27 +319,21 @@ class _KeySender:
             self._count(request, errors)
             open_max = self._parallel
 
-    def _requests_for(self, writes: Sequence[KeyWrite]) -> deque[list[KeyWrite]]:
+    def _requests_for(self, writes: Writes) -> Iterator[list[KeyWrite]]:
         """Group writes so that the client sends each group in one request.
 
         The deletes come first, because they make room within a quota.
         """
         if self._is_atomic:
-            return deque([list(writes)] if writes else [])
-        requests: deque[list[KeyWrite]] = deque()
-        deletes = [write for write in writes if write.value is None]
-        puts = [write for write in writes if write.value is not None]
-        for small in (deletes, [put for put in puts if put.size <= INLINE_VALUE_BYTES_MAX]):
-            room = 0
-            for write in small:
-                size = _json_bytes(write)
-                if size > room or len(requests[-1]) == BATCH_OPERATIONS_MAX:
-                    requests.append([])
-                    room = BATCH_BYTES
-                requests[-1].append(write)
-                room -= size
-        requests += ([put] for put in puts if put.size > INLINE_VALUE_BYTES_MAX)
-        return requests
+            yield list(writes)
+            return
+        deletes = (write for write in writes if write.value is None)
+        puts = (put for put in writes if put.value and put.size <= INLINE_VALUE_BYTES_MAX)
+        for small in (deletes, puts):
+            yield from batches_of(
+                small, _json_bytes, count_max=BATCH_OPERATIONS_MAX, bytes_max=BATCH_BYTES
+            )
+        yield from ([put] for put in writes if put.size > INLINE_VALUE_BYTES_MAX)
 
     def _start(self, request: list[KeyWrite]) -> None:
         operations = list(map(operation_of, request))
@@ -324,7 +383,7 @@ class _KeySender:
                 self._postponed.append(write)
                 self._parallel = 1 if code in _BUSY_CODES else self._parallel
                 if code in _QUOTA and self._held_back:
-                    self._waiting.extendleft(self._requests_for(self._held_back))
+                    self._waiting.add_first(self._requests_for(self._held_back))
                     self._held_back = ()
                 continue
             elif code == "bad_expiry" and min(earliest, _fixed_expiry(write)) < math.inf:
@@ -341,7 +400,7 @@ class _KeySender:
                 failures.append(error)
                 self._count_failure(write.key, error)
             self._advance()
-        self._waiting += self._requests_for(again)
+        self._waiting.add_first(self._requests_for(again))
         self._failed_requests = self._failed_requests + 1 if len(failures) == len(request) else 0
         if self._failed_requests and tally.cut_short is None:
             tally.cut_short = self._why_stop(failures[0])
@@ -460,12 +519,12 @@ def report_tally(
     raise Failure(UNKNOWN if tally.unknown else status, code, message, advice, document)
 
 
-def say_first_keys(names: Sequence[str]) -> None:
-    """Print the first of the keys that a command is about to delete."""
-    for name in names[:KEYS_SHOWN_MAX]:
+def say_first_keys(names: Iterable[str], count: int) -> None:
+    """Print the first of the `count` keys that a command is about to delete."""
+    for name in islice(names, KEYS_SHOWN_MAX):
         say(f"  {shown(name)}")
-    if len(names) > KEYS_SHOWN_MAX:
-        say(f"  and {len(names) - KEYS_SHOWN_MAX} more")
+    if count > KEYS_SHOWN_MAX:
+        say(f"  and {count - KEYS_SHOWN_MAX} more")
 
 
 def batches_of(

@@ -2,8 +2,8 @@
 
 An *entry* is an element of the document, or of an array that is a field of the document.
 Keeps true: it accepts what `json.loads` accepts, except a field that an object has twice.
-In and out: a stream in; the document out, with each entry replaced by the result of `shrink`.
-Errors are ValueError, RecursionError and those of the stream.
+In and out: a stream in; the document out, with each array of entries replaced by the result of
+`collect`. Errors are ValueError, RecursionError and those of the stream.
 """
 
 from __future__ import annotations
@@ -29,18 +29,25 @@ class JsonFraction(float):
     text = ""
 
 
-def read_large_json(stream: IO[bytes], shrink: Callable[[object], object]) -> object:
-    """Return the document in a stream."""
+def read_large_json(
+    stream: IO[bytes],
+    collect: Callable[[Iterator[object]], object],
+    takes_field: Callable[[str, object], bool] = lambda *_: False,
+) -> object:
+    """Return the document in a stream, without those of its fields that the caller has taken.
+
+    `collect` must read all entries. The caller must check that the fields that it takes are unique.
+    """
     text = _JsonText(stream)
 
     def array_or_value() -> object:
         if text.peek() != "[":
             return text.value()
-        return [shrink(text.value()) for _ in text.items("[", "]")]
+        return collect(text.value() for _ in text.items("[", "]"))
 
     if text.peek() == "{":
-        fields = [(text.field_name(), array_or_value()) for _ in text.items("{", "}")]
-        document: object = _object_of(fields)
+        fields = ((text.field_name(), array_or_value()) for _ in text.items("{", "}"))
+        document: object = _object_of([field for field in fields if not takes_field(*field)])
     else:
         document = array_or_value()
     if text.peek():
@@ -52,8 +59,13 @@ def _object_of(members: list[tuple[str, object]]) -> dict[str, object]:
     made = dict(members)
     if len(made) < len(members):
         [(name, _)] = Counter(name for name, _ in members).most_common(1)
-        raise ValueError(f"an object has the field {name[:80]!r} more than once")
+        raise repeated_field(name)
     return made
+
+
+def repeated_field(name: str) -> ValueError:
+    """Return the error for a field that an object has twice."""
+    return ValueError(f"an object has the field {name[:80]!r} more than once")
 
 
 class _JsonText:

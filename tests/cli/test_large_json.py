@@ -13,7 +13,7 @@ DOCUMENTS = [ENTRIES, f'{{"count": 123456, "none": [ ],\n"kvs" : {ENTRIES}}} ', 
 
 
 def read(raw: bytes) -> object:
-    return read_large_json(io.BytesIO(raw), lambda entry: entry)
+    return read_large_json(io.BytesIO(raw), list)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -54,5 +54,5 @@ def test_error_is_reported_without_reading_the_rest(
     monkeypatch.setattr(large_json, "_ENTRY_CHARS_MAX", 100)
     stream = io.BytesIO(head + 1_000 * b" ")
     with pytest.raises(ValueError, match=message):
-        read_large_json(stream, lambda entry: entry)
+        read_large_json(stream, list)
     assert stream.tell() < 300

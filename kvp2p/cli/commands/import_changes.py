@@ -7,28 +7,32 @@ Keeps true:
   Each entry that cannot be compared is written.
 * Without `--replace`, the work depends on the size of the file, and not on that of the namespace.
 * A large value is read only if all else is equal, and one at a time [I9].
+* Entries and keys are compared in their order, so only two pages of keys are in memory [I9].
 In and out: the writes of a file in; `ImportChanges` out. The functions raise Failure.
 """
 
 from __future__ import annotations
 
 import difflib
+import heapq
 import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from io import BytesIO
+from itertools import islice, tee
 from os.path import commonprefix
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvp2p.cli.bulk_reads import name_groups, pages_ahead
-from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, expires_too_soon
+from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
 from kvp2p.cli.commands.undo import described
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import count_progress, print_table, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session
+from kvp2p.cli.spool import Spool, SpooledList
 from kvp2p.client import KeyInfo, RequestFailed, Unavailable
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
@@ -48,35 +52,45 @@ if TYPE_CHECKING:
 
 # `write` is for an entry whose key could not be read.
 ChangeKind = Literal["create", "overwrite", "delete", "write"]
+_KNOWN_KINDS: Final[tuple[ChangeKind, ...]] = ("create", "overwrite", "delete")
 # A list may pass so many keys for each entry. Then the other entries are read by their names, which
 # takes about as much longer.
 _LISTED_PER_ENTRY_MAX: Final = 3
 _DIFF_BYTES_MAX: Final = 256 * 1024  # the time of difflib may grow with the square; guess
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ImportChanges:
-    """The writes of an import, and what each does to its key. An entry that expires has no kind."""
+    """The writes of an import, and what each does to its key. An entry that expires has no kind.
 
-    writes: list[KeyWrite]
-    kinds: dict[str, ChangeKind]
-    unchanged: int
+    `writes` are for entries, and `deletes` for the keys that the file lacks. Both are sorted.
+    """
 
-    def keys_of(self, wanted: ChangeKind) -> list[str]:
-        return sorted(key for key, kind in self.kinds.items() if kind == wanted)
+    writes: WriteList
+    kinds: SpooledList[ChangeKind | None]  # one for each of `writes`
+    deletes: WriteList
+    totals: Counter[ChangeKind] = field(default_factory=Counter)
+    unchanged: int = 0
+
+    def __iter__(self) -> Iterator[tuple[KeyWrite, ChangeKind | None]]:
+        """Yield all writes with their kinds, in the order of their keys."""
+        deletes: Iterator[tuple[KeyWrite, ChangeKind]] = ((each, "delete") for each in self.deletes)
+        entries = zip(self.writes, self.kinds, strict=True)
+        return iter(heapq.merge(entries, deletes, key=lambda change: change[0].key))
+
+    def __len__(self) -> int:
+        return len(self.writes) + len(self.deletes)
 
     def counts(self) -> dict[str, int]:
-        counts = Counter(self.kinds.values())
-        known: dict[str, int] = {kind: counts[kind] for kind in ("create", "overwrite", "delete")}
+        counts = self.totals
+        known: dict[str, int] = {kind: counts[kind] for kind in _KNOWN_KINDS}
         return known | ({"write": counts["write"]} if counts["write"] else {})
 
-    def first(self) -> list[dict[str, str]]:
-        return [
-            {"key": key, "change": self.kinds[key]} for key in sorted(self.kinds)[:KEYS_SHOWN_MAX]
-        ]
+    def first(self) -> list[tuple[KeyWrite, ChangeKind]]:
+        return list(islice(((write, kind) for write, kind in self if kind), KEYS_SHOWN_MAX))
 
     def summary(self) -> str:
-        counts = Counter(self.kinds.values())
+        counts = self.totals
         text = (
             f"The import creates {counted(counts['create'], 'key')}, overwrites "
             f"{counts['overwrite']}, and deletes {counts['delete']}. Unchanged: {self.unchanged}."
@@ -86,66 +100,109 @@ class ImportChanges:
         )
 
 
+class _Pair(NamedTuple):
+    """An entry, the stored key with its name, or both. Without `is_read`, the key is unknown."""
+
+    write: KeyWrite | None
+    stored: KeyInfo | None
+    is_read: bool = True
+
+
 def compare(
-    session: Session, namespace: str, prefix: str, writes: Sequence[KeyWrite], *, replaces: bool
+    session: Session,
+    namespace: str,
+    prefix: str,
+    writes: WriteList,
+    spool: Spool,
+    *,
+    replaces: bool,
 ) -> ImportChanges:
-    """Return the writes that change something. With `replaces`, add the deletes of other keys."""
-    entries = {write.key: write for write in writes}
-    is_same: dict[str, bool] = {}  # for each key that exists
-    unread = set(entries)
+    """Return the writes that change something. With `replaces`, add the deletes of other keys.
+
+    `writes` are sorted, and have different keys.
+    """
+    changes = ImportChanges(WriteList(spool), SpooledList(spool), WriteList(spool))
     with (
         session.client(RETRY_S) as client,
         session.client() as impatient,
         count_progress("comparing", None) as advance,
     ):
-        if replaces:
-            stored = _listed(client, namespace, prefix, unread, keys_max=None)
-        else:
-            stored = _named_keys(client, namespace, unread)
-        for key in stored:
-            if (write := entries.get(key.name)) is not None:
-                is_same[key.name] = _is_stored((impatient, client), namespace, write, key)
-            elif replaces and not is_reserved(key.name):
-                is_same[key.name] = False
+        for write, stored, is_read in _pairs(client, namespace, prefix, writes, replaces=replaces):
             advance()
-    if unread:
-        say(f"Not compared, because the token may not read all keys of the file: {len(unread)}")
-    needed = [KeyWrite(key) for key in is_same if key not in entries]
-    kinds: dict[str, ChangeKind] = {write.key: "delete" for write in needed}
-    unchanged = 0
-    for write in writes:
-        exists = write.key in is_same
-        if is_same.get(write.key) or (write.value is None and not (exists or write.key in unread)):
-            unchanged += 1
-            continue
-        if replaces and write.value is not None:
-            write = write._replace(replaces=exists)  # noqa: PLW2901
-        needed.append(write)
-        if write.key in unread:
-            kinds[write.key] = "write"
-        elif _stores_value(write):
-            kinds[write.key] = "overwrite" if exists else "create"
-        elif exists and (write.value is None or write.replaces):
-            kinds[write.key] = "delete"
-    return ImportChanges(needed, kinds, unchanged)
+            if write is None:
+                if replaces and stored is not None and not is_reserved(stored.name):
+                    changes.deletes.append(KeyWrite(stored.name))
+                    changes.totals["delete"] += 1
+            elif (
+                is_read and write.value is None
+                if stored is None
+                else _is_stored((impatient, client), namespace, write, stored)
+            ):
+                changes.unchanged += 1
+            else:
+                if replaces and write.value is not None:
+                    write = write._replace(replaces=stored is not None)  # noqa: PLW2901
+                kind = _kind_of(write, exists=stored is not None) if is_read else "write"
+                changes.writes.append(write)
+                changes.kinds.append(kind)
+                if kind:
+                    changes.totals[kind] += 1
+    if unread := changes.totals["write"]:
+        say(f"Not compared, because the token may not read all keys of the file: {unread}")
+    return changes
 
 
-def _named_keys(client: Client, namespace: str, unread: set[str]) -> Iterator[KeyInfo]:
-    """Yield those of the `unread` keys that exist, and maybe others. Leave only those in the set
-    that the token may not read.
+def _kind_of(write: KeyWrite, *, exists: bool) -> ChangeKind | None:
+    if _stores_value(write):
+        return "overwrite" if exists else "create"
+    return "delete" if exists and (write.value is None or write.replaces) else None
+
+
+def _pairs(
+    client: Client, namespace: str, prefix: str, writes: WriteList, *, replaces: bool
+) -> Iterator[_Pair]:
+    """Yield each write in order, with its stored key. Other stored keys may be among them.
+
+    With `replaces`, all keys with the prefix are.
     """
-    if not _may_read(client):
+    waiting = _UnreadWrites(writes)
+    if replaces:
+        yield from _listed(client, namespace, prefix, waiting, keys_max=None)
         return
-    if len(unread) > BULK_GET_KEYS_MAX:
-        prefix = commonprefix([min(unread), max(unread)])  # noqa: RUF071  keys are no paths
-        keys_max = _LISTED_PER_ENTRY_MAX * len(unread)
+    if not _may_read(client):
+        yield from (_Pair(write, None, is_read=False) for write in writes)
+        return
+    if len(writes) > BULK_GET_KEYS_MAX:
+        ends = [next(writes.names()), *deque(writes.names(), maxlen=1)]
+        prefix = commonprefix(ends)  # noqa: RUF071  keys are no paths
+        keys_max = _LISTED_PER_ENTRY_MAX * len(writes)
         with unless_forbidden():  # a token with several prefixes may still read each key
-            yield from _listed(client, namespace, prefix, unread, keys_max)
-    for names in name_groups(sorted(unread)):
+            yield from _listed(client, namespace, prefix, waiting, keys_max)
+    rest, named = tee(waiting.take_before(None))
+    for names in name_groups(write.key for write in named):
+        found = None
         with unless_forbidden():
             found = client.get_many(namespace, names, large_values=False, linearizable=True)
-            unread.difference_update(names)
-            yield from found.values()
+        for write in islice(rest, len(names)):
+            yield _Pair(write, (found or {}).get(write.key), is_read=found is not None)
+
+
+class _UnreadWrites:
+    """The sorted writes whose keys have not been read yet. `first` is None if none is left."""
+
+    def __init__(self, writes: Iterable[KeyWrite]) -> None:
+        self._others = iter(writes)
+        self.first = next(self._others, None)
+
+    def take(self) -> KeyWrite | None:
+        taken, self.first = self.first, next(self._others, None)
+        return taken
+
+    def take_before(self, name: str | None) -> Iterator[KeyWrite]:
+        """Take the writes with smaller keys, or without a name all."""
+        while (write := self.first) is not None and (name is None or write.key < name):
+            self.take()
+            yield write
 
 
 def _may_read(client: Client) -> bool:
@@ -166,25 +223,30 @@ def unless_forbidden() -> Iterator[None]:
 
 
 def _listed(
-    client: Client, namespace: str, prefix: str, unread: set[str], keys_max: int | None
-) -> Iterator[KeyInfo]:
-    """Yield the keys with a prefix, and remove all names from `unread` that the list has passed.
+    client: Client, namespace: str, prefix: str, waiting: _UnreadWrites, keys_max: int | None
+) -> Iterator[_Pair]:
+    """Yield the keys with a prefix, and the writes that the list passes.
 
-    With `keys_max`, stop after about so many keys, or after the last name.
+    With `keys_max`, stop after about so many keys, or after the last write.
     """
-    has_values = bool(unread)
-    names = sorted(unread, reverse=True)
+    has_values = waiting.first is not None
     count = 0
+    previous = ""
     for page in pages_ahead(
         lambda cursor: client.list_page(
             namespace, prefix, cursor=cursor, values=has_values, linearizable=True
         )
     ):
-        yield from page.keys
-        while names and (page.cursor is None or (page.keys and names[-1] <= page.keys[-1].name)):
-            unread.remove(names.pop())
+        for key in page.keys:
+            assert previous < key.name, "in another order, a key of the file could be deleted"
+            previous = key.name
+            yield from (_Pair(write, None) for write in waiting.take_before(key.name))
+            is_named = waiting.first is not None and waiting.first.key == key.name
+            yield _Pair(waiting.take() if is_named else None, key)
+        if page.cursor is None:
+            yield from (_Pair(write, None) for write in waiting.take_before(None))
         count += max(len(page.keys), BULK_GET_KEYS_MAX)  # a page of deleted keys is empty
-        if keys_max is not None and (count >= keys_max or not names):
+        if keys_max is not None and (count >= keys_max or waiting.first is None):
             return
 
 
@@ -225,7 +287,7 @@ def _stores_value(write: KeyWrite) -> bool:
     return write.value is not None and is_alive
 
 
-def require_flags(writes: Sequence[KeyWrite]) -> None:
+def require_flags(writes: Iterable[KeyWrite]) -> None:
     """Raise Failure unless each value is a valid flag."""
     for write in writes:
         if write.value is not None and (
@@ -234,8 +296,9 @@ def require_flags(writes: Sequence[KeyWrite]) -> None:
             raise Failure(REFUSED, "bad_flag", why, "Nothing was imported. Correct the file.")
 
 
-def fits_atomic_write(writes: Sequence[KeyWrite], *, has_flags: bool) -> bool:
+def fits_atomic_write(all_writes: Iterable[KeyWrite], *, has_flags: bool) -> bool:
     """Return whether writes are within the limits of one atomic write."""
+    writes = list(islice(all_writes, ATOMIC_OPERATIONS_MAX + 1))
     if len(writes) > ATOMIC_OPERATIONS_MAX:
         return False
     size = sum(
@@ -250,30 +313,27 @@ def fits_atomic_write(writes: Sequence[KeyWrite], *, has_flags: bool) -> bool:
 
 def print_first_changes(session: Session, namespace: str, changes: ImportChanges) -> None:
     """Print a table with the first keys that an import changes."""
-    kinds = {change["key"]: change["change"] for change in changes.first()}
+    first = changes.first()
+    kinds = {write.key: kind for write, kind in first}
     if not kinds:
         return
     now = dict.fromkeys([key for key, kind in kinds.items() if kind == "write"], "?")
-    after = {
-        write.key: _described_write(write)
-        for write in changes.writes
-        if write.key in kinds and _stores_value(write)
-    }
+    after = {write.key: _described_write(write) for write, _ in first if _stores_value(write)}
     with session.client(RETRY_S) as client:
         for names in name_groups(key for key in kinds if key not in now):
             found = client.get_many(namespace, names, large_values=False, linearizable=True)
             now |= {name: _described_key(key) for name, key in found.items()}
     rows = [(key, kind, now.get(key, "-"), after.get(key, "-")) for key, kind in kinds.items()]
     print_table(("KEY", "CHANGE", "NOW", "AFTER THE IMPORT"), rows, folds="AFTER THE IMPORT")
-    if len(changes.kinds) > len(kinds):
-        say(f"and {len(changes.kinds) - len(kinds)} more")
+    if more := changes.totals.total() - len(kinds):
+        say(f"and {more} more")
 
 
 def print_diff(session: Session, namespace: str, changes: ImportChanges) -> None:
     """Print all changes as a unified diff. Values that are large or no text are only described."""
     with session.client(RETRY_S) as client:
-        for write in sorted(changes.writes, key=lambda write: write.key):
-            kind, name = changes.kinds.get(write.key), shown(write.key)
+        for write, kind in changes:
+            name = shown(write.key)
             old = None
             if kind in ("overwrite", "delete"):
                 found = client.get_many(namespace, [write.key], large_values=False)

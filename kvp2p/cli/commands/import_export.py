@@ -4,6 +4,7 @@ Decides: when an import asks, and whether it is one atomic write. `import_change
 writes.
 Keeps true:
 * An import checks the whole file before the first write (`import_formats.py`).
+* An import sorts its entries in a spool. Its memory does not grow with the size of a file [I9].
 * An export gives the same text for the same keys, whether from a node, a backup or an archive.
 * An export holds two pages of small values, or one large value, in memory [I9].
 * An export replaces an existing file only when the new one is complete.
@@ -18,9 +19,10 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -30,8 +32,11 @@ from kvp2p.cli.bulk_writes import (
     RETRY_S,
     KeyWrite,
     Tally,
+    WriteList,
+    Writes,
     report_tally,
     say_first_keys,
+    sorted_writes,
     write_all,
 )
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
@@ -66,7 +71,7 @@ from kvp2p.cli.session import (
     session_of,
     with_session,
 )
-from kvp2p.cli.spool import open_spool
+from kvp2p.cli.spool import Spool, open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
@@ -155,7 +160,8 @@ def import_file(
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
     command asks before it deletes keys, and deletes them only after all entries are stored.
 
-    The whole file is checked before the first write. That needs up to twice its size in TMPDIR.
+    The whole file is checked and sorted before the first write. That needs up to twice its size in
+    TMPDIR, and 100 bytes for each key.
 
     Examples:
       kvp2p import settings ./config --replace
@@ -175,11 +181,13 @@ def import_file(
         usage("--exit-code is only for --dry-run")
     with open_spool() as spool:
         if is_directory:
-            writes = _with_prefix(read_directory(file, spool), prefix)
+            items = sorted_writes(read_directory(file, spool), spool)
+            writes = _with_prefix(items, prefix, spool)
             if not writes:
                 usage(f"no path in {file} begins with {prefix!r}; --prefix only chooses among them")
         else:
-            writes = _with_prefix(read_items(file, dump_format, leases, time.time(), spool), prefix)
+            items = read_items(file, dump_format, leases, time.time(), spool)
+            writes = _with_prefix(items, prefix, spool)
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         namespace = wait.namespace if wait else namespace
         with session.client() as client:
@@ -187,9 +195,8 @@ def import_file(
         namespace = found.id
         if found.has_flags:
             require_flags(writes)
-        named = {write.key for write in writes}
-        mark = ImportMark(session, namespace, prefix, named, replaces=replaces)
-        changes = compare(session, namespace, prefix, writes, replaces=replaces)
+        mark = ImportMark(session, namespace, prefix, writes.names(), replaces=replaces)
+        changes = compare(session, namespace, prefix, writes, spool, replaces=replaces)
         counts: dict[str, object] = {"unchanged": changes.unchanged}
         if replaces or is_dry_run:
             counts |= changes.counts()
@@ -200,34 +207,30 @@ def import_file(
             if not session.as_json:
                 print_changes = print_diff if is_directory else print_first_changes
                 print_changes(session, namespace, changes)
-            counts["first"] = changes.first()
-            if fails_on_difference and changes.kinds:
-                message = f"the import would change {counted(len(changes.kinds), 'key')}"
+            counts["first"] = [{"key": each.key, "change": kind} for each, kind in changes.first()]
+            if fails_on_difference and changes.totals:
+                message = f"the import would change {counted(changes.totals.total(), 'key')}"
                 raise Failure(NOT_WELL, "keys_differ", message, DRY_RUN_REMARK, counts)
             report(session, counts, DRY_RUN_REMARK)
             return
-        if replaces and (gone := changes.keys_of("delete")):
-            say_first_keys(gone)
+        if replaces and (gone := changes.totals["delete"]):
+            say_first_keys((write.key for write, kind in changes if kind == "delete"), gone)
             if not yes:
                 confirm("Import the file, and delete these keys?", "nothing was imported")
         fits = partial(fits_atomic_write, has_flags=found.has_flags)
-        is_atomic = fits(changes.writes)
-        last = [write for write in changes.writes if write.key not in named]
-        if fits([*changes.writes, *mark.deletes()]):
-            last += mark.deletes()  # within a quota, the last key may need the room of the mark
+        is_atomic = fits(chain(changes.writes, changes.deletes))
+        last: Writes = changes.deletes
+        if fits(chain(changes.writes, last, mark.deletes())):
+            # Within a quota, the last key may need the room of the mark.
+            last = [*last, *mark.deletes()]
         try:
-            if not is_atomic and len(changes.writes) > 1:
+            if not is_atomic and len(changes) > 1:
                 mark.put()
         except Failure as failure:
-            tally = Tally(len(changes.writes), cut_short=failure)
+            tally = Tally(len(changes), cut_short=failure)
         else:
             tally = write_all(
-                session,
-                namespace,
-                [write for write in changes.writes if write.key in named],
-                parallel,
-                last=last,
-                is_atomic=is_atomic,
+                session, namespace, changes.writes, spool, parallel, last=last, is_atomic=is_atomic
             )
     mark.end(tally)
     advice = "Import the file again for the other keys."
@@ -238,10 +241,16 @@ def import_file(
     report_tally(session, tally, "import", advice, counts, wait)
 
 
-def _with_prefix(items: list[KeyWrite], prefix: str) -> list[KeyWrite]:
-    writes = [entry for entry in items if entry.key.startswith(prefix)]
-    if len(writes) < len(items):
-        say(f"Skipped, because they lack the prefix: {len(items) - len(writes)}")
+def _with_prefix(items: Iterable[KeyWrite], prefix: str, spool: Spool) -> WriteList:
+    writes = WriteList(spool)
+    skipped = 0
+    for item in items:
+        if item.key.startswith(prefix):
+            writes.append(item)
+        else:
+            skipped += 1
+    if skipped:
+        say(f"Skipped, because they lack the prefix: {skipped}")
     return writes
 
 

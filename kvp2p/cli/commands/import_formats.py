@@ -4,8 +4,8 @@ Decides: which files are valid. The dumps are first translated to entries of our
 Keeps true: no key, value or expiry is silently changed or dropped. An unknown field may change what
 an entry means, so it makes the file invalid, unless its name ends with "?". That is how our own
 format grows: it has no version, because `wrangler kv bulk put` reads it too.
-In and out: `read_items` returns the items, reports what it skips, and raises Failure.
-`BulkFile` writes our own format.
+In and out: `read_items` yields the items in the order of their keys, reports what it skips, and
+raises Failure. `BulkFile` writes our own format.
 
     kvp2p   [{"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?,
               "expiration_ttl"?, "delete_if_expired"?} or {"key", "delete": true}, ...]
@@ -19,21 +19,24 @@ In and out: `read_items` returns the items, reports what it skips, and raises Fa
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
+from functools import partial
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from kvp2p.cli.bulk_writes import KeyWrite
+from kvp2p.cli.bulk_writes import KeyWrite, sorted_writes
 from kvp2p.cli.commands.flagd_file import flags_of
 from kvp2p.cli.commands.import_directory import refuse_link_of_checkout
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import DASH, open_input
-from kvp2p.cli.large_json import JsonFraction, read_large_json
+from kvp2p.cli.large_json import JsonFraction, read_large_json, repeated_field
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
-from kvp2p.cli.spool import Spool, SpooledValue, open_spool
+from kvp2p.cli.spool import Spool, SpooledList, open_spool, sorted_on_disk
 from kvp2p.client import ValueInfo
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError
@@ -70,6 +73,8 @@ _FIELDS: Final = {
     DumpFormat.ETCD: ("key", "value", "lease", "version", "create_revision", "mod_revision"),
 }
 _YEAR_10000: Final = 253_402_300_800  # in unix seconds; today's time in milliseconds is greater
+# The other fields of a flat object wait in a spool. The other formats have fewer than ten.
+_FIELDS_IN_MEMORY_MAX: Final = 100
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
 
 Entry = Mapping[str, Any]
@@ -77,8 +82,8 @@ Entry = Mapping[str, Any]
 
 def read_items(
     file: Path, dump_format: DumpFormat, leases: str | None, now: float, spool: Spool
-) -> list[KeyWrite]:
-    """Check a whole file and return its items, without those that expire before `now`.
+) -> Iterator[KeyWrite]:
+    """Check a whole file, and then yield its items, without those that expire before `now`.
 
     An expired item with `delete_if_expired` stays, because it deletes its key.
     If a key occurs twice, the last item wins, as at Cloudflare. `leases` is the option `--leases`.
@@ -90,68 +95,111 @@ def read_items(
         usage(f"--leases must be skip, keep, or a number of seconds, at least {TTL_SECONDS_MIN}")
     if file != DASH:
         refuse_link_of_checkout(file)
-    with open_spool() as texts:
-        document = _read_json(file, texts)
-        if (found := _foreign_format(document)) not in (None, dump_format):
-            usage(f"the file looks like a dump of {found}; use --format {found}")
-        if dump_format is DumpFormat.ETCD:
-            entries = _from_etcd(document, leases)
-        elif dump_format is DumpFormat.CONSUL:
-            entries = _from_consul(document)
-        elif dump_format is DumpFormat.FLAGD:
-            entries = (("a flag", {"key": key, "value": flag}) for key, flag in flags_of(document))
-        elif isinstance(document, dict) and document:
-            entries = _from_flat_object(document)
+    counts: Counter[str] = Counter()
+    parsed = (_parse_item(*named, spool) for named in _read_entries(file, dump_format, leases))
+    for item, following in pairwise(chain(sorted_writes(parsed, spool), [None])):
+        assert item is not None, "only the last one is"
+        if is_reserved(item.key):
+            counts["reserved"] += 1
+        elif following is not None and following.key == item.key:
+            counts["repeated"] += 1
+        elif item.replaces or item.expires_in_s or (item.expires_at or EXPIRES_AT_MAX) > now:
+            counts["late"] += (item.expires_at or 0) >= _YEAR_10000
+            yield item
         else:
-            entries = _entries(document, dump_format)
-        parsed = [_parse_item(where, entry, spool) for where, entry in entries]
-    if reserved := sum(is_reserved(entry.key) for entry in parsed):
+            counts["expired"] += 1
+    if reserved := counts["reserved"]:
         say(f"Skipped, because keys that begin with {RESERVED_PREFIX} are reserved: {reserved}")
-        parsed = [entry for entry in parsed if not is_reserved(entry.key)]
-    items = {entry.key: entry for entry in parsed}
-    if left_out := len(parsed) - len(items):
+    if left_out := counts["repeated"]:
         count = "1 entry is" if left_out == 1 else f"{left_out} entries are"
         say(f"{count} skipped: a later entry has the same key")
-    alive = [
-        item
-        for item in items.values()
-        if item.replaces or item.expires_in_s or (item.expires_at or EXPIRES_AT_MAX) > now
-    ]
-    if left_out := len(items) - len(alive):
+    if left_out := counts["expired"]:
         count = "1 expired entry was" if left_out == 1 else f"{left_out} expired entries were"
         say(f"{count} skipped")
-    if late := sum((entry.expires_at or 0) >= _YEAR_10000 for entry in alive):
+    if late := counts["late"]:
         say(
             f"Warning: {counted(late, 'key')} will expire after the year 9999."
             " An expiration is in seconds, not in milliseconds."
         )
-    return alive
+
+
+def _read_entries(
+    file: Path, dump_format: DumpFormat, leases: str | None
+) -> Iterator[tuple[str, Entry]]:
+    """Yield the entries of a file in our own format, each with its name for messages."""
+    with open_spool() as texts:
+        document, more_fields = _read_json(file, texts)
+        if (found := _foreign_format(document)) not in (None, dump_format):
+            usage(f"the file looks like a dump of {found}; use --format {found}")
+        if dump_format is DumpFormat.ETCD:
+            yield from _from_etcd(document, leases)
+        elif dump_format is DumpFormat.CONSUL:
+            yield from _from_consul(document)
+        elif dump_format is DumpFormat.FLAGD:
+            flags = flags_of(_with_empty_arrays(document))
+            yield from (("a flag", {"key": key, "value": flag}) for key, flag in flags)
+        elif isinstance(document, dict) and document:
+            yield from _from_flat_object(document, more_fields)
+        else:
+            yield from _entries(document, dump_format)
 
 
 def _is_ttl(text: str) -> bool:
     return text.isdecimal() and len(text) < 16 and int(text) >= TTL_SECONDS_MIN
 
 
-def _read_json(file: Path, texts: Spool) -> object:
-    """Return the document in a file. Each entry has a SpooledValue for the text of its value."""
+def _read_json(file: Path, texts: Spool) -> tuple[object, Iterable[tuple[str, str]]]:
+    """Return the document in a file, with a SpooledList for each array of entries.
 
-    def shrink(entry: object) -> object:
-        if isinstance(entry, dict) and isinstance(text := entry.get("value"), str):
-            entry["value"] = texts.add(text.encode(errors="surrogatepass"))
-        return entry
+    A large flat object lacks most of its fields. They are the second result.
+    """
+    more_fields: SpooledList[tuple[str, str]] = SpooledList(texts)
+    first_names: list[str] = []
+
+    def collect(entries: Iterator[object]) -> object:
+        return SpooledList(texts, (_plain(entry) for entry in entries))
+
+    def takes_field(name: str, value: object) -> bool:
+        if len(first_names) < _FIELDS_IN_MEMORY_MAX or (text := _text_of(value)) is None:
+            first_names.append(name)
+            return False
+        more_fields.append((name, text))
+        return True
 
     with open_input(file) as stream:
         try:
-            return read_large_json(stream, shrink)
+            document = read_large_json(stream, collect, takes_field)
+            _require_unique(chain(first_names, (name for name, _ in more_fields)))
         except OSError as error:
             usage(f"cannot read {stream.name}: {error.strerror}")
         except (ValueError, RecursionError) as error:
             usage(f"{stream.name} is not valid JSON: {error}")
+    return document, more_fields
+
+
+def _require_unique(names: Iterable[str]) -> None:
+    for name, following in pairwise(sorted_on_disk(names, str)):
+        if name == following:
+            raise repeated_field(name)
+
+
+def _plain(entry: object) -> object:
+    return float(entry) if isinstance(entry, JsonFraction) else entry
+
+
+def _with_empty_arrays(document: object) -> object:
+    """A file of flagd has no arrays of entries. Its error names the type that it has found."""
+    if isinstance(document, dict):
+        return {
+            name: [] if isinstance(value, SpooledList) else value
+            for name, value in document.items()
+        }
+    return [] if isinstance(document, SpooledList) else document
 
 
 def _foreign_format(document: object) -> DumpFormat | None:
-    match document:
-        case [{"key": _, "flags": _, "value": _}, *_]:
+    match [next(iter(document), None)] if isinstance(document, SpooledList) else document:
+        case [{"key": _, "flags": _, "value": _}]:
             return DumpFormat.CONSUL
         case {"header": {"revision": _}}:
             return DumpFormat.ETCD
@@ -163,7 +211,7 @@ def _foreign_format(document: object) -> DumpFormat | None:
 def _entries(array: object, dump_format: DumpFormat) -> Iterator[tuple[str, Entry]]:
     """Yield the objects of an array, each with its name for messages."""
     known = _FIELDS[dump_format]
-    if not isinstance(array, list):
+    if not isinstance(array, SpooledList):
         usage("the file must contain a JSON array of objects with key and value")
     for number, entry in enumerate(array):
         if not isinstance(entry, dict):
@@ -178,15 +226,22 @@ def _entries(array: object, dump_format: DumpFormat) -> Iterator[tuple[str, Entr
         yield f"entry {number}", fields
 
 
-def _from_flat_object(document: Entry) -> Iterator[tuple[str, Entry]]:
+def _text_of(value: object) -> str | None:
+    """Return the value for a field of a flat object, or None if it cannot be one."""
+    if isinstance(value, JsonFraction):
+        return value.text
+    if isinstance(value, int):
+        return json.dumps(value)
+    return value if isinstance(value, str) else None
+
+
+def _from_flat_object(
+    document: Entry, more_fields: Iterable[tuple[str, str]]
+) -> Iterator[tuple[str, Entry]]:
     if "key" in document and document.keys() <= set(_FIELDS[DumpFormat.KVP2P]):
         usage("the file looks like a single entry; put it into a JSON array: [{...}]")
-    for key, value in document.items():
-        if isinstance(value, JsonFraction):
-            text = value.text
-        elif isinstance(value, str | int):
-            text = value if isinstance(value, str) else json.dumps(value)
-        else:
+    for key, value in chain(document.items(), more_fields):
+        if (text := _text_of(value)) is None:
             usage(
                 f"the field {key[:80]!r} must be a string, a number, true or false. Make the "
                 "object flat, or use a JSON array of objects with key and value"
@@ -208,35 +263,43 @@ def _from_consul(document: object) -> Iterator[tuple[str, Entry]]:
 def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entry]]:
     if not isinstance(document, dict) or _foreign_format(document) is not DumpFormat.ETCD:
         usage("the file is not the output of `etcdctl get --prefix PREFIX -w json`")
-    entries = list(_entries(document.get("kvs", []), DumpFormat.ETCD))
-    if (count := str(document.get("count", 0))) != str(len(entries)):
+    entries = partial(_entries, document["kvs"], DumpFormat.ETCD) if "kvs" in document else tuple
+    total = with_value = leased = 0
+    for _, entry in entries():
+        total += 1
+        with_value += "value" in entry
+        leased += _has_lease(entry)
+    if (count := str(document.get("count", 0))) != str(total):
         usage(
-            f"the dump has only {len(entries)} of {shown(count[:20])} keys;"
+            f"the dump has only {total} of {shown(count[:20])} keys;"
             " make it again without --limit and --count-only"
         )
-    if entries and not any("value" in entry for _, entry in entries):
+    if total and not with_value:
         usage(
             "the dump has no values; make it again without --keys-only."
             ' If all values are really empty, add "value": "" to one entry'
         )
-    leased = {where for where, entry in entries if entry.get("lease", 0) not in (0, "0")}
     if leased and leases is None:
         usage(
-            f"the dump has {counted(len(leased), 'key')} with a lease, and does not say when a"
+            f"the dump has {counted(leased, 'key')} with a lease, and does not say when a"
             " lease ends. Add --leases skip, --leases keep (for ever), or --leases SECONDS"
         )
     if leased and leases == "skip":
-        say(f"Skipped, because they have a lease: {len(leased)}")
+        say(f"Skipped, because they have a lease: {leased}")
     ttl = int(leases) if leases is not None and _is_ttl(leases) else None
-    for where, entry in entries:
-        if where in leased and leases == "skip":
+    for where, entry in entries():
+        if _has_lease(entry) and leases == "skip":
             continue
         try:
             key = value_of({"value": entry.get("key"), "base64": True}).decode()
         except (RequestError, UnicodeDecodeError):
             usage(f"{where}: the key must be UTF-8, encoded in base64; leave this key out")
         value = {"value": entry.get("value", ""), "base64": True}
-        yield where, {"key": key, **value, "expiration_ttl": ttl if where in leased else None}
+        yield where, {"key": key, **value, "expiration_ttl": ttl if _has_lease(entry) else None}
+
+
+def _has_lease(entry: Entry) -> bool:
+    return entry.get("lease", 0) not in (0, "0")
 
 
 def _parse_item(where: str, entry: Entry, spool: Spool) -> KeyWrite:
@@ -247,8 +310,6 @@ def _parse_item(where: str, entry: Entry, spool: Spool) -> KeyWrite:
         if set(entry) != {"key", "delete"}:
             usage(f"{where} is a delete, so it must have a key and no other field")
         value = ""
-    if isinstance(value, SpooledValue):
-        value = value.read().decode(errors="surrogatepass")
     if not isinstance(key, str) or not key or not isinstance(value, str):
         usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
     where = f"{where}, key {shown(key[:80])!r}"

@@ -25,8 +25,20 @@ from kvp2p.cli.session import Session
 from kvp2p.client import ConditionFailed, OutcomeUnknown, RequestFailed
 
 
+def mark_key(prefix: str, keys: Iterable[str]) -> str:
+    """Return the name of a mark. It has the hash of the JSON `[prefix, keys]`, with sorted keys."""
+    digest = hashlib.sha256(f"[{json.dumps(prefix)}, [".encode())
+    for index, key in enumerate(keys):
+        digest.update(f"{', ' if index else ''}{json.dumps(key)}".encode())
+    digest.update(b"]]")
+    return IMPORT_PREFIX + digest.hexdigest()[:16]
+
+
 class ImportMark:
-    """The mark of one import. Create it before the comparison. Its value is the prefix as JSON."""
+    """The mark of one import. Create it before the comparison. Its value is the prefix as JSON.
+
+    `keys` are sorted.
+    """
 
     def __init__(
         self, session: Session, namespace: str, prefix: str, keys: Iterable[str], *, replaces: bool
@@ -34,8 +46,7 @@ class ImportMark:
         self._session = session
         self._namespace = namespace
         self._value = json.dumps(prefix).encode()  # a namespace of flags accepts only JSON
-        identity = json.dumps([prefix, sorted(keys)]).encode()
-        self._key = IMPORT_PREFIX + hashlib.sha256(identity).hexdigest()[:16]
+        self._key = mark_key(prefix, keys)
         self._own: dict[str, str] = {}  # the version of each mark that a success removes
         self._others: list[str] = []
         self._is_first_attempt = False

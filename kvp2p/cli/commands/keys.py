@@ -328,19 +328,21 @@ def _delete_prefix(
     # `kvp2p get` is in this module too, and must not load these.
     from kvp2p.cli.bulk_reads import existing_keys
     from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
+    from kvp2p.cli.spool import open_spool
 
     namespace = wait.namespace if wait else session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")
-    say_first_keys(names)
+    say_first_keys(names, len(names))
     counts: dict[str, object] = {"delete": len(names)}
     if is_dry_run:
         report(session, counts, DRY_RUN_REMARK)
         return
     if names and not yes:
         confirm(f"Delete {found}?", "nothing was deleted")
-    tally = write_all(session, namespace, [KeyWrite(name) for name in names])
+    with open_spool() as spool:
+        tally = write_all(session, namespace, [KeyWrite(name) for name in names], spool)
     report_tally(
         session, tally, "deletion", "Run the command again for the other keys.", counts, wait
     )

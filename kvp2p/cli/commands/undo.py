@@ -133,7 +133,7 @@ def _undo(session: Session, past: PastKeys, spool: Spool, *, is_dry_run: bool, y
         writes = _prepare_writes(session, past, earlier_file, spool)
         present = {key.name: key.now for key in keys if key.now}
         _find_versions(session, past, present, replaced_file.add_version)
-    tally = write_all(session, namespace, writes)
+    tally = write_all(session, namespace, writes, spool)
     command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
     advice = f"To complete it: {command} {_shown(point)}"
     has_written = tally.acked or tally.unknown

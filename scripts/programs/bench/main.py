@@ -27,6 +27,7 @@ figures:
     peers           the goals for reads and writes, against etcd, Redis, NATS and Miniflare
     clients         the clients against redis-py, the commands, and GETs with limited tokens
     cold            GETs, lists and a backup with a cold page cache: time, and bytes read
+    import          `import` of keys in random order, against sorted ones: bytes written, memory
     start           the start of a node with ten million keys
     local           the fixtures of kvp2p.testing: one member, three, and an empty namespace
     memory          memory of the node, gateway and api processes, with few keys and with many
@@ -71,6 +72,7 @@ from scripts.programs.bench.figures import (
     flags,
     history,
     https,
+    import_order,
     large_value_memory,
     large_values,
     local_cluster,
@@ -114,6 +116,7 @@ FIGURES: dict[str, Measure] = {
     "peers": peers.measure,
     "clients": clients.measure,
     "cold": cold.measure,
+    "import": import_order.measure,
     "start": start.measure,
     "local": local_cluster.measure,
     "memory": memory.measure,
