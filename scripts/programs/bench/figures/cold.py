@@ -70,7 +70,8 @@ def measure(effort: Effort, checkout: Path | None = None, keys: int = 0) -> Figu
                             runs.setdefault(what + remark, [[] for _ in sides])[index].append(cost)
     method = (
         f"one node has {keys} small values, written in random order, and {keys / 1e4:g} MB of each "
-        "larger size. It starts with its file dropped from the page cache. One client then makes "
+        "larger size, written in the order of their keys. It starts with its file dropped from the "
+        "page cache. One client then makes "
         f"{SMALL_GETS} GETs of random small values, {LISTS} lists, or {LARGE_GETS} GETs of each "
         "size but at most half of them. The numbers are for one request. Warming up is "
         f"{keys // 4} random GETs on 32 connections, together. A backup includes the start of its "
@@ -104,7 +105,7 @@ def _put_small_values(namespace: Namespace, keys: int) -> None:
 def _put_large_values(node: Node, counts: dict[str, int]) -> None:
     with node.client() as client:
         for what, size in SIZES.items():
-            numbers = random.sample(range(counts[what]), counts[what])
+            numbers = range(counts[what])
             puts = [KeyPut(f"{size}-{number}", random.randbytes(size)) for number in numbers]
             client.put_many("bench", puts)
 
