@@ -668,6 +668,13 @@ SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of 
 EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
 EDGE_WAITING_DELTAS_MAX: Final = 64  # that change no row, and are not stored yet; guess
 EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
+# A part of a snapshot ends after DELTA_BYTES. On a fast line, it may grow up to this size.
+EDGE_FAST_PART_BYTES: Final = 256 * 1024
+# The parts that answer one request end after this size, and at this number. They stay below
+# EDGE_PUSH_BYTES_MAX. Both are guesses.
+EDGE_ANSWER_BYTES_MAX: Final = 512 * 1024
+EDGE_ANSWER_PARTS_MAX: Final = 8
+EDGE_UNSTORED_PARTS_MAX: Final = 2 * EDGE_ANSWER_PARTS_MAX  # parts that wait for its disk
 EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its disk; guess
 EDGE_NEIGHBOURS_MAX: Final = 32  # that a member names; an edge remembers twice as many
 EDGE_LINKS_MAX: Final = 16  # that an edge accepts, and again as many that are not authenticated yet

@@ -308,6 +308,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Snapshots._kept": EDGE_PARTS_BYTES_MAX // 1_000,
     "Snapshots._kept[].after": 2,
     "Snapshots._kept[].equal": RUNS_MAX,
+    "Snapshots._kept[].upto": 2,
     "Snapshots._runs": RUNS_MAX,
     "Stream.holding.accounts": _NAMESPACES_MAX,
     "Stream.holding.namespaces": _NAMESPACES_MAX,

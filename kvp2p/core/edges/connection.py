@@ -101,4 +101,4 @@ class Allowance:
     def count_part(self, request: PartRequest, now_ns: int) -> None:
         """Count a PartRequest. Only a repetition costs: a relay asks for several edges in turn."""
         previous, self._part = self._part, request
-        self.spend(REPEATED_REQUEST if request == previous else 0, now_ns)
+        self.spend(REPEATED_REQUEST if request.is_same_as(previous) else 0, now_ns)

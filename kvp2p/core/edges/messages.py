@@ -31,7 +31,7 @@ from kvp2p.core.data.edges import (
     Successions,
     Url,
 )
-from kvp2p.core.data.log_entry import Purge
+from kvp2p.core.data.log_entry import Purge, RowKey
 from kvp2p.core.data.operations import Delete, Put, SessionField, WriteNumberField
 from kvp2p.core.data.outbox import OutboxReport, TokenIdField
 from kvp2p.core.data.outbox_sessions import OutboxReceipt
@@ -59,6 +59,8 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     CHUNK_BYTES,
+    EDGE_ANSWER_BYTES_MAX,
+    EDGE_ANSWER_PARTS_MAX,
     EDGE_HOPS_MAX,
     EDGE_MESSAGE_BYTES_MAX,
     EDGE_NEIGHBOURS_MAX,
@@ -332,26 +334,60 @@ class PassReport(_Growing, frozen=True, tag=12):
 # --- snapshots and large values
 
 
+def counted_part_bytes(signed: bytes) -> int:
+    """Return what a part counts towards `wanted_bytes`. The minimum limits the number of parts."""
+    return max(len(signed), EDGE_ANSWER_BYTES_MAX // EDGE_ANSWER_PARTS_MAX)
+
+
 class PartRequest(_Growing, frozen=True, tag=13):
-    """Ask for the RangeDelta after a key, at the position `least` or a later one."""
+    """Ask for the RangeDelta after a key, at the position `least` or a later one.
+
+    The next parts may follow it, until all together have `wanted_bytes`. With `is_fast`, the
+    processors limit the copy more than the line does: parts may be larger, and less compressed.
+    """
 
     after: _RowKey | None
     least: VersionField
     runs: Annotated[tuple[tuple[_RowKey, _Digest], ...], length(0, RUNS_MAX)] = ()
+    wanted_bytes: Count = 0
+    is_fast: bool = False
 
-    def answer(self, signed: bytes) -> Part:
+    def is_same_as(self, other: PartRequest | None) -> bool:
+        """Return whether two requests ask for the same part, at whatever pace."""
+        own = (self.after, self.least, self.runs)
+        return other is not None and own == (other.after, other.least, other.runs)
+
+    def holds_after(self, upto: RowKey | None) -> bool:
+        """Return whether the rows after a part can be asked for with the same runs.
+
+        System rows cannot: they decide which other rows the edge has, and a delta outdates them.
+        """
+        if upto is None or upto[0] == SYSTEM_NAMESPACE:
+            return False
+        return not self.runs or upto < self.runs[0][0]
+
+    def rest(self, signed: bytes, upto: RowKey | None) -> PartRequest | None:
+        """Return what remains of this request after a part that ends at `upto`."""
+        left_bytes = min(self.wanted_bytes, EDGE_ANSWER_BYTES_MAX) - counted_part_bytes(signed)
+        if left_bytes <= 0 or not self.holds_after(upto):
+            return None
+        return PartRequest(upto, self.least, self.runs, left_bytes, self.is_fast)
+
+    def answer(self, signed: bytes, *, has_next: bool = False) -> Part:
         """Return the message with the part for this request."""
-        return Part(signed, self.after is None or self.after[0] == SYSTEM_NAMESPACE)
+        return Part(signed, self.after is None or self.after[0] == SYSTEM_NAMESPACE, has_next)
 
 
 class Part(_Growing, frozen=True, tag=14):
     """A signed RangeDelta. It is empty if the sender cannot serve the request now.
 
     `has_system_rows` is set if its range begins among the system rows. It only chooses the lane.
+    With `has_next`, the sender will also answer the `rest` of the request.
     """
 
     signed: bytes
     has_system_rows: bool = False
+    has_next: bool = False
 
 
 class SliceRequest(_Growing, frozen=True, tag=15):
@@ -543,7 +579,7 @@ def decode_message(data: bytes) -> EdgeMessage:
     return cast("EdgeMessage", _decode_on_link(data, EdgeMessage))
 
 
-def encode_body(document: SignedDocument) -> bytes:
+def encode_body(document: SignedDocument, *, is_fast: bool = False) -> bytes:
     """Return the body of a document, which its author then signs.
 
     It has the oldest protocol of this release, because it may be passed on to any edge.
@@ -553,7 +589,7 @@ def encode_body(document: SignedDocument) -> bytes:
     elif isinstance(document, EdgeReport):
         content = encode(document)
     else:
-        content = pack(encode(document))
+        content = pack(encode(document), is_fast=is_fast)
     return bytes([EDGE_PROTOCOLS.oldest]) + content
 
 

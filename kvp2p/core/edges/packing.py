@@ -24,14 +24,16 @@ from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX
 _MARK: Final = b"\xc1"
 _HEAD_BYTES: Final = 4
 _PLAIN_BYTES_MAX: Final = 512  # a heartbeat or one small write would hardly shrink; guess
+_FAST_LEVEL: Final = 2  # measured with prices: half the time of the default, for a tenth more bytes
 _RAW: Final = -zlib.MAX_WBITS  # without zlib's own checksum: the signature covers the bytes
 
 
-def pack(body: bytes) -> bytes:
-    """Return a body in its shortest form."""
+def pack(body: bytes, *, is_fast: bool = False) -> bytes:
+    """Return a body in its shortest form. With `is_fast`, spend less time on that."""
     if len(body) <= _PLAIN_BYTES_MAX:
         return body
-    packed = _MARK + len(body).to_bytes(_HEAD_BYTES - 1, "big") + zlib.compress(body, wbits=_RAW)
+    deflated = zlib.compress(body, _FAST_LEVEL if is_fast else zlib.Z_DEFAULT_COMPRESSION, _RAW)
+    packed = _MARK + len(body).to_bytes(_HEAD_BYTES - 1, "big") + deflated
     return min(body, packed, key=len)
 
 

@@ -50,6 +50,14 @@ def fill(world: World, count: int, namespace: NamespaceId = MENU) -> None:
         world.write(*(Put(namespace, b"%05d" % key, Random(key).randbytes(200)) for key in keys))
 
 
+@pytest.fixture
+def single_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let edges fetch and store one part at a time, so that a test can act between two of them."""
+    monkeypatch.setattr("kvp2p.core.edges.edge.transfers._Pace.fit", lambda _, request, __: request)
+    for limit in ("EDGE_ANSWER_PARTS_MAX", "EDGE_UNSTORED_PARTS_MAX"):
+        monkeypatch.setattr(f"kvp2p.core.edges.edge.transfers.{limit}", 1)
+
+
 def trim_log(world: World) -> None:
     with world.store.read() as txn:
         position = txn.position
@@ -78,6 +86,7 @@ def test_edge_beyond_the_log_fetches_only_the_runs_that_differ() -> None:
     assert 0 < part_bytes(edge) < 80_000
 
 
+@pytest.mark.usefixtures("single_parts")
 def test_writes_during_a_snapshot_are_kept_and_deleted_keys_stay_deleted() -> None:
     world = World()
     fill(world, 2_000)
@@ -108,7 +117,9 @@ def test_edges_that_start_together_fetch_each_part_over_the_uplink_once() -> Non
         lambda: all(edge.has_same_rows(SECRETS) and not loading(edge) for edge in edges)
     )
     assert part_bytes(edges[0]) < 650_000
-    assert len(world.member.got(PartRequest)) == len(edges[0].got(Part))
+    assert len(world.member.got(PartRequest)) == sum(
+        not part.has_next for part in edges[0].got(Part)
+    )
 
 
 def test_new_namespace_under_a_pattern_arrives_and_a_deleted_one_goes(
@@ -150,6 +161,7 @@ def test_undeleted_namespace_comes_back_with_all_its_keys(hidden_s: float) -> No
     assert edge.value(b"later")
 
 
+@pytest.mark.usefixtures("single_parts")
 def test_snapshot_starts_over_when_the_namespaces_change_or_the_edge_restarts() -> None:
     world = World()
     fill(world, 2_000)
@@ -202,6 +214,7 @@ def test_edge_gets_its_snapshot_although_the_relay_sends_no_true_part(answer: Pa
     world.run_until(lambda: victim.value(b"k", SECRETS), 25)
 
 
+@pytest.mark.usefixtures("single_parts")
 def test_snapshot_on_a_full_disk_goes_on_when_there_is_room() -> None:
     world = World()
     fill(world, 1_000)
@@ -424,6 +437,7 @@ def test_new_namespace_is_hidden_until_its_large_values_have_arrived() -> None:
     assert edge.value(b"k") == listed
 
 
+@pytest.mark.usefixtures("single_parts")
 def test_full_disk_ends_a_snapshot_whose_batches_still_wait() -> None:
     world = World()
     fill(world, 1_000)
@@ -482,6 +496,7 @@ def test_relay_keeps_a_limited_size_of_parts(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("passed_ms", range(0, 240, 40))
+@pytest.mark.usefixtures("single_parts")
 def test_new_signing_key_at_any_step_of_a_snapshot_makes_it_start_over(passed_ms: int) -> None:
     world = World()
     fill(world, 600)
@@ -493,6 +508,7 @@ def test_new_signing_key_at_any_step_of_a_snapshot_makes_it_start_over(passed_ms
     world.run_until(edge.has_same_rows)
 
 
+@pytest.mark.usefixtures("single_parts")
 def test_own_part_waits_for_the_deltas_before_it() -> None:
     world = World()
     fill(world, 600)

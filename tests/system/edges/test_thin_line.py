@@ -5,6 +5,8 @@ import os
 import pytest
 
 from scripts.programs.bench.edges.thin_line import NAMESPACE, shop
+from scripts.programs.cluster.cluster import Cluster
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -20,3 +22,20 @@ def test_till_writes_and_reads_while_a_large_value_fills_its_line() -> None:
         site.line.throttle(0, 0)
         assert site.member.get(NAMESPACE, "receipts") == receipts
         assert till.get(NAMESPACE, "sale") == b"420"
+
+
+def test_edge_says_that_it_copies_and_logs_its_rows() -> None:
+    with Cluster(1, has_faults=True) as cluster, cluster.leader().client() as admin:
+        admin.create_namespace("menu")
+        admin.put_many("menu", {f"{key:04d}": os.urandom(2_000) for key in range(2_000)})
+        edge = cluster.node(cluster.control.join({}, rights={"read": ["menu"]}))
+        cluster.set_link("n1", edge.name, rate_kbps=256)
+        cluster.control.launch(edge.record)
+        wait_until(
+            lambda: "a copy is under way" in cluster.command("status", "--url", edge.url).stderr
+        )
+        wait_until(lambda: b"a copy is under way" in edge.ask("GET", "/readyz").body)
+        cluster.mend_links()
+        cluster.control.wait_until_ready(edge.name)
+        finished = edge.log.read_text().partition("snapshot_started")[2]
+        assert "stored_rows=2000" in finished.partition("snapshot_finished")[2]

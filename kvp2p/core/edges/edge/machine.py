@@ -333,7 +333,7 @@ class EdgeMachine:
             case messages.Lacks():
                 self.tree.on_lacks(link)
             case messages.Part():
-                self.snapshots.on_part(link, message.signed)
+                self.snapshots.on_part(link, message)
             case messages.Slice():
                 (self.values if message.request else self.chunks).on_slice(link, message)
             case messages.Renewal() if link.is_member:
@@ -399,7 +399,7 @@ class EdgeMachine:
         """Return for how long readers may have missed writes, or 0 while heartbeats are on time."""
         state = self.state
         if not state.current_ms:
-            return (state.now_ns - state.started_ns) // MS + 1  # the edge has no data yet
+            return state.now_ns // MS - state.started_ns // MS + 1  # the edge has no data yet
         lag_ms = state.clock.age_ms(state.current_ms)
         is_on_time = state.upstream is not None and lag_ms <= STALE_NS // MS
         return 0 if is_on_time else max(1, state.clock.age_ms(state.current_ms, tolerance_ms=0))
@@ -412,7 +412,7 @@ class EdgeMachine:
         if state.disk_full_reason:
             return f"{DISK_FULL}: {state.disk_full_reason}"
         if not state.store.bootstrapped:
-            problem = self.link_problem()
+            problem = self.link_problem() or ("a copy is under way" if state.is_following else "")
             return "this edge has not received its data yet" + (f": {problem}" if problem else "")
         if not self._was_ready and state.store.progress.loading:
             return "this edge has not received all its data yet"

@@ -15,6 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
+from operator import itemgetter, lt
 from typing import NamedTuple, assert_never
 
 from msgspec import structs
@@ -424,13 +425,15 @@ def _apply_part(
         txn.all_rows(after=batch.compared_upto or part.after),
     )
     stored = list(islice(in_range, SNAPSHOT_ROWS_COMPARED_MAX))
-    sent = {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
+    are_new = not stored and _ascends(part)
+    sent = {} if are_new else {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
     ends = [run.upto for run in batch.runs]
     head = _head(txn)
     equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
-    changed = (
-        sum(txn.row(*row_key) != row for row_key, row in sent.items()) if is_first_slice else 0
-    )
+    changed = 0
+    if is_first_slice:
+        unchanged = sum(txn.row(*row_key) == row for row_key, row in sent.items())
+        changed = len(part.rows) - unchanged
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
         is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
@@ -453,10 +456,16 @@ def _apply_part(
         ]
         loading = tuple(sorted({*progress.loading, *new_ones}))
         txn.set_edge_progress(structs.replace(progress, loading=loading))
-        rows.join_all(part.rows)
+        rows.join_all(part.rows, are_new=are_new)
     if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
         return replace(batch, compared_upto=stored[-1][:2]), changed
     return None, changed
+
+
+def _ascends(part: RangeDelta) -> bool:
+    """Return whether the keys ascend within the range. A removed member may sign anything [E10]."""
+    keys = [part.after or (SYSTEM_NAMESPACE, b""), *map(itemgetter(0, 1), part.rows)]
+    return all(map(lt, keys, keys[1:])) and (part.upto is None or keys[-1] <= part.upto)
 
 
 def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> None:

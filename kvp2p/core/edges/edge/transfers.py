@@ -3,8 +3,10 @@
 Decides: whom the edge asks, and which parts it can use for itself and for its neighbours.
 * A snapshot begins at the position of its first part. From there deltas apply, as always. Each
   further part waits until the head has reached its position. So no row is ahead of a revocation.
-* A relay asks its upstream for one part at a time, and keeps the parts for a minute. So edges that
-  start together fetch each part over the uplink once.
+* One request is open at a time. It asks for the parts that the line carries in a second. They go
+  to the disk while the next ones arrive, unless the edge must first hash rows of its own.
+* A relay keeps the parts for a minute. So edges that start together fetch each part over the uplink
+  once.
 * If the upstream brings no full part or chunk for PATIENCE_NS, and is not receiving either, the
   edge asks a member itself.
 * The slices of a chunk are kept when a link ends.
@@ -15,11 +17,15 @@ is one of this edge's own. A chunk counts only if its hash is the id in a signed
 from __future__ import annotations
 
 from collections import deque
+from itertools import accumulate
+from operator import attrgetter
 from typing import Final, NamedTuple
+
+from msgspec import structs
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import Run
-from kvp2p.core.data.row import ChunkId, check_row, chunk_id
+from kvp2p.core.data.row import ChunkId, check_row, chunk_id, is_valid_plain_row
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.broadcast_tree import Tree
 from kvp2p.core.edges.edge.first_values import FirstValues
@@ -27,10 +33,12 @@ from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS, EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
 from kvp2p.core.edges.messages import (
+    Part,
     PartRequest,
     RangeDelta,
     Slice,
     SliceRequest,
+    counted_part_bytes,
     decode_signed,
 )
 from kvp2p.core.edges.publisher.streams import sent_bytes
@@ -42,7 +50,14 @@ from kvp2p.core.ids import (
     Version,
     version_ms,
 )
-from kvp2p.core.limits import CHUNK_PART_BYTES, DELTA_BYTES, EDGE_PARTS_BYTES_MAX
+from kvp2p.core.limits import (
+    CHUNK_PART_BYTES,
+    DELTA_BYTES,
+    EDGE_ANSWER_BYTES_MAX,
+    EDGE_ANSWER_PARTS_MAX,
+    EDGE_PARTS_BYTES_MAX,
+    EDGE_UNSTORED_PARTS_MAX,
+)
 from kvp2p.core.state.batches import ChunkBatch, HashBatch
 
 # All of these are guesses.
@@ -53,6 +68,12 @@ _PART_KEPT_NS: Final = 60_000 * MS
 _FIRST_PART_AGE_MS_MAX: Final = 120_000
 _SLICE_RETRY_NS: Final = 100 * MS  # the upstream may be fetching the chunk itself
 _PART_OVERHEAD_BYTES: Final = 1_000
+_ANSWER_NS: Final = 1_000 * MS  # how long the parts of one request should take
+_FAST_BYTES: Final = 1_000_000  # a line that carries so many in that time is fast
+_LOG_NS: Final = 10_000 * MS  # between two lines about the progress
+
+# Where a snapshot is after its last part. It is not None, so that a new holding still restarts it.
+_END: Final = (SYSTEM_NAMESPACE, b"")
 
 
 class _Asker:
@@ -90,8 +111,12 @@ class _Asker:
         return source is not None and not is_waiting and state.is_due(self.ask_at_ns)
 
     def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
-        self.asked, self._asked_ns = source, self.state.now_ns
         self.state.send(source, request)
+        self.expect(source)
+
+    def expect(self, source: EdgeLink) -> None:
+        """Wait for an answer, or for a further one."""
+        self.asked, self._asked_ns = source, self.state.now_ns
         if source.is_member:  # a link without heartbeats can die unnoticed
             self.links.expect_answer(source)
         self.state.is_due(self._asked_ns + PATIENCE_NS)
@@ -105,11 +130,40 @@ class _Asker:
             self.waiting_since_ns = state.now_ns
 
 
+class _Pace:
+    """Fits each request to the line, by the answer to the one before.
+
+    It asks for what has arrived in a second, so a thin line carries one part at a time. It at most
+    doubles that, because such a line may let a short burst pass quickly.
+    """
+
+    def __init__(self) -> None:
+        self._asked_ns = self._arrived_ns = 0
+        self._line_bytes = self._counted_bytes = 0  # of the answer
+
+    def fit(self, request: PartRequest, now_ns: int) -> PartRequest:
+        """Return a request as it is sent now."""
+        took_ns = max(1, self._arrived_ns - self._asked_ns)
+        wanted_bytes = self._counted_bytes * _ANSWER_NS // max(took_ns, _ANSWER_NS // 2)
+        if now_ns > self._arrived_ns + _ANSWER_NS:  # the line may have changed
+            wanted_bytes = 0
+        carried_bytes = self._line_bytes * _ANSWER_NS // took_ns
+        is_fast = wanted_bytes >= EDGE_ANSWER_BYTES_MAX and carried_bytes >= _FAST_BYTES
+        self._asked_ns, self._line_bytes, self._counted_bytes = now_ns, 0, 0
+        return structs.replace(request, wanted_bytes=wanted_bytes, is_fast=is_fast)
+
+    def on_part(self, signed: bytes, now_ns: int) -> None:
+        self._arrived_ns = now_ns
+        self._line_bytes += len(signed)
+        self._counted_bytes += counted_part_bytes(signed)
+
+
 class _KeptPart(NamedTuple):
     """A part without its rows, which are decoded again when they are needed."""
 
     signed: bytes
     after: RowKey | None
+    upto: RowKey | None
     position: Version
     holding: bytes
     equal: frozenset[bytes]
@@ -133,7 +187,7 @@ class Snapshots:
         self._attempt = 0  # results of the store for an earlier snapshot are ignored
         self._after: RowKey | None = None
         self._least = VERSION_ZERO
-        self._runs: tuple[Run, ...] | None = None  # None while the store works
+        self._runs: tuple[Run, ...] | None = None  # None until the store has hashed the next rows
         self._asker = _Asker(state, tree.links)
         self._request: PartRequest | None = None  # the last one that was sent
         self._last_source: EdgeLink | None = None
@@ -142,6 +196,11 @@ class Snapshots:
         self._relay_at_ns = 0  # a neighbour's useless request must not delay those of this edge
         self._kept: deque[_KeptPart] = deque()
         self._kept_bytes = 0
+        self._decoded: RangeDelta | None = None  # the newest kept part, until it is applied
+        self._pace = _Pace()
+        self._unstored = 0  # parts of this attempt that wait for the disk
+        self._written_ms = 0  # the time of the last write before the newest applied part
+        self._parts = self._began_ns = self._logged_ns = 0  # for the log
 
     def reset(self) -> None:
         """Give up the snapshot and the kept parts. If one is still needed, it starts over."""
@@ -151,7 +210,8 @@ class Snapshots:
         self._runs = None
         self._attempt += 1
         self._kept.clear()
-        self._kept_bytes = 0
+        self._decoded = None
+        self._kept_bytes = self._unstored = 0
 
     def advance(self) -> None:
         state = self.state
@@ -171,14 +231,15 @@ class Snapshots:
             unanswered = []
         # Also while the store works. Otherwise the link to a member would be closed as unused.
         own_source = self._asker.source() if self._is_running else None
-        own = None if self._runs is None else self._use_own_part(self._runs)
+        own = self._use_own_parts()
         if own is not None:
             unanswered.append(own)
             source = own_source
         if unanswered and source is not None and self._asker.may_ask(source):
             self._turn += 1
-            self._request = unanswered[self._turn % len(unanswered)]
-            self._is_own = self._request == own
+            request = unanswered[self._turn % len(unanswered)]
+            self._is_own = request.is_same_as(own)
+            self._request = self._pace.fit(request, state.now_ns)
             self._asker.ask(source, self._request)
 
     def on_delta(self) -> None:
@@ -201,56 +262,89 @@ class Snapshots:
 
         self.state.persist(HashBatch(after), on_hashed)
 
-    def _use_own_part(self, runs: tuple[Run, ...]) -> PartRequest | None:
-        """Apply the next part if it has arrived. Return the request for it if it has not."""
+    def _use_own_parts(self) -> PartRequest | None:
+        """Apply the next parts that have arrived. Return the request for further ones, if due."""
         state = self.state
-        is_first = self._after is None
-        # A relay could restart the snapshot for ever by sending a first part of the old holding.
-        least = max(state.head, self.tree.changed_at) if is_first else self._least
-        request = PartRequest(self._after, least, runs)
-        usable = [kept for kept in self._kept if kept.answers(request)]
-        if is_first and usable:
-            self._apply(decode_signed(usable[-1].signed, RangeDelta), runs)
-            return None
-        for kept in usable:
-            if kept.holding == state.holding and kept.position <= state.head:
-                self._apply(decode_signed(kept.signed, RangeDelta), runs)
-                return None
-        return None if any(kept.position > state.head for kept in usable) else request
+        while self._runs is not None and self._unstored < EDGE_UNSTORED_PARTS_MAX:
+            is_first = self._after is None
+            # A relay could restart the snapshot for ever with a first part of the old holding.
+            least = max(state.head, self.tree.changed_at) if is_first else self._least
+            request = PartRequest(self._after, least, self._runs)
+            usable = self._kept_for(request)
+            reached = [
+                kept
+                for kept in usable
+                if kept.holding == state.holding and kept.position <= state.head
+            ]
+            if is_first and usable:
+                self._apply(usable[-1], request, self._runs)
+            elif reached:
+                self._apply(reached[0], request, self._runs)
+            else:
+                is_ahead = any(kept.position > state.head for kept in usable)
+                has_room = self._unstored + EDGE_ANSWER_PARTS_MAX <= EDGE_UNSTORED_PARTS_MAX
+                return request if has_room and not is_ahead else None
+        return None
 
-    def _apply(self, part: RangeDelta, runs: tuple[Run, ...]) -> None:
+    def _kept_for(self, request: PartRequest) -> list[_KeptPart]:
+        after = request.after
+        return [kept for kept in self._kept if kept.after == after and kept.answers(request)]
+
+    def _apply(self, kept: _KeptPart, request: PartRequest, runs: tuple[Run, ...]) -> None:
         state = self.state
         tree = self.tree
         attempt = self._attempt
+        if kept is self._kept[-1] and self._decoded is not None:
+            part, self._decoded = self._decoded, None
+        else:
+            part = decode_signed(kept.signed, RangeDelta)
         if part.after is None:
             state.holding, state.is_following, self._least = part.holding, True, part.position
             tree.kept.forget()
             tree.restart_at(part.position)
-        tree.links.on_signed_rows(part.clock_ms, part.rows)
+            self._parts, self._began_ns, self._logged_ns = 0, state.now_ns, state.now_ns
+            state.notice("snapshot_started", peer=self._last_source and self._last_source.name)
+        tree.links.on_signed_rows(part.clock_ms, () if tree.has_all_revocations else part.rows)
         tree.has_all_revocations = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
-        # `_after` must not be None from now on, so that a new holding restarts the snapshot.
-        self._after = part.upto or (SYSTEM_NAMESPACE, b"")
-        self._runs = None
+        self._after = part.upto or _END
+        self._runs = runs if request.holds_after(part.upto) else None
+        # The member may be behind, so only the time of the last write is certain [E5].
+        self._written_ms = min(part.clock_ms, version_ms(part.position))
+        self._unstored += 1
+        self._parts += 1
         state.counters.parts += 1
         if _is_full(part, runs):
             self._asker.on_progress(self._last_source)
 
         def on_stored(_: EdgeResult) -> None:
-            if attempt != self._attempt or not state.is_following:
-                return
-            if part.upto is not None:
-                self._hash_after(part.upto)
-                return
-            self._is_running = False
-            state.counters.snapshots += 1
-            state.notice("snapshot_finished", position=state.head.hex())
-            # The member may be behind, so only the time of the last write is certain. The clock may
-            # have jumped, so only an edge that knows no other time uses even that [E5].
-            written_ms = min(part.clock_ms, version_ms(part.position))
-            current_ms = tree.head_current_ms or state.current_ms or written_ms
-            state.persist(SnapshotEnd(state.head, min(current_ms, state.clock_ms())))
+            if attempt == self._attempt and state.is_following:
+                self._on_part_stored()
 
         state.persist(PartBatch(part, runs), on_stored)
+
+    def _on_part_stored(self) -> None:
+        state = self.state
+        self._unstored -= 1
+        if state.now_ns >= self._logged_ns + _LOG_NS:
+            self._logged_ns = state.now_ns
+            self._log("snapshot_progress")
+        if self._unstored or self._runs is not None:
+            return
+        if self._after != _END:
+            self._hash_after(self._after)
+            return
+        self._is_running = False
+        state.counters.snapshots += 1
+        self._log("snapshot_finished", position=state.head.hex())
+        # The clock may have jumped, so only an edge that knows no other time uses the part's [E5].
+        current_ms = self.tree.head_current_ms or state.current_ms or self._written_ms
+        state.persist(SnapshotEnd(state.head, min(current_ms, state.clock_ms())))
+
+    def _log(self, kind: str, **fields: str) -> None:
+        state = self.state
+        seconds = (state.now_ns - self._began_ns) // (1_000 * MS)
+        rows = state.store.fetching.rows
+        state.notice(kind, parts=self._parts, stored_rows=rows, seconds=seconds, **fields)
 
     # --- relaying
 
@@ -259,33 +353,35 @@ class Snapshots:
         state, tree = self.state, self.tree
         unanswered: list[PartRequest] = []
         for link in state.links.values():
-            request = link.wanted_part
-            if request is None or not tree.has_all_revocations:
-                continue
-            usable = [
-                kept
-                for kept in self._kept
-                if kept.answers(request)
-                and (kept.holding == state.holding or kept.position > state.head)
-                and (kept.after is not None or tree.kept.can_continue(kept.position))
-            ]
-            # A part waits for the head, because a delta before it may revoke this neighbour [E3].
-            reached = [kept for kept in usable if kept.position <= state.head]
-            if reached:
-                link.wanted_part = None
-                state.send(link, request.answer(reached[0].signed))
-            elif not usable and link is not state.upstream and request.least <= state.head:
-                unanswered.append(request)
+            while (request := link.wanted_part) is not None and tree.has_all_revocations:
+                usable = [
+                    kept
+                    for kept in self._kept_for(request)
+                    if (kept.holding == state.holding or kept.position > state.head)
+                    and (kept.after is not None or tree.kept.can_continue(kept.position))
+                ]
+                # A part waits for the head: a delta before it may revoke this neighbour [E3].
+                part = next((kept for kept in usable if kept.position <= state.head), None)
+                if part is None:
+                    if not usable and link is not state.upstream and request.least <= state.head:
+                        unanswered.append(request)
+                    break
+                link.wanted_part = rest = request.rest(part.signed, part.upto)
+                state.send(link, request.answer(part.signed, has_next=rest is not None))
         return unanswered
 
-    def on_part(self, link: EdgeLink, signed: bytes) -> None:
-        state, asker = self.state, self._asker
+    def on_part(self, link: EdgeLink, part: Part) -> None:
+        state, asker, signed = self.state, self._asker, part.signed
         if link is not asker.asked or self._request is None:
             link.allowance.spend(10, state.now_ns)
             return
         asker.asked = None
         if signed and self._keep(link, self._request, signed):
             self._last_source = link
+            self._pace.on_part(signed, state.now_ns)
+            if part.has_next and (rest := self._request.rest(signed, self._kept[-1].upto)):
+                self._request = rest
+                asker.expect(link)
         elif self._is_own:
             asker.ask_at_ns = state.now_ns + _PART_RETRY_NS
         else:
@@ -302,10 +398,12 @@ class Snapshots:
         require_signed(state.enrolment.key.public_key, covered, signed, "a part of a snapshot")
         part = decode_signed(signed, RangeDelta)
         for _, key, row in part.rows:
-            check_row(key, row)
+            if not is_valid_plain_row(key, row):
+                check_row(key, row)
         kept = _KeptPart(
             signed=signed,
             after=part.after,
+            upto=part.upto,
             position=part.position,
             holding=part.holding,
             equal=frozenset(part.equal),
@@ -313,7 +411,7 @@ class Snapshots:
         )
         # A part with an empty range would answer the next request too, and so on.
         has_range = part.after is None or part.upto is None or part.after < part.upto
-        is_new = has_range and all(kept.signed != signed for kept in self._kept)
+        is_new = has_range and signed not in map(attrgetter("signed"), self._kept)
         # A new edge has no position yet, so a relay could send it an old part with revoked tokens.
         issued_ms = state.certificate.issued_ms if state.certificate else 0
         is_old = state.head == VERSION_ZERO and part.clock_ms < issued_ms - _FIRST_PART_AGE_MS_MAX
@@ -321,6 +419,7 @@ class Snapshots:
         if not is_useful or (is_old and not link.is_member):
             return False
         self._kept.append(kept)
+        self._decoded = part
         self._kept_bytes += len(signed) + _PART_OVERHEAD_BYTES
         while self._kept_bytes > EDGE_PARTS_BYTES_MAX:
             self._drop_oldest()
@@ -328,12 +427,15 @@ class Snapshots:
 
     def _drop_oldest(self) -> None:
         self._kept_bytes -= len(self._kept.popleft().signed) + _PART_OVERHEAD_BYTES
+        if not self._kept:
+            self._decoded = None
 
 
 def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
     """Return whether a part is as large as a member makes it. A relay can ask for tiny ones."""
     is_past_runs = part.upto is None or (bool(runs) and part.upto >= runs[-1].upto)
-    return is_past_runs or sum(sent_bytes(*keyed_row[1:]) for keyed_row in part.rows) >= DELTA_BYTES
+    sizes = accumulate(sent_bytes(key, row) for _, key, row in part.rows)
+    return is_past_runs or any(size >= DELTA_BYTES for size in sizes)
 
 
 class _Begun(NamedTuple):

@@ -522,7 +522,7 @@ class PublisherMachine:
 
     def _serve_part(self, session: _Session, stream: Stream, request: PartRequest) -> None:
         txn = self._txn
-        signed = b""
+        signed, rest = b"", None
         # The stream has had no writes since its last delta. If the part names the position of that
         # delta, edges can use it at once.
         is_at_end = self.streams.scanned(stream) == txn.position
@@ -547,5 +547,9 @@ class PublisherMachine:
                     rows=found.rows,
                     equal=found.equal,
                 )
-                signed = self._sign(context(Purpose.PART, self._cluster, stream.id), part)
-        self._send(session, request.answer(signed))
+                body = messages.encode_body(part, is_fast=request.is_fast)
+                signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
+                rest = request.rest(signed, found.upto)
+        self._send(session, request.answer(signed, has_next=rest is not None))
+        if rest is not None:  # it takes its turn like a new request
+            self._queued[session.number, PartRequest] = rest

@@ -57,6 +57,7 @@ from kvp2p.core.limits import (
     DELTA_BYTES,
     DELTA_BYTES_MAX,
     DELTA_POSITIONS_MAX,
+    EDGE_FAST_PART_BYTES,
     RUN_BYTES_MAX,
     RUN_ROWS_MAX,
     RUNS_MAX,
@@ -260,39 +261,44 @@ def read_range(
     sent: list[KeyedRow] = []
     equal: list[bytes] = []
     reached = request.after
+    bytes_max = EDGE_FAST_PART_BYTES if request.is_fast else DELTA_BYTES
     size = 0
-    # After its last run the edge has no rows, unless the request had no room for more runs.
-    rest = [] if len(request.runs) == RUNS_MAX else [(None, b"")]
-    for end, digest in (*request.runs, *rest):
+    for end, digest in request.runs:
         is_whole_run = True
         while True:
             run = _take_run(ahead, rows, end)
-            has_ended = not ahead or (end is not None and ahead[0][:2] > end)
+            has_ended = not ahead or ahead[0][:2] > end
             if is_whole_run and has_ended and run and run_digest(run) == digest:
                 equal.append(digest)
                 reached = run[-1][:2]
                 break
             for keyed_row in run:
-                if size >= DELTA_BYTES:
+                before, size = size, size + sent_bytes(keyed_row[1], keyed_row[2])
+                if size > bytes_max and before >= DELTA_BYTES:
                     return StreamRange(reached, tuple(sent), tuple(equal))
                 sent.append(keyed_row)
-                size += sent_bytes(*keyed_row[1:])
                 reached = keyed_row[:2]
             if has_ended:
                 break
             is_whole_run = False
-    # No row lies between the last one and `end`, so the part can reach that far.
-    upto = max(filter(None, (reached, end))) if ahead else None
-    return StreamRange(upto, tuple(sent), tuple(equal))
+    if ahead and len(request.runs) == RUNS_MAX:
+        # No row lies between the last one and `end`, so the part can reach that far.
+        return StreamRange(max(reached or end, end), tuple(sent), tuple(equal))
+    # After its last run the edge has no rows, because the request had room for more runs.
+    for keyed_row in chain(ahead, rows):
+        before, size = size, size + sent_bytes(keyed_row[1], keyed_row[2])
+        if size > bytes_max and before >= DELTA_BYTES:
+            return StreamRange(reached, tuple(sent), tuple(equal))
+        sent.append(keyed_row)
+        reached = keyed_row[:2]
+    return StreamRange(None, tuple(sent), tuple(equal))
 
 
-def _take_run(
-    ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey | None
-) -> list[KeyedRow]:
+def _take_run(ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey) -> list[KeyedRow]:
     """Take the rows up to `end`, but no more than a run can have. `ahead` has the next row."""
     run: list[KeyedRow] = []
     size = 0
-    while ahead and (end is None or ahead[0][:2] <= end):
+    while ahead and ahead[0][:2] <= end:
         if len(run) == RUN_ROWS_MAX or size >= RUN_BYTES_MAX:
             break
         run.append(ahead[0])
