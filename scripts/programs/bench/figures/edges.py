@@ -8,7 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from scripts.programs.bench.edges import costs, fan_out, own_namespaces, thin_line, waits
+from scripts.programs.bench.edges import (
+    costs,
+    fan_out,
+    first_copy,
+    own_namespaces,
+    thin_line,
+    waits,
+)
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.results import Figure, Row
 
@@ -18,6 +25,7 @@ PARTS: Final[dict[str, tuple[Callable[[Effort], tuple[Row, ...]], str]]] = {
     "costs": (costs.measure_rows, costs.METHOD),
     "waits": (waits.measure_rows, waits.METHOD),
     "thin-line": (thin_line.measure_rows, thin_line.METHOD),
+    "first-copy": (first_copy.measure_rows, first_copy.METHOD),
 }
 
 
