@@ -14,6 +14,7 @@ from kvp2p.core.data.operations import (
     UndeleteNamespace,
 )
 from kvp2p.core.data.row import chunk_id
+from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.store import DeltaBatch, PartBatch, apply_edge_batch
 from kvp2p.core.edges.messages import (
@@ -435,6 +436,26 @@ def test_new_namespace_is_hidden_until_its_large_values_have_arrived() -> None:
     assert "not received all its data" in edge.machine.unready_reason()
     world.run_until(lambda: not loading(edge))
     assert edge.value(b"k") == listed
+
+
+def test_new_namespace_is_hidden_although_a_delta_brings_its_row_before_the_part() -> None:
+    world = World()
+    for index in range(600):  # their rows fill the first part
+        world.write(CreateNamespace(NamespaceId(b"%016d" % index), ACCOUNT, f"shop-{index}"))
+    world.put(b"k", namespace=SECRETS)
+    edge = world.add_edge("till")
+    world.run(2)
+    world.member.filter = lambda _, message: (
+        None if isinstance(message, Part) and edge.machine.state.is_following else message
+    )
+    world.set_site("till", Rights(("menu*", "s*")))
+    world.run_until(lambda: loading(edge), 15)
+    assert SECRETS not in loading(edge)
+    world.write(RenameNamespace(SECRETS, "safe"))
+    world.run(1)
+    assert SECRETS in loading(edge)
+    world.member.filter = lambda _, message: message
+    world.run_until(lambda: edge.value(b"k", SECRETS) and not loading(edge), 30)
 
 
 @pytest.mark.usefixtures("single_parts")

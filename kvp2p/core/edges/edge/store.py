@@ -13,6 +13,7 @@ In and out: a batch in, an `EdgeResult` out. The machine has checked all signatu
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 from operator import itemgetter, lt
@@ -365,6 +366,8 @@ def _keep(txn: WriteTransaction, batch: DeltaBatch, *, is_full: bool) -> None:
 
 def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
     head = _head(txn)
+    if not txn.edge_progress.is_complete:  # the row of a namespace may come before its part
+        _hide_new_namespaces(txn, (write[:3] for write in delta.writes))
     progress = txn.edge_progress
     written: list[tuple[Version, KeyedRow]] = []
     for namespace, key, row, other_position in delta.writes:
@@ -444,22 +447,24 @@ def _apply_part(
         elif new and not (is_equal or is_from_later_delta):
             rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
     if is_first_slice:
-        named = (
-            namespace_of_key(keyed_row[1])
-            for keyed_row in part.rows
-            if keyed_row[0] == SYSTEM_NAMESPACE
-        )
-        new_ones = [
-            namespace
-            for namespace in named
-            if namespace is not None and is_namespace_deleted(txn, namespace)
-        ]
-        loading = tuple(sorted({*progress.loading, *new_ones}))
-        txn.set_edge_progress(structs.replace(progress, loading=loading))
+        txn.set_edge_progress(progress)
+        _hide_new_namespaces(txn, part.rows)
         rows.join_all(part.rows, are_new=are_new)
     if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:
         return replace(batch, compared_upto=stored[-1][:2]), changed
     return None, changed
+
+
+def _hide_new_namespaces(txn: WriteTransaction, arriving: Iterable[KeyedRow]) -> None:
+    """Hide the namespaces that these rows will create, until the snapshot has ended."""
+    named = (namespace_of_key(key) for held, key, _ in arriving if held == SYSTEM_NAMESPACE)
+    new_ones = [
+        namespace for namespace in named if namespace and is_namespace_deleted(txn, namespace)
+    ]
+    if new_ones:
+        progress = txn.edge_progress
+        loading = tuple(sorted({*progress.loading, *new_ones}))
+        txn.set_edge_progress(structs.replace(progress, loading=loading))
 
 
 def _ascends(part: RangeDelta) -> bool:
