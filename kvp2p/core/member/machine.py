@@ -233,7 +233,7 @@ class MemberMachine:
 
     def _on_commit_timer(self) -> None:
         if self.election.leader is not None:
-            self.election.leader.replication.on_commit_timer()
+            self.election.leader.replication.send_heartbeats()
 
     def _on_contact_timeout(self) -> None:
         """Rely on this node's own store if no peer has answered."""

@@ -171,7 +171,6 @@ class RaftCommands:
 
     def put(self, name: str, value: str) -> None:
         """Write the one key that the transcripts use."""
-        self._cluster.mono_ns += 100 * MS  # a stream of writes would announce its commits later
         self._at(name, "a client writes").write(harness.put(b"key", value.encode()))
 
     def read(self, name: str) -> None:
@@ -180,7 +179,6 @@ class RaftCommands:
 
     def voters(self, name: str, wanted: str) -> None:
         """Write the setting that names the voters, as `kvp2p leader voters` does."""
-        self._cluster.mono_ns += 100 * MS
         setting, _ = harness.fix_voters(wanted)
         self._at(name, "an operator names the voters").write(setting)
 

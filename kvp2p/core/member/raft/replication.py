@@ -13,7 +13,7 @@ while the leader's own disk syncs (10.2.1).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
@@ -34,8 +34,7 @@ from kvp2p.core.member.raft.log import Ended, Log
 from kvp2p.core.member.raft.read_index import ReadIndex
 from kvp2p.core.member.shared_state import MS, SharedState, Timer
 
-_STREAM_MS: Final = 50  # commits that are closer than this are a stream; guess
-_COMMIT_NOTICE_MS: Final = 10  # the commits of a stream are announced this often; guess
+_COMMIT_NOTICE_MS: Final = 10  # under load, a commit is announced within this time; guess
 
 
 class Replication:
@@ -50,8 +49,10 @@ class Replication:
         self.read_index = ReadIndex(shared)
         self.quorum = CheckQuorum(shared, self.commit)
         self.awaited_by_peer = VERSION_ZERO  # a forwarded write waits for this at its node
+        # whether many writes wait behind the commit position; `write_queue.py` sets it
+        self.is_loaded: Callable[[], bool] = lambda: False
         self._announced = self.commit.position  # the last one that was sent to the voters
-        self._announced_ns = self._committed_ns = 0
+        self._announced_ns = 0
         self.is_storing = False  # entries are on their way to this node's disk
         self.has_failed = False  # its disk had no room for entries that were already sent
         self._sent_early: Sequence[LogEntry] = ()  # sent, and not yet on this node's disk
@@ -110,10 +111,8 @@ class Replication:
         self.log.apply(entries, end, may_use_reserve=may_use_reserve)
 
     def _send(self, entries: Sequence[LogEntry]) -> None:
-        now_ns = self.shared.now.mono_ns
-        if now_ns - self._announced_ns >= _COMMIT_NOTICE_MS * MS:
-            self._announced = self.commit.position
-            self._announced_ns = now_ns
+        if self.shared.now.mono_ns - self._announced_ns >= _COMMIT_NOTICE_MS * MS:
+            self._record_announcement()
         for entry in entries:
             self.shared.send_to_voters(
                 Append(self.term, self.read_index.round, self._announced, entry)
@@ -145,7 +144,7 @@ class Replication:
 
     def send_heartbeats(self) -> None:
         """Send the commit position and the round to the voters."""
-        self._announced = self.commit.position
+        self._record_announcement()
         self.shared.send_to_voters(
             Heartbeat(
                 self.term, self.read_index.round, self.commit.position, self.quorum.is_healthy
@@ -201,19 +200,16 @@ class Replication:
             self._announce_commit()
 
     def _announce_commit(self) -> None:
-        """Send the commit position. In a stream of writes, leave that to a later Append.
+        """Send the commit position. Under load, leave that to a later Append, or to the timer.
 
         A voter then applies several entries and appends the next in one transaction, with one sync.
         """
-        shared, now_ns = self.shared, self.shared.now.mono_ns
-        is_stream = now_ns - self._committed_ns < _STREAM_MS * MS
-        self._committed_ns = now_ns
-        if not is_stream or self._announced < self.awaited_by_peer:
+        if not self.is_loaded() or self._announced < self.awaited_by_peer:
             self.send_heartbeats()
-        else:  # each commit replaces the timer, so it fires only when the stream pauses
-            shared.set_timer(Timer.COMMIT, _COMMIT_NOTICE_MS)
+        elif not self.shared.has_timer(Timer.COMMIT):
+            self.shared.set_timer(Timer.COMMIT, _COMMIT_NOTICE_MS)
 
-    def on_commit_timer(self) -> None:
-        """Announce the commit position, unless an Append has done so."""
-        if self._announced < self.commit.position:
-            self.send_heartbeats()
+    def _record_announcement(self) -> None:
+        """Record that the message which is sent next has the commit position."""
+        self._announced, self._announced_ns = self.commit.position, self.shared.now.mono_ns
+        self.shared.drop_timer(Timer.COMMIT)

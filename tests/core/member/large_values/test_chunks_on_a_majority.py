@@ -44,7 +44,6 @@ def voters() -> tuple[Cluster, Node, Node, Node]:
     a, b, c = cluster.add_voters()
     a.make_space()
     a.commit(put(b"k", b"old", SPACE))
-    cluster.pass_ms(10)  # until the commit is announced
     return cluster, a, b, c
 
 
@@ -104,7 +103,6 @@ def test_old_value_stays_when_the_leader_dies_before_a_majority_has_the_new_chun
     old = cluster.elect().commit(
         structs.replace(put(b"k", b"next", SPACE), condition=Condition.PRESENT)
     )
-    cluster.pass_ms(10)  # until the commit is announced
     for node in (b, c):
         assert node.wait_for(old) in node.replies
         assert (shown_value(node.store, b"k"), staged_in(node.store)) == (b"next", [])

@@ -29,7 +29,6 @@ def remove(leader: Node, name: str) -> None:
     """Remove a member, as the command `kvp2p member remove` does."""
     leader.write(put_removal(name))
     leader.cluster.settle()
-    leader.cluster.pass_ms(10)  # until the voters know of the commit
 
 
 def names(node: Node) -> str:

@@ -6,11 +6,22 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry
-from kvp2p.core.data.messages import Ack, Append, ChunkPart, Digest, Heartbeat, Pull, SnapshotPart
+from kvp2p.core.data.messages import (
+    Ack,
+    Append,
+    ChunkPart,
+    Digest,
+    Forward,
+    Heartbeat,
+    Pull,
+    SnapshotPart,
+)
 from kvp2p.core.data.operations import Condition, Delete, Ending
 from kvp2p.core.ids import FIRST_DISK, SYSTEM_NAMESPACE, DiskId, Version
 from kvp2p.core.member.events import Received
 from kvp2p.core.member.raft import follower as follower_acks
+from kvp2p.core.member.shared_state import MS
+from kvp2p.core.member.writes.write_queue import LOAD_OPS_MIN
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, SnapshotBatch
 from tests.core.harness import (
     SETTINGS,
@@ -222,19 +233,91 @@ def test_tail_of_an_earlier_term_is_sent_again_only_from_where_the_voter_has_got
     assert b.sent_to("c", Append)[0].entry == entries[2]
 
 
-def test_commit_in_a_stream_is_announced_by_the_next_entry_or_a_moment_later() -> None:
-    cluster, (a, b, c) = started()
+@pytest.mark.parametrize("writer", "abcde")
+def test_writes_in_a_row_are_shown_by_all_members_without_any_timer(writer: str) -> None:
+    """A leads, b and c vote, d does not, and e reaches them only through b."""
+    cluster, nodes = started("abc", "de")
+    for name in "acd":
+        cluster.cut(name, "e")
+    cluster.pass_ms(2 * SETTINGS.digest_idle_ms)
+    assert nodes[4].machine.shared.transit_peer == nodes[1].id
     for key in (b"first", b"second", b"third"):
-        outcome_of(a, stored(key))
-        cluster.pass_ms(6)
-    assert (shown(cluster, b"second"), shown_value(b.store, b"third")) == ({b"value"}, None)
-    cluster.pass_ms(4)
-    assert shown(cluster, b"third") == {b"value"}
-    outcome_of(a, stored(b"local"))
-    assert outcome_of(c, stored(b"forwarded")).visible
-    a.sent.clear()
-    cluster.pass_ms(10)
-    assert a.sent_to("b", Heartbeat) == []
+        assert outcome_of(nodes["abcde".index(writer)], stored(key)).visible
+        assert shown(cluster, key) == {b"value"}
+
+
+def leader_with_writes(count: int) -> tuple[Node, list[Append]]:
+    """Return a played leader with an uncommitted entry for each write, and their Appends."""
+    b = played_leader()
+    b.sent.clear()
+    for number in range(count):
+        b.write(put(b"%d" % number))
+    return b, b.sent_to("a", Append)
+
+
+def ack_of_c(b: Node, sent: Append) -> None:
+    b.receive("c", Ack(b.term, FIRST_DISK, sent.entry.position, sent.round))
+
+
+def announced(b: Node) -> list[Version]:
+    return [heartbeat.commit for heartbeat in b.sent_to("a", Heartbeat)]
+
+
+def test_commit_with_few_writes_behind_it_is_announced_at_once() -> None:
+    b, appends = leader_with_writes(LOAD_OPS_MIN)
+    for sent in appends:
+        ack_of_c(b, sent)
+    assert announced(b) == [sent.entry.position for sent in appends]
+
+
+def test_load_delays_an_announcement_by_10_ms_at_most_and_never_the_last_one() -> None:
+    b, appends = leader_with_writes(LOAD_OPS_MIN + 2)
+    ack_of_c(b, appends[0])
+    b.cluster.pass_ms(9)
+    ack_of_c(b, appends[1])
+    assert announced(b) == []
+    b.cluster.pass_ms(1)
+    ack_of_c(b, appends[-1])
+    assert announced(b) == [appends[1].entry.position, appends[-1].entry.position]
+
+
+def test_keys_of_one_write_count_as_load_for_earlier_commits_but_not_for_their_own() -> None:
+    b, (first,) = leader_with_writes(1)
+    b.write(*[put(b"merged %d" % number) for number in range(LOAD_OPS_MIN)])
+    last = b.sent_to("a", Append)[-1]
+    ack_of_c(b, first)
+    ack_of_c(b, last)
+    assert announced(b) == [last.entry.position]
+
+
+def test_writes_that_wait_for_the_disk_of_the_leader_count_as_load() -> None:
+    b, (first,) = leader_with_writes(1)
+    b.hold_disk()
+    for number in range(LOAD_OPS_MIN):
+        b.write(put(b"later %d" % number))
+    ack_of_c(b, first)
+    assert (b.machine.log.committed, announced(b)) == (first.entry.position, [])
+
+
+def test_under_load_an_append_announces_the_commits_of_10_ms() -> None:
+    b, _ = leader_with_writes(LOAD_OPS_MIN)
+    for number in range(30):
+        b.write(put(b"later %d" % number))
+        b.cluster.pass_ms(1)
+        ack_of_c(b, b.sent_to("a", Append)[number])
+    assert len({sent.commit for sent in b.sent_to("a", Append)}) == 3
+    assert announced(b) == []
+
+
+def test_load_does_not_delay_the_commit_of_a_forwarded_write() -> None:
+    b = played_leader()
+    b.sent.clear()
+    b.receive("a", Forward(1, b.term, b.now().mono_ns + 1_000 * MS, (put(b"forwarded"),)))
+    for number in range(LOAD_OPS_MIN):
+        b.write(put(b"%d" % number))
+    forwarded = b.sent_to("a", Append)[0]
+    ack_of_c(b, forwarded)
+    assert announced(b) == [forwarded.entry.position]
 
 
 def test_voter_that_was_away_pulls_the_committed_entries_and_acks_the_rest() -> None:
@@ -464,7 +547,7 @@ def test_leader_whose_reserve_is_used_up_steps_down(batch: type) -> None:
     assert shown(cluster, b"k") == {b"value"}
 
 
-def test_stream_takes_one_ack_for_each_entry_and_announces_a_commit_every_10_ms() -> None:
+def test_stream_takes_one_ack_for_each_entry() -> None:
     cluster, (a, b, _) = started()
     for key in (b"first", b"second"):
         outcome_of(a, stored(key))
@@ -474,7 +557,6 @@ def test_stream_takes_one_ack_for_each_entry_and_announces_a_commit_every_10_ms(
         outcome_of(a, stored(b"%d" % number))
         cluster.pass_ms(1)
     assert len(b.sent_to("a", Ack)) in (30, 31)  # a heartbeat may be due
-    assert len({append.commit for append in a.sent_to("b", Append)}) in (3, 4)
 
 
 def test_voter_whose_tail_went_another_way_reports_how_far_the_logs_agree() -> None:
