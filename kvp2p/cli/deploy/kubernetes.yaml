@@ -61,6 +61,7 @@ metadata:
   name: kvp2p
 spec:
   selector: {app.kubernetes.io/name: kvp2p}
+  sessionAffinity: ClientIP  # a client stays at one node, and so reads its own writes
   ports:
     - {name: data, port: 8787, targetPort: data}
 ---

@@ -245,6 +245,10 @@ def settings(tmp_path: Path, kubernetes: Kubernetes) -> dict[str, object]:
     return read_settings(tmp_path / "kvp2p.toml", tmp_path / "node")
 
 
+def test_service_keeps_a_client_at_one_pod() -> None:
+    assert OBJECTS["Service", "kvp2p"]["spec"]["sessionAffinity"] == "ClientIP"
+
+
 def test_first_node_runs_only_after_its_token_is_stored(
     kubernetes: Kubernetes, settings: dict[str, object], tmp_path: Path
 ) -> None:
