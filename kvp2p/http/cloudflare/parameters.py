@@ -24,9 +24,10 @@ from kvp2p.core.limits import (
     KEY_BYTES_MAX,
     METADATA_BYTES_MAX,
 )
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.json_text import compact_metadata
 from kvp2p.runtime.key_validation import InvalidKey, key_too_long
-from kvp2p.store.reads.listing import Page
+from kvp2p.store.reads.listing import Page, page_of
 from kvp2p.store.reads.replica import Replica
 
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,32}(\.[0-9]*)?")
@@ -51,15 +52,24 @@ def whole_number(query: Mapping[bytes, bytes], name: bytes, default: int) -> int
 
 
 def list_page(
-    replica: Replica, namespace: NamespaceId, query: Mapping[bytes, bytes], limit: int
+    replica: Replica,
+    namespace: NamespaceId,
+    query: Mapping[bytes, bytes],
+    limit: int,
+    transaction: ReadTransaction | None = None,
 ) -> Page:
-    """Return the page of keys that `prefix` and `cursor` select. Raises RequestError."""
+    """Return the page of keys that `prefix` and `cursor` select. Raises RequestError.
+
+    Without `transaction`, this opens a new one, which is faster.
+    """
     prefix = query.get(b"prefix", b"")
     if len(prefix) > KEY_BYTES_MAX:
         raise key_too_long(prefix)
     cursor = query.get(b"cursor", b"").decode("utf-8", "replace") or None
     try:
-        return replica.list(namespace, prefix, limit, cursor)
+        if transaction is None:
+            return replica.list(namespace, prefix, limit, cursor)
+        return page_of(transaction, namespace, prefix, limit, cursor, replica.now)
     except RequestError as error:
         if error.code == "bad_cursor":
             raise RequestError(error.code, "Invalid cursor") from error

@@ -41,7 +41,6 @@ from kvp2p.http.gateway.request.query import parse_query
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import HEADS, error_response, json_response, with_lines
 from kvp2p.http.gateway.submitter import Submitter
-from kvp2p.http.gateway.workers_binding.handler import BindingHandler
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import DELETE_KEY, GET_KEY, LIST_KEYS, PUT_KEY, Operation
 from kvp2p.runtime.config import NodeConfig
@@ -91,7 +90,6 @@ class Router:
         submitter: Submitter,
         reads: ReadRouter,
         watchers: Watchers,
-        binding: BindingHandler,
         rest: RestHandler,
         flags: OfrepHandler,
     ) -> None:
@@ -109,6 +107,7 @@ class Router:
         deleted = reads.history.deleted_keys
         value = reads.get_handler.value
         keys = reads.get_handler.keys
+        binding = reads.binding
         # The methods of a route are in the order of the header Allow. Requests without an operation
         # are neither limited nor logged.
         table: list[tuple[Route, bytes, Handler, Operation | None]] = [
@@ -142,11 +141,11 @@ class Router:
             (Route.READINESS, b"GET HEAD", self._readiness, None),
             (Route.HEALTH, b"OPTIONS", self._check_by_options, None),
             (Route.READINESS, b"OPTIONS", self._check_by_options, None),
-            (Route.BINDING_KEY, b"GET", binding.get, GET_KEY),
+            (Route.BINDING_KEY, b"GET", partial(reads.read, binding.get), GET_KEY),
             (Route.BINDING_KEY, b"PUT", submit(binding.put), PUT_KEY),
             (Route.BINDING_KEY, b"DELETE", submit(binding.delete), DELETE_KEY),
-            (Route.BINDING_LIST, b"GET", costly(binding.keys), LIST_KEYS),
-            (Route.BINDING_BULK, b"POST", binding.bulk, GET_KEY),
+            (Route.BINDING_LIST, b"GET", costly(partial(reads.read, binding.keys)), LIST_KEYS),
+            (Route.BINDING_BULK, b"POST", reads.read_bulk, GET_KEY),
             (Route.REST_VALUE, b"GET", rest.get, GET_KEY),
             (Route.REST_VALUE, b"PUT", submit(rest.put), PUT_KEY),
             (Route.REST_VALUE, b"DELETE", submit(rest.delete), DELETE_KEY),

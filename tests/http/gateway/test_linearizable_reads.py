@@ -121,7 +121,6 @@ async def test_rejected_read_does_not_reach_the_node(short_tmp_path: Path) -> No
         for target, more in (
             ("/v1/words?watch", {}),
             ("/v1/words/k", {"KV-Wait": "1"}),
-            ("/k", {"X-KV-Namespace": "words"}),
         ):
             reply = await r.ask("GET", target, headers=LINEARIZABLE | more)
             assert (reply.status, b"cannot be linearizable" in reply.body) == (400, True)

@@ -30,6 +30,7 @@ from tests.system.conformance.running import Place, running_miniflare, running_w
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
 WITH_NODE = [
     "test_binding.py",
+    "test_logins.py",
     "test_recipes.py",
     "test_slow_visitors.py",
     "test_templates.py",

@@ -47,13 +47,22 @@ def write_worker(folder: Path) -> None:
 
 @contextmanager
 def running_workerd(
-    modules: Path, folder: Path, port: int, places: Mapping[str, Place]
+    modules: Path,
+    folder: Path,
+    port: int,
+    places: Mapping[str, Place],
+    sources: Sequence[str] = ("probe.js", "cases.js"),
+    headers: Mapping[str, str] | None = None,
 ) -> Iterator[str]:
-    """Run the Worker in workerd.
+    """Run the Worker in workerd. Its `sources` are in the folder, the main one first.
 
     workerd sends the requests for each namespace to a node, and adds headers with the token and the
-    id of the namespace.
+    id of the namespace, and `headers`.
     """
+    more = "".join(
+        f'(name = "{name}", value = "{text}"),' for name, text in (headers or {}).items()
+    )
+    embedded = ", ".join(f'(name = "{name}", esModule = embed "{name}")' for name in sources)
     services = [
         f"""
     (name = "{name}", external = (
@@ -61,6 +70,7 @@ def running_workerd(
       http = (injectRequestHeaders = [
         (name = "Authorization", value = "Bearer {place.token}"),
         (name = "X-KV-Namespace", value = "{place.namespace}"),
+        {more}
       ]),
     )),"""
         for name, place in places.items()
@@ -78,10 +88,7 @@ const config :Workerd.Config = (
 );
 
 const probe :Workerd.Worker = (
-  modules = [
-    (name = "probe.js", esModule = embed "probe.js"),
-    (name = "cases.js", esModule = embed "cases.js"),
-  ],
+  modules = [{embedded}],
   compatibilityDate = "{COMPATIBILITY_DATE}",
   bindings = [{bindings}],
 );

@@ -96,6 +96,14 @@ def test_edge_waits_for_a_version_of_another_namespace_and_for_the_leader(
     assert neighbour.ask("GET", "/v1/menu/latest", KV_Consistency="linearizable").body == b"now"
 
 
+def test_port_without_a_token_serves_linearizable_reads(cluster: EdgeCluster, edge: Node) -> None:
+    (binding,) = load_config(edge.directory / CONFIG_FILE).bind_namespaces
+    url = f"http://127.0.0.1:{binding.partition('=')[0]}/newest"
+    for text in ("first", "second"):
+        cluster.admin.put("menu", "newest", text)
+        assert httpx.get(url, headers={"KV-Consistency": "linearizable"}).text == text
+
+
 def test_namespace_that_the_edge_does_not_hold_is_never_a_missing_key(
     cluster: EdgeCluster, edge: Node
 ) -> None:

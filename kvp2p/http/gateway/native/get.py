@@ -20,13 +20,13 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import LOOKS_LIKE_ID, VERSION_ZERO, NamespaceId
+from kvp2p.core.ids import LOOKS_LIKE_ID, NamespaceId
 from kvp2p.core.limits import (
     LIST_KEYS_MAX,
     LIST_VALUES_BYTES_MAX,
     LISTED_NAMESPACES_MAX,
-    PENDING_VERSIONS_MAX,
 )
+from kvp2p.http.consistency import why_keys_incomplete, why_list_incomplete, why_store_incomplete
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.request.exchange import Exchange, Response, Route, ValueFormat
 from kvp2p.http.gateway.request.query import (
@@ -51,7 +51,6 @@ from kvp2p.http.json_text import ascii_json
 from kvp2p.http.value_headers import raw_lines, served_lines
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
-from kvp2p.store.reads.arriving_values import is_pending
 from kvp2p.store.reads.listing import page_of
 
 _LIST_PARAMETERS: Final = frozenset(
@@ -210,25 +209,18 @@ class GetHandler:
     def why_incomplete(self, exchange: Exchange) -> str:
         """Return why this read could see a write without all earlier ones, or "" if it cannot."""
         transaction = self.view.open().transaction
-        if not transaction.bootstrapped or transaction.uncovered != VERSION_ZERO:
-            return "it is still catching up with the log"
+        if why := why_store_incomplete(transaction):
+            return why
         if exchange.route is Route.KEY:
-            # A write may have a key twice. Its first row must not be shown without the second.
-            lacks_chunks = is_pending(transaction, row_key(self.view, exchange, READ))
-            return "it is still receiving a large value of this key" if lacks_chunks else ""
+            namespace, key = row_key(self.view, exchange, READ)
+            return why_keys_incomplete(transaction, namespace, (key,))
         if exchange.route is Route.KEYS:
             namespace = self._namespace_of_many(exchange)
-            lacks_chunks = any(is_pending(transaction, (namespace, key)) for key in exchange.keys)
-            return "it is still receiving a large value of these keys" if lacks_chunks else ""
+            return why_keys_incomplete(transaction, namespace, exchange.keys)
         if exchange.route is not Route.NAMESPACE:
             return ""
         namespace, query = prefix_query(self.view, exchange, _LIST_PARAMETERS)
-        prefix = prefix_of(query)
-        for count, row in enumerate(transaction.pending_rows()):
-            is_listed = row.namespace == namespace and row.key.startswith(prefix)
-            if is_listed or count == PENDING_VERSIONS_MAX:
-                return "it is still receiving a large value that the list may contain"
-        return ""
+        return why_list_incomplete(transaction, namespace, prefix_of(query))
 
 
 def _after_cursor(namespaces: list[StoredNamespace], cursor: bytes | None) -> list[StoredNamespace]:

@@ -1,4 +1,4 @@
-"""Routes the reads of the native API, and lets them wait for a version, a change or the leader.
+"""Lets reads of the native API and of Workers wait for a version, a change or the leader.
 
 Decides: which handler answers a read, and when.
 Keeps true:
@@ -34,15 +34,17 @@ from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.native import get
 from kvp2p.http.gateway.native.get import GetHandler
 from kvp2p.http.gateway.native.history import HistoryHandler
-from kvp2p.http.gateway.request.exchange import Exchange, Response, Route
+from kvp2p.http.gateway.request.exchange import BINDING, Exchange, Response, Route
 from kvp2p.http.gateway.response.delayed import DelayedResponses
+from kvp2p.http.gateway.workers_binding.handler import BindingHandler
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.listing import is_missing_namespace
 from kvp2p.store.reads.replica import View
 from kvp2p.store.reads.watch import is_left_behind
 
 _ASK_AGAIN_SECONDS: Final = 0.02  # guess: time for the node to store some chunks or rows
-_ROUTES_OF_KEYS: Final = (Route.KEY, Route.KEYS, Route.NAMESPACE)
+_ROUTES_OF_KEYS: Final = BINDING | {Route.KEY, Route.KEYS, Route.NAMESPACE}
+_ROUTES_OF_ONE_KEY: Final = (Route.KEY, Route.BINDING_KEY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,7 @@ class ReadRouter:
     view: CurrentView
     get_handler: GetHandler
     history: HistoryHandler
+    binding: BindingHandler
     key_waits: KeyWaits
     node: NodeClient
     delayed: DelayedResponses
@@ -61,20 +64,30 @@ class ReadRouter:
         self, answer: Callable[[Exchange], Response | None], exchange: Exchange
     ) -> Response | None:
         """Return what `answer` returns, or None if the read must wait first."""
-        fields = exchange.fields
-        if fields.has_options and (
-            fields.wait() or fields.is_linearizable() or not self._has_version(exchange)
-        ):
+        if not (exchange.fields.has_options and self._must_wait(exchange)):
+            return answer(exchange)
 
-            async def answer_later() -> Response | None:  # async is required by `_wait`
-                return answer(exchange)
+        async def answer_later() -> Response | None:  # async is required by `_wait`
+            return answer(exchange)
 
+        if exchange.route in BINDING:
+            self._wait(exchange, partial(self.binding.why_incomplete, exchange), answer_later)
+        else:
             # A HEAD finds the errors of the request, and opens no stream.
             check = copy.copy(exchange)
             check.method = b"HEAD"
             self._wait(exchange, partial(answer, check), answer_later)
-            return None
-        return answer(exchange)
+        return None
+
+    def read_bulk(self, exchange: Exchange) -> Response | None:
+        """Answer the bulk get of a Worker. Its body is gone after a wait, so it is parsed first."""
+        binding = self.binding
+        request = binding.parse_bulk(exchange)
+        if not (exchange.fields.has_options and self._must_wait(exchange)):
+            return binding.bulk(exchange, request)
+        check = partial(binding.why_incomplete, exchange)
+        self._wait(exchange, check, partial(binding.find_bulk, exchange, request))
+        return None
 
     def read_history(self, exchange: Exchange) -> None:
         """Answer `?history`, which may have to wait for a search of the audit log."""
@@ -98,6 +111,14 @@ class ReadRouter:
 
         self._wait(exchange, partial(self.history.keys_at, exchange), answer)
 
+    def _must_wait(self, exchange: Exchange) -> bool:
+        fields = exchange.fields
+        return bool(fields.wait() or fields.is_linearizable() or not self._has_version(exchange))
+
+    def _why_incomplete(self, exchange: Exchange) -> str:
+        handler = self.binding if exchange.route in BINDING else self.get_handler
+        return handler.why_incomplete(exchange)
+
     def _has_version(self, exchange: Exchange) -> bool:
         """Return whether a read sees all writes up to its KV-Min-Version [I3].
 
@@ -110,7 +131,7 @@ class ReadRouter:
         is_reached = version <= view.position and not view.transaction.epoch.excludes(version)
         with suppress(RequestError):  # the answer reports it
             if is_reached and exchange.route in _ROUTES_OF_KEYS:
-                return not self.get_handler.why_incomplete(exchange)
+                return not self._why_incomplete(exchange)
         return False
 
     def _wait(
@@ -124,16 +145,18 @@ class ReadRouter:
         version = fields.min_version()
         wait = fields.wait()
         if wait is not None and exchange.route is not Route.KEY:
-            raise RequestError("bad_request", "KV-Wait is for one key; for many keys, use ?watch")
+            raise RequestError(
+                "bad_request", "KV-Wait is for one key under /v1; for many keys, use ?watch"
+            )
         if wait is not None:
             fields.require_local("a read with KV-Wait")
         is_linearizable = fields.is_linearizable() or exchange.route is Route.PAST
         has_version = self._has_version(exchange)
         try:
-            if is_linearizable:
-                self.view.token(exchange.authorization)
-            else:
+            if not is_linearizable:
                 check()
+            elif exchange.authorization is not None:
+                self.view.token(exchange.authorization)
         except ValueArriving:
             pass  # the request is valid, and the value may arrive while it waits
         except RequestError as error:
@@ -194,11 +217,11 @@ class ReadRouter:
                 if why and monotonic() >= deadline - _ASK_AGAIN_SECONDS:
                     break
                 raise not_linearizable(outcome.code, outcome.message)
-            if exchange.route is not Route.KEY:
+            if exchange.route not in _ROUTES_OF_ONE_KEY:
                 await self.delayed.wait_for_step(exchange)
             self.view.close()  # a view that is open now may be older than the node's answer
             # The node may have stored more since its answer, such as a part of a snapshot.
-            why = self.get_handler.why_incomplete(exchange)
+            why = self._why_incomplete(exchange)
             if not why:
                 return
             self.view.close()

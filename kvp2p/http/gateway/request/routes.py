@@ -170,7 +170,7 @@ def _unwrap(method: bytes, path: bytes, fields: HeaderFields) -> Exchange:
     """Take the inner request out of Miniflare's envelope.
 
     The outer request has the inner URL in MF-URL, the inner headers in MF-Header-*, and token and
-    namespace in its path.
+    namespace in its path. A proxy may add the headers of a read to the outer request.
     """
     token, _, namespace = path[len(b"/proxy/") :].partition(b"/")
     url = fields.values.get(b"mf-url")
@@ -178,6 +178,9 @@ def _unwrap(method: bytes, path: bytes, fields: HeaderFields) -> Exchange:
         return Exchange(method, Route.PROXY, fields)
     metadata = fields.values.get(b"mf-header-cf-kv-metadata")
     lines = [] if metadata is None else [b"cf-kv-metadata:" + metadata]
+    for name in (b"kv-consistency", b"kv-min-version"):
+        texts = {fields.values.get(name), fields.values.get(b"mf-header-" + name)}
+        lines += [b"%b:%b" % (name, text) for text in texts if text is not None]
     inner = HeaderFields(lines + fields.unsupported_lines())
     exchange = _binding(method, url, inner, namespace)
     exchange.authorization = b"Bearer " + unquote_to_bytes(token)

@@ -3,7 +3,9 @@
 Decides: which reads are answered from this node's store, which by the leader (`freshness.py`), and
 which are streamed.
 Keeps true:
-* A read needs no other process, unless `cacheTtl` requires newer data than this node has.
+* A read needs no other process, unless `cacheTtl` requires newer data than this node has, or it has
+  waited for KV-Consistency or KV-Min-Version (`native/read_router.py`).
+* A linearizable read uses the view that is open after its wait, whatever `cacheTtl` is.
 * The metadata of a value is sent as raw UTF-8 JSON, which workerd parses. In a list it is a string
   that contains JSON, as workerd expects.
 * Each put replaces the whole entry. So a put without metadata or expiry removes those of the old
@@ -15,12 +17,13 @@ Source: the behaviour of workerd (`kv.c++`) and Miniflare (`kv/validator`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 from urllib.parse import quote
 
+from kvp2p.client.steps import Headers
 from kvp2p.client.steps import Response as LeaderResponse
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Put
@@ -37,8 +40,9 @@ from kvp2p.http.cloudflare.parameters import (
     number_of,
     read_query,
 )
+from kvp2p.http.consistency import why_keys_incomplete, why_list_incomplete, why_store_incomplete
 from kvp2p.http.gateway.current_view import READ, WRITE, CurrentView, node_lag_s
-from kvp2p.http.gateway.request.exchange import Exchange, Response, ValueFormat
+from kvp2p.http.gateway.request.exchange import Exchange, Response, Route, ValueFormat
 from kvp2p.http.gateway.response.delayed import DelayedResponses
 from kvp2p.http.gateway.response.responses import (
     HEADS,
@@ -56,6 +60,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
+from kvp2p.store.reads.listing import is_missing_namespace
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare
 CACHE_STALE: Final = b"CF-Cache-Status: STALE\r\n"
@@ -80,6 +85,28 @@ class BindingHandler:
         key = (decode_key if is_encoded(exchange.query) else require_key)(exchange.key)
         self.view.require_keys(exchange.authorization, (key,))
         return namespace, key
+
+    def _readable(self, exchange: Exchange, keys: Iterable[bytes]) -> NamespaceId:
+        """Return the namespace of a request, if it may read these keys or prefixes."""
+        namespace = self.view.authorize(
+            exchange.authorization, exchange.namespace, READ, KEYS_LATER
+        )
+        self.view.require_keys(exchange.authorization, keys)
+        return namespace
+
+    def why_incomplete(self, exchange: Exchange) -> str:
+        """Return why this read could see a write without all earlier ones, or "" if it cannot."""
+        transaction = self.view.open().transaction
+        if why := why_store_incomplete(transaction):
+            return why
+        if exchange.route is Route.BINDING_KEY:
+            namespace, key = self._row_key(exchange, READ)
+            return why_keys_incomplete(transaction, namespace, (key,))
+        if exchange.route is Route.BINDING_BULK:
+            namespace = self._readable(exchange, exchange.keys)
+            return why_keys_incomplete(transaction, namespace, exchange.keys)
+        prefix = read_query(exchange.query).get(b"prefix", b"")
+        return why_list_incomplete(transaction, self._readable(exchange, (prefix,)), prefix)
 
     def put(self, exchange: Exchange) -> Put:
         """Return the operation. Check in Miniflare's order: key, expiry, metadata, value."""
@@ -124,41 +151,48 @@ class BindingHandler:
     def keys(self, exchange: Exchange) -> Response:
         status = self._cache_status(exchange, None)
         query = read_query(exchange.query)
-        namespace = self.view.authorize(
-            exchange.authorization, exchange.namespace, READ, KEYS_LATER
-        )
-        self.view.require_keys(exchange.authorization, [query.get(b"prefix", b"")])
+        namespace = self._readable(exchange, (query.get(b"prefix", b""),))
         limit = _limit(query.get(b"key_count_limit"))
-        page = list_page(self.view.replica, namespace, query, limit)
+        transaction = self.view.open().transaction if exchange.fields.is_linearizable() else None
+        page = list_page(self.view.replica, namespace, query, limit, transaction)
         body = page_json(page, keys_json(page, quotes_metadata=True))
         return self.values.document(exchange, json_response(body, lines=status))
 
-    def bulk(self, exchange: Exchange) -> Response | None:
-        namespace = self.view.authorize(
-            exchange.authorization, exchange.namespace, READ, KEYS_LATER
-        )
+    def parse_bulk(self, exchange: Exchange) -> BulkGet:
+        """Return the request of a bulk get, and set `exchange.keys`."""
+        try:
+            self._readable(exchange, ())
+        except RequestError as error:
+            # The namespace may arrive while the read waits.
+            if not (exchange.fields.has_options and is_missing_namespace(error)):
+                raise
         request = parse_bulk_get(exchange.body or b"")
         exchange.keys = request.raw_keys
-        self.view.require_keys(exchange.authorization, request.raw_keys)
-        status = self._cache_status(exchange, request.cache_ttl)
-        asks_leader = request.cache_ttl is not None and self._must_ask_leader(exchange, status)
-        if not asks_leader:
+        return request
+
+    def bulk(self, exchange: Exchange, request: BulkGet) -> Response | None:
+        namespace = self._readable(exchange, exchange.keys)
+        if not self._bulk_asks_leader(exchange, request):
             values = BulkValues(self.view.open(), namespace, request, is_framed=not exchange.closes)
             if values.is_small and not self.delayed.must_wait:
                 return self.delayed.timed(_small_response, values)
-        self.delayed.wait_for(
-            exchange, lambda: self._find_bulk(exchange, namespace, request, asks_leader=asks_leader)
-        )
+        self.delayed.wait_for(exchange, partial(self.find_bulk, exchange, request))
         return None
 
-    async def _find_bulk(
-        self, exchange: Exchange, namespace: NamespaceId, request: BulkGet, *, asks_leader: bool
-    ) -> Response:
-        if asks_leader:
+    def _bulk_asks_leader(self, exchange: Exchange, request: BulkGet) -> bool:
+        ttl_s = request.cache_ttl
+        status = self._cache_status(exchange, ttl_s)
+        return ttl_s is not None and self._must_ask_leader(exchange, status)
+
+    async def find_bulk(self, exchange: Exchange, request: BulkGet) -> Response:
+        """Return the response to a bulk get, after any waits that it needs."""
+        namespace = self._readable(exchange, exchange.keys)
+        if self._bulk_asks_leader(exchange, request):
             response = await self._ask_leader(exchange, namespace, b"/bulk/get", request.encode())
             if response is not None and response.status == 200:
                 return json_response(response.body)
-        await self.delayed.wait_for_step(exchange)
+        if not exchange.fields.is_linearizable():  # a linearizable read must keep its view
+            await self.delayed.wait_for_step(exchange)
         is_framed = not exchange.closes  # read it once: it may change during the waits below
         values = BulkValues(self.view.open(), namespace, request, is_framed=is_framed)
         if values.is_small:
@@ -175,8 +209,8 @@ class BindingHandler:
         return stream
 
     def _cache_status(self, exchange: Exchange, ttl_s: int | None) -> bytes:
-        if exchange.fields.has_options:
-            exchange.fields.require_local("a read of a Workers binding")
+        if exchange.fields.has_options and exchange.fields.is_linearizable():
+            return CACHE_HIT
         return (
             CACHE_HIT if node_lag_s(self.node) <= (ttl_s or _DEFAULT_CACHE_TTL_S) else CACHE_STALE
         )
@@ -188,10 +222,12 @@ class BindingHandler:
     async def _ask_leader(
         self, exchange: Exchange, namespace: NamespaceId, target: bytes, body: bytes
     ) -> LeaderResponse | None:
-        headers = (
+        headers: Headers = (
             (b"Authorization", exchange.authorization or b""),
             (b"X-KV-Namespace", namespace.hex().encode("ascii")),
         )
+        if version := exchange.fields.min_version():  # that node may have been replaced as leader
+            headers = (*headers, (b"KV-Min-Version", version.hex().encode("ascii")))
         return await self.freshness.ask_leader(exchange.method, target, headers, body)
 
 
