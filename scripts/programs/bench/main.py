@@ -8,6 +8,8 @@ figures:
     replica         Replica.get, against a plain LMDB get
     acknowledge     PUT that waits for a majority or for all voters (KV-Acknowledge)
     round-trip      PUT with 40 ms between three nodes: one client, and 1000
+    next-node       against etcd: until the next node shows a write; PUT over 2 and 20 ms
+    disk            against etcd: the bytes and requests that a write costs the disk
     https           what HTTPS costs a gateway, for each request and for each connection
     failover        how long writes stop when the leader is killed or moves, or all nodes restart
     propagation     from the acknowledgement of a write until all 5 nodes show it
@@ -65,6 +67,7 @@ from scripts.programs.bench.figures import (
     clients,
     cold,
     delivery,
+    disk,
     downloads,
     edges,
     encryption,
@@ -77,6 +80,7 @@ from scripts.programs.bench.figures import (
     large_values,
     local_cluster,
     memory,
+    next_node,
     other_checkout,
     outbox,
     peers,
@@ -97,6 +101,8 @@ FIGURES: dict[str, Measure] = {
     "replica": replica.measure,
     "acknowledge": acknowledge.measure,
     "round-trip": round_trip.measure,
+    "next-node": next_node.measure,
+    "disk": disk.measure,
     "https": https.measure,
     "failover": failover.measure,
     "propagation": propagation.measure,

@@ -1,7 +1,6 @@
 """The clients and servers of `scripts/bench peers`, and the image of their results."""
 
 import re
-import shutil
 import socket
 import threading
 from collections import Counter
@@ -16,7 +15,7 @@ from scripts.programs import ROOT
 from scripts.programs.bench.bar_chart import bar_chart
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import bulk, peers
-from scripts.programs.bench.peers import protocols, templates
+from scripts.programs.bench.peers import protocols, servers, templates
 from scripts.programs.bench.peers.load_client import LoadClient
 from scripts.programs.bench.peers.protocols import Conversation, WrongResponseError
 from scripts.programs.bench.peers.templates import Address
@@ -133,7 +132,7 @@ def test_pause_of_the_server_counts_for_each_paced_read_that_it_delays() -> None
 def test_each_goal_is_measured_if_its_servers_are_installed() -> None:
     figure = peers.measure(Effort(seconds=0.1, repetitions=1, is_quick=True), ROOT)
     goals = Counter(budget.column for row in figure.rows for budget in row.budgets)
-    to_etcd = 16 if shutil.which("etcd") else 0
+    to_etcd = 16 if servers.is_available("etcd") else 0
     assert goals == Counter(
         to_etcd_JSON=to_etcd,
         to_etcd_gRPC=to_etcd,

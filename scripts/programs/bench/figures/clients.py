@@ -10,7 +10,6 @@ import json
 import os
 import random
 import resource
-import shutil
 import statistics
 import subprocess
 import sys
@@ -38,7 +37,7 @@ from scripts.programs.bench.peers.templates import KEY, PLAIN_KEY, Template, ran
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most
 from scripts.programs.bench.timed_gets import Job
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.third_party.installing import REDIS, REDIS_PY, installed
+from scripts.programs.third_party.installing import REDIS_PY, installed
 
 PREFIX: Final = "user"  # of all keys
 SHARE_OF_SECONDS: Final = 0.3  # of `--seconds`, for each load
@@ -151,7 +150,7 @@ def _measure_gets(effort: Effort) -> list[Row]:
     redis_python = installed(REDIS_PY) / "bin" / "python"
     with (
         tempfile.TemporaryDirectory(prefix="kvp2p-bench-") as directory,
-        servers.redis(Path(directory), keys, _redis_server()) as (redis,),
+        servers.redis(Path(directory), keys) as (redis,),
         Cluster(1) as running,
     ):
         namespace = Namespace.create(status_of(running), "bench")
@@ -168,14 +167,6 @@ def _measure_gets(effort: Effort) -> list[Row]:
                 work = Work(f"AsyncClient.get × {tasks}, {library}", "redis-py", 6)
                 timers[work] = partial(_get_us, job._replace(library=library, tasks=tasks), reader)
         return rows_of(_in_turn(effort, timers), "client_µs", "to_redis-py")
-
-
-def _redis_server() -> str:
-    if found := shutil.which("redis-server"):
-        return found
-    if not shutil.which("micromamba"):
-        raise CannotMeasure("this needs redis-server, or micromamba to install it")
-    return str(installed(REDIS) / "environment" / "bin" / "redis-server")
 
 
 def _get_us(job: Job, at: Namespace | None = None, python: str | Path = sys.executable) -> float:

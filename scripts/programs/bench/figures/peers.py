@@ -7,7 +7,6 @@ machine's speed affects all of them. Each ratio compares two measurements of the
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -141,7 +140,7 @@ def measure(effort: Effort, checkout: Path | None = None) -> Figure:
     keys = effort.pick(2_000, templates.KEYS)
     seconds = effort.seconds * SHARE_OF_SECONDS
     bench = _Bench(effort, keys, seconds, [], [])
-    missing = [program for program in servers.STARTERS if not shutil.which(program)]
+    missing = [program for program in servers.STARTERS if not servers.is_available(program)]
     with tempfile.TemporaryDirectory(prefix="kvp2p-bench-") as name:
         directory = Path(name)
         disk = Spread.of([_sync_ms(directory) for _ in range(effort.repetitions)])

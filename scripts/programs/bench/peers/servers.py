@@ -13,6 +13,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -21,19 +22,21 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvp2p.testing.control import wait_while
+from kvp2p.testing.node_main import PROXY_HOST
 from kvp2p.testing.ports import choose_ports
-from scripts.programs.bench.peers import protocols
+from scripts.programs.bench.peers import delaying_proxy, protocols
 from scripts.programs.bench.peers.load_client import Load
 from scripts.programs.bench.peers.namespaces import Namespace, ask
 from scripts.programs.bench.peers.protocols import Conversation
 from scripts.programs.bench.peers.templates import random_numbers
 from scripts.programs.bench.results import CannotMeasure
-from scripts.programs.third_party.installing import NPM, installed, workerd_program
+from scripts.programs.third_party.installing import NPM, REDIS, STORES, installed, workerd_program
 
 HOST = "127.0.0.1"
 START_SECONDS_MAX = 20.0
 GETS_PER_REQUEST = 50  # of a Worker
 MINIFLARE_KEYS_MAX = 1_000  # it stores only some hundred keys a second
+_FROM_CONDA: Final = {"etcd": STORES, "redis-server": REDIS}
 _WORKER: Final = Path(__file__).with_name("worker.js")
 _WORKERD_CONFIG: Final = """using Workerd = import "/workerd/workerd.capnp";
 const config :Workerd.Config = (
@@ -54,13 +57,17 @@ const config :Workerd.Config = (
 
 
 class Server(NamedTuple):
-    """A running server, and one of its protocols. `short_name` has no version."""
+    """A running server, and one of its protocols. `short_name` has no version.
+
+    In a cluster, `port` is that of the leader, and `follower_ports` has the others.
+    """
 
     short_name: str
     name: str
     port: int
     processes: Sequence[int]
     protocol: Callable[[str, Iterator[int]], Conversation]
+    follower_ports: Sequence[int] = ()
 
     def load(self, kind: str, keys: int) -> Load:
         """Return requests for random keys."""
@@ -73,9 +80,24 @@ class Server(NamedTuple):
         return self
 
 
+def is_available(program: str) -> bool:
+    """Return whether a program is installed, or `path_of` can install it."""
+    return bool(shutil.which(program) or (program in _FROM_CONDA and shutil.which("micromamba")))
+
+
+def path_of(program: str) -> str:
+    """Return the program on PATH, or else install its pinned version. Raises CannotMeasure."""
+    if not is_available(program):
+        raise CannotMeasure(f"this needs {program}, or micromamba to install it")
+    return shutil.which(program) or str(
+        installed(_FROM_CONDA[program]) / "environment/bin" / program
+    )
+
+
 @contextmanager
-def redis(directory: Path, keys: int, program: str = "redis-server") -> Iterator[list[Server]]:
+def redis(directory: Path, keys: int) -> Iterator[list[Server]]:
     """Run Redis with an append-only file that is synced for each write."""
+    program = path_of("redis-server")
     (port,) = choose_ports(1)
     settings = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
     run = (program, "--port", str(port), "--bind", HOST, "--dir", str(directory), *settings)
@@ -85,29 +107,40 @@ def redis(directory: Path, keys: int, program: str = "redis-server") -> Iterator
 
 
 @contextmanager
-def etcd(directory: Path, keys: int, members: int = 1) -> Iterator[list[Server]]:
-    """Run members of etcd. The clients use the leader, through JSON and through gRPC."""
+def etcd(directory: Path, keys: int, members: int = 1, delay_ms: int = 0) -> Iterator[list[Server]]:
+    """Run members of etcd. The clients use the leader, through JSON and through gRPC.
+
+    With `delay_ms`, each byte between members takes that long, in the fault proxy of kvp2p.
+    """
     ports = choose_ports(2 * members)
-    with _etcd_members(directory, ports) as (port, _):
+    with _etcd_members(directory, ports, delay_ms) as (port, _):
         transactions = Load(port, (), protocols.etcd_transactions(cycle(range(keys))))
         transactions.measure(8, math.inf, keys // protocols.ETCD_TXN_PUTS)
         time.sleep(0.5)  # etcd commits its database every 0.1 s
     # After these transactions, etcd 3.4 reads more slowly until it is restarted.
-    with _etcd_members(directory, ports) as (port, processes):
+    with _etcd_members(directory, ports, delay_ms) as (port, processes):
+        name = f"etcd {version_of(path_of('etcd'))}"
+        followers = [other for other in ports[:members] if other != port]
         yield [
-            Server(f"etcd_{api}", f"etcd {version_of('etcd')}, {api}", port, processes, protocol)
+            Server(f"etcd_{api}", f"{name}, {api}", port, processes, protocol, followers)
             for api, protocol in (("JSON", protocols.etcd_json), ("gRPC", protocols.etcd_grpc))
         ]
 
 
 @contextmanager
-def _etcd_members(directory: Path, ports: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
+def _etcd_members(
+    directory: Path, ports: Sequence[int], delay_ms: int
+) -> Iterator[tuple[int, list[int]]]:
     """Run a member for every two ports. Yield the port of the leader, and all processes."""
     members = len(ports) // 2
     names = [f"m{number}" for number in range(members)]
-    peers = [f"http://{HOST}:{port}" for port in ports[members:]]
+    peers = [f"http://{PROXY_HOST if delay_ms else HOST}:{port}" for port in ports[members:]]
     together = ",".join(f"{name}={url}" for name, url in zip(names, peers, strict=True))
     with ExitStack() as stack:
+        if delay_ms:
+            proxy = (sys.executable, "-P", "-m", delaying_proxy.__name__, str(delay_ms))
+            stack.enter_context(_starting((*proxy, *map(str, ports[members:]))))
+            _wait_for(ports[-1], PROXY_HOST)
         processes = []
         for name, port, peer in zip(names, ports, peers, strict=False):
             url = f"http://{HOST}:{port}"
@@ -116,12 +149,12 @@ def _etcd_members(directory: Path, ports: Sequence[int]) -> Iterator[tuple[int, 
                 "data-dir": str(directory / name),
                 "listen-client-urls": url,
                 "advertise-client-urls": url,
-                "listen-peer-urls": peer,
+                "listen-peer-urls": peer.replace(PROXY_HOST, HOST),
                 "initial-advertise-peer-urls": peer,
                 "initial-cluster": together,
                 "log-level": "error",
             }
-            run = ("etcd", *(f"--{option}={value}" for option, value in options.items()))
+            run = (path_of("etcd"), *(f"--{option}={value}" for option, value in options.items()))
             processes.append(stack.enter_context(_starting(run)))
         for port in ports[:members]:
             _wait_for(port)
@@ -222,9 +255,9 @@ def _env() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
 
 
-def _wait_for(port: int) -> None:
+def _wait_for(port: int, host: str = HOST) -> None:
     def obstacle() -> str:
         with socket.socket() as probe:
-            return f"no server listens on port {port}" if probe.connect_ex((HOST, port)) else ""
+            return f"no server listens on port {port}" if probe.connect_ex((host, port)) else ""
 
     wait_while(obstacle, START_SECONDS_MAX)
