@@ -309,6 +309,14 @@ def test_under_load_an_append_announces_the_commits_of_10_ms() -> None:
     assert announced(b) == []
 
 
+def test_replaced_leader_does_not_announce_a_delayed_commit() -> None:
+    b, appends = leader_with_writes(LOAD_OPS_MIN + 1)
+    ack_of_c(b, appends[0])
+    b.receive("c", heartbeat(b.position, b.term + 1))
+    b.cluster.pass_ms(10)
+    assert (b.role, announced(b)) == ("follower", [])
+
+
 def test_load_does_not_delay_the_commit_of_a_forwarded_write() -> None:
     b = played_leader()
     b.sent.clear()
