@@ -21,7 +21,7 @@ from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt
 from kvp2p.store.checks.damage_flag import report_damage
 from kvp2p.store.lmdb_environment import Environment
 from kvp2p.store.prefetch import LARGE_RECORD_BYTES
-from kvp2p.store.tables.layout import CHUNKS, CONTENT_MARK, STATE_MARK
+from kvp2p.store.tables.layout import CHUNKS, STATE_MARK
 from kvp2p.store.tables.records import intact_value, is_key_intact, with_checksums
 
 _REORDER_PASSES_MAX: Final = 4  # one corrects a wrong key in a branch page; the rest is a guess
@@ -103,7 +103,7 @@ class LmdbTables:
         handle = self._handles[table]
         if prefetcher := self._environment.prefetcher:
             if table == CHUNKS:
-                if key[-1:] == CONTENT_MARK:  # this also finds an encrypted content, beside it
+                if key[-1:] != STATE_MARK:
                     prefetcher.prefetch_chunk(self._environment.handle, handle, key)
             elif prefetcher.lookups_left > 0:
                 prefetcher.prefetch(self._environment.handle, handle, key)

@@ -112,15 +112,12 @@ class EncryptedTables(LmdbTables):
         return self._keys.derive_secret(self._ring.current, purpose)
 
     def get(self, table: str, key: bytes) -> bytes | None:
+        if table == CHUNKS and key[-1:] == CONTENT_MARK:
+            encrypted_key = key[:-1] + ENCRYPTED_CONTENT_MARK
+            if (value := super().get(table, encrypted_key)) is not None:
+                return self._decrypted(table, encrypted_key, value)
         value = super().get(table, key)
-        if value is None:
-            if table != CHUNKS or key[-1:] != CONTENT_MARK:
-                return None
-            key = key[:-1] + ENCRYPTED_CONTENT_MARK
-            value = super().get(table, key)
-            if value is None:
-                return None
-        return self._decrypted(table, key, value)
+        return None if value is None else self._decrypted(table, key, value)
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         assert table in (ROWS, HISTORY), "the other tables are read one by one"
