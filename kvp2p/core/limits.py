@@ -254,8 +254,8 @@ HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN: Final = 4_000
 # A download lets other connections run after so many bytes. They take a gateway 0.1 ms, or about
 # 1 ms with TLS and an encrypted store (`scripts/bench downloads`).
 HTTP_DOWNLOAD_STEP_BYTES: Final = 1024 * 1024
-# With more downloads in a gateway, those of one token take turns, and none keeps its chunk in
-# memory while it waits. Guess: 16 MiB of chunks.
+# With more downloads in a gateway, those of one token take turns, and no further one keeps its
+# chunk in memory while it waits. Guess: 16 MiB of chunks.
 HTTP_DOWNLOADS_CROWD: Final = 64
 # The kernel keeps at most this many unsent bytes of a connection that streams a value. Without this
 # limit it would accept up to 4 MiB, and the gateway would notice too late that the client has
@@ -631,10 +631,9 @@ CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
 ARRIVING_WAIT_SECONDS: Final = 2.0  # a read waits this long for the first value of a key; guess
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
-CACHE_READ_SECONDS_MAX: Final = 60.0  # the node serves one read of a value for so long; guess
-# A download opens its value anew after this time, before the node ends its read. So an evicted file
-# does not keep its space for as long as a slow client takes.
-CACHE_DOWNLOAD_HOLD_SECONDS: Final = CACHE_READ_SECONDS_MAX - 2 * CACHE_WAIT_SECONDS
+# A reader waits this long for a whole value, or for the first chunk of a download. The fetch goes
+# on. Guess.
+CACHE_READ_SECONDS_MAX: Final = 50.0
 # Bulk gets that need the cache, in one process. None keeps a transaction open. Guess.
 HTTP_MISS_STREAMS_MAX: Final = 512
 # Values that the bulk gets of one process have read from the cache. A token may have one half.

@@ -120,8 +120,8 @@ class HttpSettings:
     head_timeout_ms: int = int(HTTP_HEAD_TIMEOUT_SECONDS * 1_000)
     #: A connection is closed if a body or a response makes no progress for this long.
     body_timeout_ms: int = int(HTTP_BODY_TIMEOUT_SECONDS * 1_000)
-    #: The download of a large value may pause for longer. It is ended when it is `body_timeout_ms`
-    #: behind this rate.
+    #: The download of a large value may take `body_timeout_ms`, and a second more for each so many
+    #: bytes that were sent.
     download_bytes_per_second_min: int = HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN
     #: A connection without a request is closed after this time.
     idle_timeout_ms: int = int(HTTP_IDLE_TIMEOUT_SECONDS * 1_000)

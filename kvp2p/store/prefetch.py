@@ -5,7 +5,7 @@ wait for the disk 65 times. py-lmdb touches each page of a value before it retur
 as a view. So the place of a value must be found first. It is stored behind its key.
 
 Decides: when to prefetch, which costs more than a lookup in memory. A chunk is prefetched unless it
-has just been read. Other records are only after a large one may have come from the disk.
+has just been read. Other records are prefetched only after a large one has come from the disk.
 Keeps true: a prefetch is only advice to the kernel. It changes no result, and raises no error.
 In and out: a table and a key in, nothing out.
 Source: `MDB_node` in mdb.c of LMDB 0.9, whose format `lmdb_environment.py` fixes.

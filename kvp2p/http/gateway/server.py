@@ -352,7 +352,7 @@ class Gateway:
         self._replica.check()
         self._certificate.refresh()
         self._flags.cache.drop_unused(monotonic())
-        self.downloads.release_slow()
+        self.downloads.release_slow(monotonic())
         try:
             with suppress(StoreError):  # each request reports it
                 self._end_revoked()

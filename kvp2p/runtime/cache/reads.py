@@ -1,16 +1,17 @@
 """Reads cached values in a process that has an event loop: a gateway, the api or the publisher.
 
 Decides: what counts as a hit.
-Keeps true: a miss waits only in its own task, for a limited time, and holds no transaction.
+Keeps true: a miss waits only in its own task, only while its fetch makes progress, and holds
+no transaction.
 In and out: rows in, chunks out. `store/reads/cached_values.py` does the reading.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import closing
 from io import BytesIO
-from time import monotonic
 
 import trio
 
@@ -82,7 +83,6 @@ class CacheRead:
         self, reads: CacheReads, value: CachedValue, index: int, *, is_counted: bool
     ) -> None:
         self.chunks = len(value.cipher.chunks.ids)
-        self.opened_at = monotonic()
         self._reads = reads
         self._value = value
         self._index = index
@@ -94,6 +94,10 @@ class CacheRead:
     def listed(self) -> ChunkList:
         """All chunks of the value."""
         return self._value.cipher.chunks
+
+    def remove_deadline(self) -> None:
+        """Wait for further chunks for as long as the fetch makes progress."""
+        self._value.deadline = math.inf
 
     def move_to(self, index: int) -> None:
         """Make this chunk the next one."""

@@ -62,8 +62,6 @@ _STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
 _REFRESHES_MAX: Final = 4  # at a time
 _REFRESH_ATTEMPTS_MAX: Final = 30
 _REFRESH_PAUSE_SECONDS: Final = 2.0
-_SLOW_READ_SECONDS: Final = CACHE_READ_SECONDS_MAX - CACHE_WAIT_SECONDS  # the fetch goes on
-_STILL_ARRIVING: Final = "it is still arriving over a slow line"
 _NO_SLOT: Final = "other fetches, which are slow, have taken all the time"
 _NO_MEMORY: Final = "too many values pass through its memory, because the cache has no room"
 _Followed = tuple[EpochId, Version]
@@ -267,8 +265,9 @@ class ValueCache:
 
     async def _serve(self, connection: trio.socket.SocketType) -> None:
         try:
-            with connection, suppress(OSError), trio.move_on_after(CACHE_READ_SECONDS_MAX):
-                request = await connection.recv(_REQUEST_BYTES_MAX)
+            with connection, suppress(OSError, trio.TooSlowError):
+                with trio.fail_after(CACHE_READ_SECONDS_MAX):
+                    request = await connection.recv(_REQUEST_BYTES_MAX)
                 own = self.layout().format
                 if request and request[0] != own:
                     await connection.send(FAILED + _other_format(request[0], own).encode())
@@ -296,13 +295,12 @@ class ValueCache:
             return
         with self._reading(at, row) as fetch:
             sent, extensions = 0, fetch.extensions
-            late = trio.current_time() + _SLOW_READ_SECONDS
             while sent < chunks:
                 if fetch.ready > sent:
                     file, sent = None if sent else fetch.file, fetch.ready
                     await _send_ready(connection, sent, file)
-                elif fetch.failure or trio.current_time() > late:
-                    await connection.send(FAILED + (fetch.failure or _STILL_ARRIVING).encode())
+                elif fetch.failure:
+                    await connection.send(FAILED + fetch.failure.encode())
                     return
                 elif fetch.extensions > extensions:
                     extensions = fetch.extensions

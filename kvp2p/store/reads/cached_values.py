@@ -39,6 +39,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from io import BytesIO
+from time import monotonic
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
@@ -57,7 +58,12 @@ from kvp2p.core.data.row import (
     row_value_bytes,
 )
 from kvp2p.core.errors import RemoteProtocolError, StoreCorrupt, ValueUnavailable
-from kvp2p.core.limits import CACHE_WAIT_SECONDS, CHUNK_BYTES, EXPLANATION_CHARS_MAX
+from kvp2p.core.limits import (
+    CACHE_READ_SECONDS_MAX,
+    CACHE_WAIT_SECONDS,
+    CHUNK_BYTES,
+    EXPLANATION_CHARS_MAX,
+)
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.encryption.encrypted_tables import EncryptedTables
 from kvp2p.store.read_transaction import StoreReadTransaction
@@ -194,16 +200,18 @@ class CachedValue:
     """The value of a row that `needs_cache`. Close it at the end.
 
     With `is_visit`, a hit protects the value from eviction. It needs no transaction, and stays
-    readable if its file is evicted meanwhile.
+    readable if its file is evicted meanwhile. After `deadline`, in monotonic seconds, a chunk that
+    has not arrived is an error.
     """
 
-    __slots__ = ("_at", "_file", "_layout", "_ready", "_row", "cipher", "connection")
+    __slots__ = ("_at", "_file", "_layout", "_ready", "_row", "cipher", "connection", "deadline")
 
     def __init__(
         self, layout: CacheLayout, at: RowKey, row: bytes, *, is_visit: bool = True
     ) -> None:
         self.cipher = ValueCipher.of(row, layout.secret)
         self.connection: socket.socket | None = None  # only after a miss
+        self.deadline = monotonic() + CACHE_READ_SECONDS_MAX
         self._layout = layout
         self._at = at
         self._row = row
@@ -232,6 +240,8 @@ class CachedValue:
             try:
                 self._receive(self.connection or self._ask())
             except BlockingIOError:
+                if monotonic() > self.deadline:
+                    raise ValueUnavailable("it is still arriving over a slow line") from None
                 return None
             except OSError as error:
                 raise ValueUnavailable(f"the node has not answered ({error.strerror})") from error

@@ -1,9 +1,10 @@
 """Downloads whose clients are slow: what they hold, what they get, and when they are ended."""
 
+import math
 import os
 import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from random import Random
 
@@ -22,9 +23,9 @@ from kvp2p.http.gateway import server
 from kvp2p.http.gateway.connection import response_sender
 from kvp2p.http.gateway.response import downloads
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
-from kvp2p.runtime.cache import value_cache
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.store.reads import cached_values
 from kvp2p.store.reads.large_values import ChunkReader
 from tests.http.gateway.rig import NAMESPACE, READER, Rig, Wire, request, rig
 from tests.http.gateway.test_downloads import GET, MIB, head_of
@@ -43,10 +44,12 @@ def _hold_until_the_test_says(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def turn_slow(r: Rig) -> None:
-    """Let the time pass for which downloads may hold a transaction or a file."""
-    holding = r.gateway.downloads.holding
-    holding.update(dict.fromkeys(holding, 0.0))
-    r.gateway.downloads.release_slow()
+    """Let the time pass for which downloads may hold a transaction."""
+    r.gateway.downloads.release_slow(math.inf)
+
+
+def holding(r: Rig) -> list[downloads.StoredDownload]:
+    return [user for _, users in r.gateway.downloads._readers.values() for user in users]
 
 
 def open_transactions(r: Rig) -> int:
@@ -174,7 +177,7 @@ async def test_downloads_share_transactions_and_the_oldest_give_theirs_up(
             r.writer.put(b"other", b"a commit")
             wires.append(await stack.enter_async_context(stalled(r)))
             assert open_transactions(r) == len(r.gateway.downloads._readers) == 2
-        assert len(r.gateway.downloads.holding) == 2
+        assert len(holding(r)) == 2
         for wire in wires:
             assert (await wire.reply()).body == VALUE
 
@@ -190,7 +193,7 @@ async def test_crowd_of_downloads_keeps_no_chunks_and_leaves_room_for_other_read
         count = 2 * HTTP_DOWNLOADS_CROWD + 1
         wires = [await stack.enter_async_context(stalled(r)) for _ in range(count)]
         assert r.gateway.downloads.open_count == count
-        pieces = [download._piece for download in r.gateway.downloads.holding]
+        pieces = [download._piece for download in holding(r)]
         assert sum(map(bool, pieces)) <= HTTP_DOWNLOADS_CROWD
         for connection in r.gateway._connections:
             in_kernel = connection.socket.getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
@@ -272,49 +275,58 @@ async def test_ranges_over_tls_are_right_wherever_the_download_must_wait(
                 assert (await wire.reply()).body == VALUE[first : last + 1]
 
 
-def open_cache_files(directory: Path) -> int:
-    count = 0
-    for descriptor in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):
-            count += descriptor.readlink().is_relative_to(directory.resolve() / "cache")
-    return count
+@pytest.mark.slow
+@pytest.mark.parametrize("closes", [False, True])
+async def test_connection_stays_while_the_kernel_has_the_end_of_a_download(
+    short_tmp_path: Path, closes: bool
+) -> None:
+    async with rig(short_tmp_path) as r:
+        r.writer.put_large(b"k", VALUE[:MIB])
+        sent = request("GET", "/v1/words/k", headers={"Connection": "close"} if closes else {})
+        async with stalled(r, sent) as wire:
+            (connection,) = r.gateway._connections
+            while connection._sender.is_sending:
+                await wire._more(4_096)
+
+            def is_closed_when_idle() -> bool:
+                connection.read_deadline = 0.0
+                connection.expire()
+                return connection.is_closed
+
+            assert not is_closed_when_idle()
+            assert (await wire.reply()).body == VALUE[:MIB]
+            await until(is_closed_when_idle)
 
 
-async def test_slow_download_from_the_cache_releases_its_file_and_fetches_it_again(
-    short_tmp_path: Path,
+@pytest.mark.parametrize("cache_bytes", [0, 10 * MIB])
+async def test_slow_download_from_the_cache_needs_one_fetch_whatever_happens_to_its_value(
+    short_tmp_path: Path, cache_bytes: int
 ) -> None:
     async with rig(short_tmp_path) as r:
         node = Node(short_tmp_path, r.writer.store)
         value = node.put(b"k", 3 * MIB)
-        async with node.running(), stalled(r, CACHED_GET) as wire:
-            await until(node.file(b"k").exists)
+        async with node.running(cache_bytes), stalled(r, CACHED_GET) as wire:
+            await until(lambda: not node.cache.is_fetching)
             turn_slow(r)
-            await until(lambda: open_cache_files(short_tmp_path) == 0)
-            node.cache.files.remove(node.file(b"k").name[:32])
+            node.is_down = True
+            node.file(b"k").unlink(missing_ok=True)
             assert (await wire.reply()).body == value
-        assert node.fetched == [b"k", b"k"]
+        assert node.fetched == [b"k"]
 
 
-@pytest.mark.slow
-async def test_download_waits_for_a_fetch_that_is_slower_than_one_read_may_be(
+async def test_download_waits_for_a_fetch_that_is_slower_than_another_read_may_be(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with rig(short_tmp_path) as r:
         node = Node(short_tmp_path, r.writer.store)
         value, node.chunks_allowed = node.put(b"k", 3 * CHUNK_BYTES), 1
-        monkeypatch.setattr(downloads, "CACHE_DOWNLOAD_HOLD_SECONDS", 0.01)
-        async with node.running(), await r.connect() as wire:
-            await wire.send(CACHED_GET)
-            while len(wire._buffer) < CHUNK_BYTES:
-                await wire._more()
-            monkeypatch.setattr(value_cache, "_SLOW_READ_SECONDS", 0.02)
-            (fetch,) = node.cache._fetches.values()
-            while fetch.readers_total < 5:
-                fetch.extend()
-                await trio.sleep(0.01)
-            node.chunks_allowed = 3
+        async with node.running(), stalled(r, CACHED_GET) as wire:
+            monkeypatch.setattr(cached_values, "monotonic", lambda: 1e12)
+            for chunks in (1, 2):
+                while len(wire._buffer) < chunks * CHUNK_BYTES:
+                    await wire._more()
+                node.chunks_allowed += 1
             assert (await wire.reply()).body == value
-        assert node.fetched == [b"k"]
 
 
 async def test_download_is_reset_when_its_source_fails(short_tmp_path: Path) -> None:

@@ -174,7 +174,7 @@ async def test_fetch_goes_on_while_bytes_arrive_also_after_its_reader_has_given_
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     value, node.chunks_allowed = node.put(b"a"), 0
-    monkeypatch.setattr("kvp2p.runtime.cache.value_cache._SLOW_READ_SECONDS", 0.1)
+    monkeypatch.setattr("kvp2p.store.reads.cached_values.CACHE_READ_SECONDS_MAX", 0.1)
 
     async def trickle() -> None:
         while not node.chunks_allowed:

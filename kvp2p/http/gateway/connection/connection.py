@@ -262,6 +262,9 @@ class Connection:
             self.pipeline.fail_waiting_upload()
             self.resume()
             return
+        if (self._is_shut or self._is_between_requests) and self._sender.is_delivering:
+            self.read_deadline = now + self._idle_seconds
+            return
         self._context.counters.connections_timed_out += 1
         self._context.counters.watchers_cut += self.pipeline.watcher is not None
         if (

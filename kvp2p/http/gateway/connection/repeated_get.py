@@ -186,10 +186,11 @@ class RepeatedGets:
         if view.is_edge and needs_cache(view.transaction, row):
             return None
         chunks = chunk_list_of(row)
+        head = get.value_format.response(row, chunks.value_bytes)
         at = get.namespace, key
         download = StoredDownload(self._downloads, get.exchange.authorization, at, chunks)
-        download.head = get.value_format.response(row, chunks.value_bytes)
-        response_bytes = len(download.head) + chunks.value_bytes
+        download.head = head
+        response_bytes = len(head) + chunks.value_bytes
         if get.is_restricted and not self._admit(get, sender, data, response_bytes):
             download.close()
             return None

@@ -11,9 +11,11 @@ task sends the rest, and lets other tasks run after each step.
 
 from __future__ import annotations
 
+import fcntl
 import math
 import socket
 import struct
+import termios
 from collections.abc import Callable
 from time import monotonic
 from typing import Final
@@ -72,7 +74,8 @@ class ResponseSender:
         self._abort = abort
         self._stream: Download | ValueStream | None = None
         self.stream_authorization: bytes | None = None
-        self._stream_deadline = self._send_deadline = math.inf
+        self._send_deadline = math.inf
+        self._download_deadline = 0.0  # it still counts while the kernel has the last bytes
         self._rest = _NOTHING  # bytes that the kernel has not accepted; they precede `parts`
         self._limits_unsent_bytes = False
         self.is_closed = False
@@ -85,9 +88,23 @@ class ResponseSender:
     @property
     def deadline(self) -> float:
         """Return when the client counts as too slow, in monotonic seconds."""
+        if self._stream is None:
+            return self._send_deadline
         if isinstance(self._stream, Download):
-            return self._stream_deadline
-        return min(self._send_deadline, self._stream_deadline)
+            return self._download_deadline
+        return min(self._send_deadline, self._stream.deadline)
+
+    @property
+    def is_delivering(self) -> bool:
+        """Return whether the kernel still has the end of a download that has time left.
+
+        If the socket were closed, the kernel would drop these bytes after a pause of some minutes.
+        """
+        return (
+            not self.is_sending
+            and monotonic() < self._download_deadline
+            and any(fcntl.ioctl(self._socket.fileno(), termios.TIOCOUTQ, bytes(4)))
+        )
 
     @property
     def is_streaming(self) -> bool:
@@ -106,9 +123,8 @@ class ResponseSender:
         self.limit_unsent_bytes()
         self._stream = stream
         self.stream_authorization = authorization
-        self._stream_deadline = (
-            monotonic() + self._timeout_seconds if isinstance(stream, Download) else stream.deadline
-        )
+        if isinstance(stream, Download):
+            self._download_deadline = monotonic() + self._timeout_seconds
         self.waiting_bytes += HTTP_RESPONSE_BUFFER_BYTES_MAX
 
     def limit_unsent_bytes(self) -> None:
@@ -162,10 +178,10 @@ class ResponseSender:
             piece = download.unsent()
             sent = self._send(piece)
             download.advance(sent)
+            self._download_deadline += sent / self._bytes_per_second_min
             if not download.unsent_bytes:
                 self._end_stream()
                 return
-            self._stream_deadline += sent / self._bytes_per_second_min
             if not piece or sent < len(piece) or download.unsent_bytes <= step_ends_at:
                 download.pause()
                 return
@@ -232,7 +248,6 @@ class ResponseSender:
     def _end_stream(self) -> None:
         stream, self._stream = self._stream, None
         if stream is not None:
-            self._stream_deadline = math.inf
             self.waiting_bytes -= HTTP_RESPONSE_BUFFER_BYTES_MAX
             stream.close()
 

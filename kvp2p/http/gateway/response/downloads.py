@@ -4,9 +4,9 @@ Decides: what a download holds while it waits for its client, and for how long.
 Keeps true:
 * I3. A download never mixes two values. It has the list of chunks of one row, and a chunk's id or
   its cipher allows only one content. If a chunk cannot be read, the connection is reset.
-* I9. At first a download holds the transaction of its row, or the file of its value, so that the
-  value cannot go away. After a while it releases that, and reads each chunk anew. So a slow client
-  costs a socket, but no reader slot, no pages of the store, and no chunk in memory.
+* I9. At first a download from the store holds the transaction of its row, so that the value cannot
+  go away. After a while it releases that, and reads each chunk by its id. So a slow client costs a
+  socket, but no reader slot and no pages of the store. Few downloads keep a chunk in memory.
 * I12. Each chunk is checked right before it is sent.
 * A view of the store's pages is dropped before its transaction ends. The kernel copies the bytes
   during the call that sends them. With `sendfile` it could read a page after LMDB has reused it.
@@ -16,17 +16,13 @@ In and out: a row in. `connection/response_sender.py` takes the bytes with `unse
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from time import monotonic
 from typing import Final
-
-import trio
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkList
 from kvp2p.core.errors import ValueUnavailable
 from kvp2p.core.limits import (
-    CACHE_DOWNLOAD_HOLD_SECONDS,
     CHUNK_BYTES,
     HTTP_DOWNLOADS_CROWD,
     STORE_DOWNLOAD_HOLD_SECONDS,
@@ -50,23 +46,21 @@ class Downloads:
         self.steps = steps
         self.readers_max = readers_max
         self.open_count = 0
-        # The downloads that hold a transaction or a file, and until when (monotonic seconds).
-        self.holding: dict[Download, float] = {}
         # By their commit, oldest first: the transactions, and the downloads that share each.
-        self._readers: dict[int, tuple[ChunkReader, set[Download]]] = {}
+        self._readers: dict[int, tuple[ChunkReader, set[StoredDownload]]] = {}
 
     @property
     def are_crowded(self) -> bool:
         """Whether there are so many that they take turns, and keep no chunk in between."""
         return self.open_count > HTTP_DOWNLOADS_CROWD
 
-    def release_slow(self) -> None:
-        """Let downloads release what they have held for too long. Call this every second."""
-        now = monotonic()
-        for download in [download for download, until in self.holding.items() if until <= now]:
-            download.release()
+    def release_slow(self, now: float) -> None:
+        """Take their transactions from downloads that have held them for too long."""
+        for download in [user for _, users in self._readers.values() for user in users]:
+            if download.began_at + STORE_DOWNLOAD_HOLD_SECONDS <= now:
+                download.release()
 
-    def share_reader(self, download: Download) -> ChunkReader:
+    def share_reader(self, download: StoredDownload) -> ChunkReader:
         """Return a transaction that sees the same as the open view. Raises StoreError."""
         view = self.view.open()
         commit = view.commit
@@ -85,7 +79,7 @@ class Downloads:
         users.add(download)
         return reader
 
-    def leave_reader(self, download: Download, reader: ChunkReader) -> None:
+    def leave_reader(self, download: StoredDownload, reader: ChunkReader) -> None:
         """Undo `share_reader`."""
         _, users = self._readers[reader.commit]
         users.remove(download)
@@ -159,9 +153,8 @@ class Download(ABC):
             await self._downloads.steps.wait(self._holder)
 
     def release(self) -> None:
-        """Release the transaction or the file. The download can go on."""
+        """Release the chunk, and the transaction or the file."""
         self._piece = _NOTHING
-        self._downloads.holding.pop(self, None)
 
     def close(self) -> None:
         """End the download. Idempotent."""
@@ -176,7 +169,8 @@ class Download(ABC):
 class StoredDownload(Download):
     """A download from the store. Its row must be from the open view.
 
-    It reads its first chunk at once, and raises StoreError if that is damaged.
+    It reads its first chunk at once, and raises StoreError if that is damaged. It can go on after
+    `release`. `began_at` is in monotonic seconds.
     """
 
     _shared: ChunkReader | None = None  # sees the row
@@ -191,9 +185,9 @@ class StoredDownload(Download):
         span: range | None = None,
     ) -> None:
         super().__init__(downloads, authorization, at, chunks, span)
+        self.began_at = monotonic()
         try:
             self._shared = downloads.share_reader(self)
-            downloads.holding[self] = monotonic() + STORE_DOWNLOAD_HOLD_SECONDS
             self.unsent()
         except Exception:
             self.close()
@@ -223,10 +217,7 @@ class StoredDownload(Download):
 
 
 class CachedDownload(Download):
-    """A download from the cache. `read` has its first chunk. The download closes it.
-
-    `open_again` returns a new read of the same value.
-    """
+    """A download from the cache. `read` has its first chunk. The download keeps and closes it."""
 
     def __init__(
         self,
@@ -235,43 +226,26 @@ class CachedDownload(Download):
         at: RowKey,
         read: CacheRead,
         span: range | None,
-        open_again: Callable[[], CacheRead],
     ) -> None:
         try:
             super().__init__(downloads, authorization, at, read.listed, span)
         except Exception:
             read.close()
             raise
-        self._open_again = open_again
-        self._cached: CacheRead | None = None
-        self._cut(self._hold(read).next_chunk())
-
-    def _hold(self, read: CacheRead) -> CacheRead:
         self._cached = read
-        self._downloads.holding[self] = read.opened_at + CACHE_DOWNLOAD_HOLD_SECONDS
-        return read
+        read.remove_deadline()  # the least rate of a download replaces it
+        self._cut(read.next_chunk())
 
     def _read(self, index: int) -> bytes:
-        read = self._cached or self._hold(self._open_again())
-        read.move_to(index)
-        return read.next_chunk() if read.try_hit() else b""
+        self._cached.move_to(index)
+        return self._cached.next_chunk() if self._cached.try_hit() else b""
 
     async def wait(self) -> None:
         await super().wait()
-        while not (self._is_closed or self.unsent()):
-            read = self._cached
-            assert read is not None, "`unsent` has opened it"
-            try:
-                await read.wait()
-                if read is self._cached:
-                    self._cut(read.next_chunk())
-            except (ValueUnavailable, trio.ClosedResourceError):
-                if monotonic() < read.opened_at + CACHE_DOWNLOAD_HOLD_SECONDS:
-                    raise
-                self.release()  # a read has a limited time, but a slow fetch goes on
+        if not (self._is_closed or self.unsent()):
+            await self._cached.wait()
+            self._cut(self._cached.next_chunk())
 
     def release(self) -> None:
         super().release()
-        if self._cached is not None:
-            self._cached.close()
-        self._cached = None
+        self._cached.close()

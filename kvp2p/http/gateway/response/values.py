@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from binascii import hexlify
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import lru_cache
 from io import BytesIO
 from typing import Final
 
@@ -172,10 +172,9 @@ class ValueResponses:
         span: range | None,
         read: CacheRead,
     ) -> Response:
-        """Return the response for a read that has its first chunk. This closes the read."""
+        """Return the response for a read that has its first chunk. The response closes it."""
         head = cached_head(value_format, row, is_hit=read.is_hit)
-        again = partial(self.view.cache.open, at, row, is_first=False)
-        download = CachedDownload(self.downloads, exchange.authorization, at, read, span, again)
+        download = CachedDownload(self.downloads, exchange.authorization, at, read, span)
         download.head = partial_head(head, span, read.listed.value_bytes)
         return download
 
