@@ -278,6 +278,7 @@ META_VALUES = {
             neighbours=(edges.Address(name="till", url="wss://till"),),
             refusal="removed",
             voided=b"voided",
+            spread_ms=1,
         ),
     ),
     "edge_progress": meta_value(

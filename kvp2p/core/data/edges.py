@@ -175,6 +175,7 @@ class Enrolment(Record, frozen=True):
     refusal       why the cluster does not feed it any more, or ""
     voided        its last certificate, from a new signing key until the renewal. The edge still
                   queues writes by these rights, because its uplink may fail in between
+    spread_ms     by how much the cluster's clock may be later than the stored clock offset says
     """
 
     key: Succession = field(name="key")
@@ -184,6 +185,7 @@ class Enrolment(Record, frozen=True):
     neighbours: tuple[Address, ...] = field(name="neighbours", default=())
     refusal: str = field(name="refusal", default="")
     voided: bytes | UnsetType = field(name="voided?", default=UNSET)
+    spread_ms: int | UnsetType = field(name="spread_ms?", default=UNSET)
 
     def with_key(self, key: Succession) -> Enrolment:
         """Return the enrolment with a new signing key, which voids the certificate."""

@@ -238,6 +238,27 @@ def test_tunnel_cannot_hide_its_delay_by_delaying_the_time_as_well() -> None:
     world.run_until(lambda: victim.lag_ms() == 0, 40)
 
 
+def test_restart_after_a_late_answer_of_a_member_does_not_shorten_the_lag() -> None:
+    world = World(uplink_ms=1_500)
+    edge = world.add_edge("till")
+    world.run_until(lambda: edge.machine.state.store.bootstrapped, 60)
+    world.run(5)
+    world.member.stop()
+    for _ in range(2):  # the second start reads what the edge has stored without an answer
+        edge.stop()
+        edge.start()
+        world.run(20)
+        state, now_ms = edge.machine.state, world.now().wall_ms
+        assert not state.clock.is_known
+        assert edge.lag_ms() >= now_ms - state.current_ms
+        assert state.clock_ms() <= now_ms - 1_500, "values still expire by the earliest time"
+        state.store_enrolment()
+        world.run(1)
+    world.uplink_ms = 20
+    world.member.is_up = True
+    world.run_until(lambda: edge.lag_ms() == 0, 60)
+
+
 def test_delay_that_grows_as_slowly_as_clocks_drift_counts_as_lag() -> None:
     uptime_ms = 0
     clock = EdgeClock(lambda: uptime_ms, START_MS, 0)

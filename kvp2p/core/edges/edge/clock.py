@@ -5,7 +5,7 @@ whether the time in a delta is credible.
 Keeps true
 * E5. Only a member's answer to a request sets the latest time, and its round trip counts. So
   neither a relay nor a tunnel can hide a delay of more than TOLERANCE_MS, plus any forward jump of
-  the cluster's clock that this edge has not seen.
+  the cluster's clock that this edge has not seen. Both times are stored for the next start.
 * I7. A delta raises the earliest time, but not beyond the latest. So the replay of a delta from a
   clock that was wrong expires no value.
 In and out: signed readings in; milliseconds since 1970 out.
@@ -27,13 +27,19 @@ TOLERANCE_MS: Final = 1_000  # for a round trip, and for an hour's drift of two 
 class EdgeClock:
     """Until a member has answered, `is_known` is False, and both times rest on the wall clock."""
 
-    def __init__(self, uptime_ms: Callable[[], int], guess_ms: int, signed_ms: int) -> None:
-        """`guess_ms` is the wall clock plus the stored offset. `signed_ms` is a past time."""
+    def __init__(
+        self, uptime_ms: Callable[[], int], guess_ms: int, signed_ms: int, spread_ms: int = 0
+    ) -> None:
+        """`guess_ms` is the wall clock plus the stored offset. `signed_ms` is a past time.
+
+        That offset is of the earliest time, and the latest was `spread_ms` after it.
+        """
         self.is_known = False
         self._uptime_ms = uptime_ms
         self._read_at_ms = uptime_ms()
         # The bounds of the cluster's clock at the moment `_read_at_ms`.
-        self._earliest_ms = self._latest_ms = max(guess_ms, signed_ms)
+        self._earliest_ms = max(guess_ms, signed_ms)
+        self._latest_ms = max(guess_ms + spread_ms, signed_ms)
         # A machine whose clock has gone back cannot tell for how long it was off.
         self._lost_ms = self._earliest_ms - guess_ms
         self._has_jumped = False
@@ -48,9 +54,13 @@ class EdgeClock:
         """Return a time that the cluster's clock has reached."""
         return self._earliest_ms + self._elapsed_ms(-1)
 
+    def spread_ms(self) -> int:
+        """Return how far the latest time is after the earliest."""
+        return max(0, self._latest_ms + self._elapsed_ms(0) - self.earliest_ms())
+
     def age_ms(self, signed_ms: int, tolerance_ms: int = TOLERANCE_MS) -> int:
         """Return how long ago the cluster's clock may have shown a time."""
-        latest_ms = self._latest_ms + self._elapsed_ms(0) - tolerance_ms if self.is_known else 0
+        latest_ms = self._latest_ms + self._elapsed_ms(0) - tolerance_ms
         return max(latest_ms, self.earliest_ms()) + self._lost_ms - signed_ms
 
     def add_delta(self, delta: Delta) -> bool:

@@ -148,7 +148,10 @@ class EdgeState:
         self.was_set_back = False  # the cluster's clock went back; `Tree` has not adjusted yet
         self.stored_offset_ms = summary.clock_offset_ms  # the cluster's clock minus the wall clock
         guess_ms = now.wall_ms + summary.clock_offset_ms
-        self.clock = EdgeClock(lambda: self.now.uptime_ns // MS, guess_ms, self.current_ms)
+        spread_ms = summary.enrolment.spread_ms or 0
+        self.clock = EdgeClock(
+            lambda: self.now.uptime_ns // MS, guess_ms, self.current_ms, spread_ms
+        )
         try:
             self.use(summary.enrolment)
         except RemoteProtocolError as error:  # a later release has stored the certificate
@@ -200,6 +203,7 @@ class EdgeState:
 
     def store_enrolment(self) -> None:
         self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
+        self.enrolment = structs.replace(self.enrolment, spread_ms=self.clock.spread_ms() or UNSET)
         self.persist(
             EnrolmentBatch(
                 enrolment=self.enrolment,
