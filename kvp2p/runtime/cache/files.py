@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import re
 import stat
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic
 from typing import Final
@@ -113,6 +113,27 @@ class CacheFiles:
             return None
         return file
 
+    def create_unnamed(self, size: int, others_bytes: int) -> int | None:
+        """Return a file that is not a part of the cache, and ends with its last descriptor.
+
+        Return None if it and the other such files would take over half of the disk's free space.
+        """
+        if monotonic() < self._rests_until:
+            return None
+        with suppress(OSError), ExitStack() as on_error:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            if others_bytes + size <= self._free_bytes() - size:
+                file = os.open(self._directory, os.O_RDWR | os.O_TMPFILE, _MODE)
+                on_error.callback(os.close, file)
+                os.posix_fallocate(file, 0, size)
+                on_error.pop_all()
+                return file
+        return None
+
+    def _free_bytes(self) -> int:
+        disk = os.statvfs(self._directory)
+        return disk.f_bavail * disk.f_frsize - CACHE_FREE_BYTES_MIN
+
     def note_error(self, error: OSError) -> None:
         """Create no files for a while, because the disk has failed."""
         self.disk_errors += 1
@@ -168,9 +189,7 @@ class CacheFiles:
         """Evict values until `size` more bytes fit. Return False if they must not be cached."""
         limit = self.bytes_max
         with suppress(OSError):
-            disk = os.statvfs(self._directory)
-            free = disk.f_bavail * disk.f_frsize - CACHE_FREE_BYTES_MIN
-            limit = min(limit, self.used_bytes + free)
+            limit = min(limit, self.used_bytes + self._free_bytes())
         others = sum(self._unfinished.values())
         # Many values that arrive together would otherwise push out the main queue.
         is_crowded = others and (others + size) * SMALL_PARTS > limit

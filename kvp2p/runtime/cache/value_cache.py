@@ -63,7 +63,7 @@ _REFRESHES_MAX: Final = 4  # at a time
 _REFRESH_ATTEMPTS_MAX: Final = 30
 _REFRESH_PAUSE_SECONDS: Final = 2.0
 _NO_SLOT: Final = "other fetches, which are slow, have taken all the time"
-_NO_MEMORY: Final = "too many values pass through its memory, because the cache has no room"
+_NO_MEMORY: Final = "too many values pass through its memory, because cache and disk have no room"
 _Followed = tuple[EpochId, Version]
 
 
@@ -76,8 +76,11 @@ class ByteBudget:
         self._waiting = trio.lowlevel.ParkingLot()
         self._lingering = trio.lowlevel.ParkingLot()
 
+    def has_room(self, size: int) -> bool:
+        return not self._used or self._used + size <= self._bytes_max
+
     async def take(self, size: int) -> None:
-        while self._used and self._used + size > self._bytes_max:
+        while not self.has_room(size):
             self._lingering.unpark_all()
             await self._waiting.park()
         self._used += size
@@ -107,7 +110,9 @@ class Fetch:
         self.cipher = ValueCipher.of(row, layout.secret)
         self.name = layout.file_name(at, row)
         self.begin = partial(begin, self)
-        self.memory_bytes = 0  # the size of its file, if that is in memory
+        self.is_kept = False  # whether its file becomes a part of the cache
+        # Otherwise one of these is the size of its file: in memory, or on the disk without a name.
+        self.memory_bytes = self.unnamed_bytes = 0
         self.obstacle = ""  # why it waits, unless it waits for its source
         self.added = 0  # the number of chunks in the file
         self.ready = 0  # the number of chunks that readers may read
@@ -208,6 +213,7 @@ class ValueCache:
         self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
         self._namespaces = WeakValueDictionary[NamespaceId, trio.Semaphore]()
         self._memory = ByteBudget(CACHE_MEMORY_BYTES_MAX)
+        self._unnamed_bytes = 0
         self._readers = trio.Semaphore(CACHE_READERS_MAX)
         self._is_scanned = trio.Event()
         self._has_files = trio.lowlevel.ParkingLot()
@@ -307,7 +313,7 @@ class ValueCache:
                     await _send_ready(connection, sent, None)  # so the reader goes on waiting
                 else:
                     await fetch.changed.wait()
-            if self._fetches.get(name) is fetch:  # it takes memory until the reader has finished
+            if self._fetches.get(name) is fetch:  # it takes space until the reader has finished
                 await connection.recv(1)
 
     @contextmanager
@@ -336,7 +342,7 @@ class ValueCache:
                 self._fail(fetch, reason)
             else:
                 self._finish(fetch)
-                if fetch.memory_bytes:
+                if not fetch.is_kept:
                     await self._linger(fetch)
             del self._fetches[fetch.name]
             self.files.abandon(fetch.name)
@@ -344,6 +350,7 @@ class ValueCache:
         finally:
             fetch.fail("the node is stopping")
             self._memory.release(fetch.memory_bytes)
+            self._unnamed_bytes -= fetch.unnamed_bytes
             if fetch.file >= 0:
                 os.close(fetch.file)
 
@@ -375,6 +382,11 @@ class ValueCache:
         # A value of the history must not replace the file of the present one.
         if self.is_scanned and self._cacheable_row(fetch.at) == fetch.row:
             file = self.files.create(fetch.name, fetch.at, size)
+        fetch.is_kept = file is not None
+        if file is None and not self._memory.has_room(size):  # slow downloads may hold it for long
+            file = self.files.create_unnamed(size, self._unnamed_bytes)
+            fetch.unnamed_bytes = 0 if file is None else size
+            self._unnamed_bytes += fetch.unnamed_bytes
         if file is None:
             fetch.obstacle = _NO_MEMORY
             await self._memory.take(size)
@@ -385,7 +397,7 @@ class ValueCache:
 
     def _finish(self, fetch: Fetch) -> None:
         self._fetched_bytes += fetch.cipher.chunks.value_bytes
-        if not fetch.memory_bytes and fetch.name.endswith(self.layout().suffix):
+        if fetch.is_kept and fetch.name.endswith(self.layout().suffix):
             self.files.finish(fetch.name)
             self._has_files.unpark()
             self._review(fetch.at)  # the log may have passed a change of the key meanwhile
@@ -398,7 +410,7 @@ class ValueCache:
         self._warnings.warn("value_not_fetched", reason, namespace=namespace.hex(), key=key)
 
     async def _linger(self, fetch: Fetch) -> None:
-        """Keep a value in memory until it has had no reader for a moment."""
+        """Keep a value that is not in the cache until it has had no reader for a moment."""
         total = -1
         while total != fetch.readers_total:
             await fetch.wait_until_unread()

@@ -6,7 +6,7 @@ import errno
 import os
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -310,9 +310,28 @@ async def test_value_that_is_larger_than_the_cache_is_served_and_evicts_nothing(
     assert list(node.directory.glob("cache/*")) == [node.file(b"small")]
 
 
-async def test_values_without_a_file_take_turns_in_memory(
+async def test_slow_readers_that_hold_the_memory_delay_no_other_value(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("kvp2p.runtime.cache.value_cache.CACHE_MEMORY_BYTES_MAX", SMALL)
+    monkeypatch.setattr("kvp2p.runtime.cache.value_cache._LINGER_SECONDS", 0.01)
+    values = {key: node.put(key) for key in (b"a", b"b", b"c")}
+    async with node.running(0):
+        with ExitStack() as stack:
+            for key, value in values.items():
+                read = stack.enter_context(closing(node.reads.open((SPACE, key), node.rows[key])))
+                await read.wait()
+                assert read.next_chunk() == value
+            assert 2 * SMALL < node.cache._unnamed_bytes < 3 * SMALL
+            assert node.cache.files.create_unnamed(SMALL, others_bytes=2**60) is None
+        await until(lambda: node.cache._unnamed_bytes == 0)
+        assert not list(node.directory.glob("cache/*"))
+
+
+async def test_values_take_turns_in_memory_while_the_disk_is_full(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.runtime.cache.files.CACHE_FREE_BYTES_MIN", 2**60)
     monkeypatch.setattr("kvp2p.runtime.cache.value_cache.CACHE_MEMORY_BYTES_MAX", SMALL)
     monkeypatch.setattr("kvp2p.runtime.cache.value_cache._LINGER_SECONDS", 1_000)
     _, value = node.put(b"a"), node.put(b"b")
