@@ -111,7 +111,7 @@ class ProcessFacts:
             log.warning(
                 "clock_is_adjustable",
                 offset_ms=self.clock.offset_ms,
-                check="use --clock-offset-ms for tests only",
+                check="this node was started for tests, for example by `kvp2p local`",
             )
 
     async def run(self, process: ChildProcess, drain: Drain) -> None:
