@@ -251,6 +251,21 @@ def test_large_value_crosses_the_uplink_once_and_shows_when_it_is_whole() -> Non
     assert len(world.member.got(SliceRequest)) == 10
 
 
+def test_edge_logs_its_progress_only_while_large_values_take_long() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    quick = world.put_large(b"quick", LARGE[::-1])
+    world.run_until(lambda: edge.value(b"quick") == quick)
+    assert not edge.noticed("large_values_progress")
+    world.member.filter = lambda _, message: None if isinstance(message, Slice) else message
+    listed = world.put_large(b"k", LARGE)
+    world.run(11)
+    world.member.filter = lambda _, message: message
+    world.run_until(lambda: edge.value(b"k") == listed)
+    (notice,) = edge.noticed("large_values_progress")
+    assert dict(notice.fields) == {"bytes": 256 * 1024, "missing": 1}
+
+
 def change_slice(_: Node, message: EdgeMessage) -> EdgeMessage:
     is_data = isinstance(message, Slice) and message.data
     return structs.replace(message, data=bytes(len(message.data))) if is_data else message  # type: ignore[union-attr]

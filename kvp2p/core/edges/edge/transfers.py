@@ -459,6 +459,7 @@ class ChunkFetcher:
         self._has_asked_all = False  # for all slices of the wanted chunk
         self._skips = 0  # the first chunks may be gone, because their value was replaced
         self._is_storing = False
+        self._logged_ns = self._received_bytes = 0  # for the log, since it was last idle
 
     @property
     def unstored_bytes(self) -> int:
@@ -475,7 +476,8 @@ class ChunkFetcher:
         asker = self._asker
         wanted += tuple((row_key, chunk) for chunk, row_key in state.damaged_chunks.items())
         if self._is_idle:
-            asker.waiting_since_ns = state.now_ns
+            asker.waiting_since_ns = self._logged_ns = state.now_ns
+            self._received_bytes = 0
         self._is_idle = not wanted
         if self._is_idle or self._is_storing or not state.is_due(state.paused_until_ns):
             return
@@ -540,5 +542,10 @@ class ChunkFetcher:
         def on_stored(_: EdgeResult) -> None:
             state.damaged_chunks.pop(chunk, None)
             self.reset()
+            self._received_bytes += len(content)
+            if state.now_ns >= self._logged_ns + _LOG_NS:
+                self._logged_ns = state.now_ns
+                missing = state.store.fetching.values
+                state.notice("large_values_progress", bytes=self._received_bytes, missing=missing)
 
         state.persist(ChunkBatch(contents=((chunk, content),)), on_stored, len(content))
