@@ -216,11 +216,11 @@ _Errors = Mapping[str, RequestFailed | OutcomeUnknown]  # of the keys that were 
 
 
 class _WaitingRequests:
-    """Requests that are made only when they are next. `first` is empty if none is left."""
+    """A queue that builds each request on demand. `first` is the next one, or empty at the end."""
 
     def __init__(self) -> None:
         self.first: list[KeyWrite] = []
-        self._sources: list[Iterator[list[KeyWrite]]] = []  # the last one comes first
+        self._sources: list[Iterator[list[KeyWrite]]] = []  # a stack: the last is read first
 
     def add_first(self, requests: Iterator[list[KeyWrite]]) -> None:
         self._sources += [iter([self.first]), requests]

@@ -72,7 +72,7 @@ class ManyWrites:
                 continue
             texts[operation.key] = _ENCODER.encode(operation_document(operation))
         batch_bytes = 0
-        for key in sorted(texts):  # neighbours share the pages of a store, which then writes fewer
+        for key in sorted(texts):  # sorted keys share pages, so the nodes write less
             text = texts[key]
             batch_bytes += len(text) + 1
             is_full = not self._batches or len(self._batches[-1]) == BATCH_OPERATIONS_MAX

@@ -248,8 +248,8 @@ HTTP_DISCARDED_BODY_BYTES_MAX: Final = VALUE_BYTES_MAX + 1024 * 1024
 # each. A bulk get holds a read transaction of the store open. Guesses.
 HTTP_STREAMS_MAX: Final = 128
 HTTP_STREAM_SECONDS_MAX: Final = 60.0  # enough for 25 MiB at 3.5 Mbit/s
-# A download is ended when it is slower than this on average, not counting the time for one pause in
-# a body. This is 32 kbit/s, the thinnest line that the benchmarks have.
+# A download is ended when it is HTTP_BODY_TIMEOUT_SECONDS behind this rate. This is 32 kbit/s, the
+# thinnest line that the benchmarks have.
 HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN: Final = 4_000
 # A download lets other connections run after so many bytes. They take a gateway 0.1 ms, or about
 # 1 ms with TLS and an encrypted store (`scripts/bench downloads`).
@@ -257,9 +257,8 @@ HTTP_DOWNLOAD_STEP_BYTES: Final = 1024 * 1024
 # With more downloads in a gateway, those of one token take turns, and no further one keeps its
 # chunk in memory while it waits. Guess: 16 MiB of chunks.
 HTTP_DOWNLOADS_CROWD: Final = 64
-# The kernel keeps at most this many unsent bytes of a connection that streams a value. Without this
-# limit it would accept up to 4 MiB, and the gateway would notice too late that the client has
-# stopped reading.
+# The kernel keeps at most this many unsent bytes of a connection with a long response. Without this
+# limit, each stalled client could take 4 MiB of the kernel's memory.
 HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 
 # --- The api process

@@ -365,7 +365,7 @@ def _require_in_place(directory: Path, file: FileKey) -> None:
 def _open_file(directory: Path, map_bytes: int, *, readonly: bool, readahead: bool) -> Environment:
     """Lock the data file, open it, and check that this process gets reader slots."""
     find_pages = None if readahead else page_finder()
-    readahead = find_pages is None  # without a prefetch, large values need it
+    readahead = find_pages is None  # large values are slow without either readahead or prefetch
     with ExitStack() as on_error:
         try:
             with as_owner_of(directory) as place:

@@ -109,7 +109,8 @@ class LmdbTables:
                 prefetcher.prefetch(self._environment.handle, handle, key)
         stored = self._transaction.get(key, None, handle)
         if stored is None:
-            if prefetcher and table == CHUNKS and key[-1:] == STATE_MARK:  # a chunk is beside it
+            # `confirm_absent` reads the neighbours of the key, which may be whole chunks.
+            if prefetcher and table == CHUNKS and key[-1:] == STATE_MARK:
                 prefetcher.prefetch_chunk(self._environment.handle, handle, key)
             self.confirm_absent(table, key)
             return None

@@ -29,7 +29,7 @@ LARGE_RECORD_BYTES: Final = 2 * resource.getpagesize() - 16
 # So many lookups are prefetched after a fault. If faults are rarer, they take little time; guess.
 PREFETCHED_LOOKUPS: Final = 1_000
 _RECENT_SECONDS: Final = 1.0  # the kernel keeps a page at least so long; guess
-# Linux may cut advice to the readahead of the disk, which is this by default.
+# Linux may limit one `posix_fadvise` to the readahead size of the disk. This is its default.
 _ADVICE_BYTES_MAX: Final = 128 * 1024
 
 _NODE: Final = struct.Struct("=IHH")  # before a key: length of the value, flags, length of the key

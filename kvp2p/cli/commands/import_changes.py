@@ -101,7 +101,10 @@ class ImportChanges:
 
 
 class _Pair(NamedTuple):
-    """An entry, the stored key with its name, or both. Without `is_read`, the key is unknown."""
+    """A write and the stored key of the same name. Either may be missing.
+
+    If `is_read` is False, the stored key was not read, so it may exist.
+    """
 
     write: KeyWrite | None
     stored: KeyInfo | None
@@ -188,7 +191,7 @@ def _pairs(
 
 
 class _UnreadWrites:
-    """The sorted writes whose keys have not been read yet. `first` is None if none is left."""
+    """Sorted writes that have not been compared yet. `first` is the next one, or None."""
 
     def __init__(self, writes: Iterable[KeyWrite]) -> None:
         self._others = iter(writes)
@@ -199,7 +202,7 @@ class _UnreadWrites:
         return taken
 
     def take_before(self, name: str | None) -> Iterator[KeyWrite]:
-        """Take the writes with smaller keys, or without a name all."""
+        """Take the writes whose keys sort before `name`. If `name` is None, take all writes."""
         while (write := self.first) is not None and (name is None or write.key < name):
             self.take()
             yield write

@@ -114,7 +114,7 @@ class CacheFiles:
         return file
 
     def create_unnamed(self, size: int, others_bytes: int) -> int | None:
-        """Return a file that is not a part of the cache, and ends with its last descriptor.
+        """Return a temporary file outside the cache. Closing its last descriptor deletes it.
 
         Return None if it and the other such files would take over half of the disk's free space.
         """

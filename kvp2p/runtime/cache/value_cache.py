@@ -1,10 +1,11 @@
 """Fills the cache of a node: it fetches the values that readers miss, and those that have changed.
 
-Decides: when a value is fetched, and whether it passes through a file or through memory.
+Decides: when a value is fetched, and whether it passes through the cache, through memory, or
+through a temporary file.
 Keeps true
 * B6: a chunk is written only if it matches the hash in its row.
 * All readers of a value share one fetch. Each reads from the file at its own speed.
-* I9: the readers, the fetches and the bytes in memory, are limited. A fetch ends if nothing
+* I9: the readers, the fetches, and the bytes outside the cache are limited. A fetch ends if nothing
   arrives for too long.
 In and out: the requests of `store/reads/cached_values.py` in, file descriptors out. A `ValueSource`
 brings the chunks: the bucket on a member, and other nodes on an edge.
@@ -111,7 +112,7 @@ class Fetch:
         self.name = layout.file_name(at, row)
         self.begin = partial(begin, self)
         self.is_kept = False  # whether its file becomes a part of the cache
-        # Otherwise one of these is the size of its file: in memory, or on the disk without a name.
+        # The size of a file that is not kept. It is either in memory or unnamed on the disk.
         self.memory_bytes = self.unnamed_bytes = 0
         self.obstacle = ""  # why it waits, unless it waits for its source
         self.added = 0  # the number of chunks in the file
@@ -313,7 +314,7 @@ class ValueCache:
                     await _send_ready(connection, sent, None)  # so the reader goes on waiting
                 else:
                     await fetch.changed.wait()
-            if self._fetches.get(name) is fetch:  # it takes space until the reader has finished
+            if self._fetches.get(name) is fetch:  # count its file until the reader has finished
                 await connection.recv(1)
 
     @contextmanager
@@ -383,7 +384,8 @@ class ValueCache:
         if self.is_scanned and self._cacheable_row(fetch.at) == fetch.row:
             file = self.files.create(fetch.name, fetch.at, size)
         fetch.is_kept = file is not None
-        if file is None and not self._memory.has_room(size):  # slow downloads may hold it for long
+        # Slow downloads can occupy the memory for an hour, so use the disk before waiting for it.
+        if file is None and not self._memory.has_room(size):
             file = self.files.create_unnamed(size, self._unnamed_bytes)
             fetch.unnamed_bytes = 0 if file is None else size
             self._unnamed_bytes += fetch.unnamed_bytes

@@ -305,7 +305,7 @@ class Pipeline:
             # `advance` stopped because too many bytes were unsent. Now they are sent, so continue.
             self.advance()
             sender.flush()
-        if self._owes_continue and not self.pending:  # it may have waited for a download
+        if self._owes_continue and not self.pending:  # a download may have delayed it
             self._continue()
             sender.flush()
 

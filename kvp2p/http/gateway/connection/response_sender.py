@@ -108,7 +108,7 @@ class ResponseSender:
 
     @property
     def is_streaming(self) -> bool:
-        """Return whether a download or a stream is being sent. Until then, nothing may be added."""
+        """Return whether a download or a stream is being sent. Meanwhile, nothing may be added."""
         return self._stream is not None
 
     def add(self, data: bytes) -> None:

@@ -51,11 +51,11 @@ class Downloads:
 
     @property
     def are_crowded(self) -> bool:
-        """Whether there are so many that they take turns, and keep no chunk in between."""
+        """Whether downloads must take turns, and drop their chunk while they wait."""
         return self.open_count > HTTP_DOWNLOADS_CROWD
 
     def release_slow(self, now: float) -> None:
-        """Take their transactions from downloads that have held them for too long."""
+        """Release the transaction of each download that has held it for too long."""
         for download in [user for _, users in self._readers.values() for user in users]:
             if download.began_at + STORE_DOWNLOAD_HOLD_SECONDS <= now:
                 download.release()
@@ -173,8 +173,8 @@ class StoredDownload(Download):
     `release`. `began_at` is in monotonic seconds.
     """
 
-    _shared: ChunkReader | None = None  # sees the row
-    _own: ChunkReader | None = None  # after `release`, there is one for each step
+    _shared: ChunkReader | None = None  # sees the same commit as the row
+    _own: ChunkReader | None = None  # replaces `_shared` after `release`, for one step at a time
 
     def __init__(
         self,
@@ -233,7 +233,7 @@ class CachedDownload(Download):
             read.close()
             raise
         self._cached = read
-        read.remove_deadline()  # the least rate of a download replaces it
+        read.remove_deadline()  # the minimum rate of downloads limits the time instead
         self._cut(read.next_chunk())
 
     def _read(self, index: int) -> bytes:
