@@ -131,6 +131,10 @@ def test_directory_is_the_folder_of_the_file(
             "[http]\nidle_timeout_ms = 0",
             ": [http] idle_timeout_ms must be from 100 to 3600000, not 0",
         ),
+        (
+            "[http]\ndownload_bytes_per_second_min = 0",
+            ": [http] download_bytes_per_second_min must be from 1 to 1000000000, not 0",
+        ),
         ("[replication]\nbusy_ms = 1.5", ": [replication] busy_ms must be a whole number, not 1.5"),
         (
             "[mesh]\nbackoff_ms_max = 10001",

@@ -13,9 +13,11 @@ import trio
 
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.data.row import chunk_id
+from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN,
+    HTTP_DOWNLOAD_STEP_BYTES,
     HTTP_DOWNLOADS_CROWD,
     HTTP_STREAM_NOT_SENT_BYTES,
 )
@@ -24,10 +26,11 @@ from kvp2p.http.gateway.connection import response_sender
 from kvp2p.http.gateway.response import downloads
 from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.runtime.config import HttpSettings
+from kvp2p.runtime.tokens.fair_shares import Holder
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads import cached_values
 from kvp2p.store.reads.large_values import ChunkReader
-from tests.http.gateway.rig import NAMESPACE, READER, Rig, Wire, request, rig
+from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, Reply, Rig, Wire, request, rig
 from tests.http.gateway.test_downloads import GET, MIB, head_of
 from tests.http.gateway.test_https import client_settings, renew
 from tests.runtime.cache.test_value_cache import Node
@@ -203,6 +206,27 @@ async def test_crowd_of_downloads_keeps_no_chunks_and_leaves_room_for_other_read
             assert (await wire.reply()).body == value
 
 
+async def test_downloads_of_a_token_take_turns_in_a_crowd_and_delay_no_other_token(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(downloads, "HTTP_DOWNLOADS_CROWD", 0)
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        r.writer.put_large(b"k", VALUE)
+        replies: list[Reply] = []
+
+        async def download() -> None:
+            replies.append(await wire.ask(GET))
+
+        turn = r.gateway.downloads.steps.alone(Holder(hash_token(ADMIN)))
+        async with trio.open_nursery() as nursery, turn:
+            nursery.start_soon(download)
+            await until(lambda: holding(r))
+            (waiting,) = holding(r)
+            assert (await r.ask("GET", "/v1/words/k", token=READER)).body == VALUE
+            assert len(VALUE) - waiting.unsent_bytes <= HTTP_DOWNLOAD_STEP_BYTES
+        assert [reply.body for reply in replies] == [VALUE]
+
+
 async def test_downloads_beyond_the_share_of_a_token_are_429_and_other_requests_work(
     short_tmp_path: Path,
 ) -> None:
@@ -278,7 +302,7 @@ async def test_ranges_over_tls_are_right_wherever_the_download_must_wait(
 @pytest.mark.slow
 @pytest.mark.parametrize("closes", [False, True])
 async def test_connection_stays_while_the_kernel_has_the_end_of_a_download(
-    short_tmp_path: Path, closes: bool
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closes: bool
 ) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", VALUE[:MIB])
@@ -294,6 +318,9 @@ async def test_connection_stays_while_the_kernel_has_the_end_of_a_download(
                 return connection.is_closed
 
             assert not is_closed_when_idle()
+            with monkeypatch.context() as later:
+                later.setattr(response_sender, "monotonic", lambda: 1e12)
+                assert not connection._sender.is_delivering, "the minimum rate still applies"
             assert (await wire.reply()).body == VALUE[:MIB]
             await until(is_closed_when_idle)
 

@@ -12,6 +12,7 @@ import random
 import re
 import ssl
 import threading
+import time
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -129,6 +130,22 @@ def test_keys_arrive_unchanged(site: Site, kv: Client, space: str) -> None:
         for key in ("a//b", "a/../b", "../../../x"):
             target = {"target": f"/kv/v1/{space}/{key}".encode()}
             assert http.get("", extensions=target).text == key
+
+
+@pytest.mark.exhaustive
+@pytest.mark.deadline_s(300)
+@ONLY_NGINX
+def test_slow_visitor_is_not_cut_off_after_a_minute(site: Site, kv: Client, space: str) -> None:
+    value = os.urandom(limits.VALUE_BYTES_MAX)
+    kv.put(space, "video", value)
+    received = bytearray()
+    with site.http() as http, http.stream("GET", f"/v1/{space}/video") as response:
+        began = time.monotonic()
+        for part in response.iter_raw():
+            received += part
+            due_s = min(len(received) / 5_000, 80)  # 5 kB/s for 80 s, and then at full speed
+            time.sleep(max(0.0, began + due_s - time.monotonic()))
+    assert received == value
 
 
 @pytest.mark.parametrize("key", ["a\0b", "../../../../x"], ids=["nul", "above-the-root"])
