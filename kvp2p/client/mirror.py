@@ -73,11 +73,13 @@ _lock: Final = fork_safe_lock()
 class Mirror(Mapping[str, bytes]):
     """A read-only mapping from whole keys to values. Reads come from memory, in any thread.
 
-    `error` is the last failure of the watch, or None once it has caught up again.
+    `error` is the last failure of the watch, or None once it has caught up again. `resets` counts
+    how often the mirror has got all keys anew, instead of their changes.
     """
 
     def __init__(self) -> None:
         self.error: Exception | None = None
+        self.resets = 0
         self._puts: dict[str, Change] = {}
         self._current_at = 0.0  # in unix seconds; 0 until the mirror has a state
         self._next_expiry = math.inf
@@ -144,12 +146,15 @@ class Mirror(Mapping[str, bytes]):
     def _before_read(self) -> None:
         """Let a subclass check that its watch runs."""
 
-    def _show(self, puts: Mapping[str, Change | None], expired_upto: float = 0) -> None:
+    def _show(
+        self, puts: Mapping[str, Change | None], expired_upto: float = 0, *, is_reset: bool = False
+    ) -> None:
         """Apply changes in one step, drop the expired values, and call back."""
         now = max(time.time(), expired_upto)
         shown = self._puts
         changes: dict[str, bytes | None] = {}
         with _lock:
+            self.resets += is_reset
             if self._next_expiry <= now:
                 puts = {**{key: put for key, put in shown.items() if put.expires_at}, **puts}
                 self._next_expiry = math.inf
@@ -197,6 +202,7 @@ class _Draft:
         self._unshown = set(self._mirror._puts)
         self._skipped: set[str] = set()
         self._expired_upto = 0
+        self._is_reset = True
         self.is_ready = self._is_quiet = False
 
     def take(self, change: Change) -> None:
@@ -212,7 +218,8 @@ class _Draft:
             puts = {key: self._events.get(key) for key in sorted(self._unshown)}
             if change.event == "ready" or self._mirror.error or not self._mirror._current_at:
                 self._confirm()
-            self._mirror._show(puts, self._expired_upto)
+            self._mirror._show(puts, self._expired_upto, is_reset=self._is_reset)
+            self._is_reset = False
             self._unshown = set()
             self._expired_upto = 0
 

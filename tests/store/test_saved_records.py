@@ -14,6 +14,14 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
+from kvp2p.cli.delivery.directory.records import (
+    DirectoryRecord,
+    SavedFile,
+    StateManifest,
+    StoredContent,
+    SyncedFile,
+    WayBack,
+)
 from kvp2p.cli.delivery.reports import SyncReport
 from kvp2p.cli.delivery.rollout_records import (
     KeyContent,
@@ -23,7 +31,6 @@ from kvp2p.cli.delivery.rollout_records import (
     StagePlan,
     StageRecord,
 )
-from kvp2p.cli.delivery.synced_directory import StateManifest, SyncedFile
 from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoreOrigin
 from kvp2p.core.data import admission, edges, sites, system_rows
 from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
@@ -372,13 +379,24 @@ COPIES = {
     ),
 }
 _CONTENT = KeyContent("d1", 2, [3], {"content-type": "text/css"}, 4)
+_MANIFEST = StateManifest({"d/a": SyncedFile("v1", "d1", 2, 3)}, ["", "d"], ["d"], {"eu": "v1"})
 # What `sync` and `rollout` store, as JSON.
 OF_COMMANDS = {
     name: Example(record, msgspec.json.encode, msgspec.json.Decoder(type(record)).decode)
     for name, record in {
         "sync_report": SyncReport({"eu": "v1"}, "refused", {"eu": "v2"}, "waiting", "e1"),
-        "sync_manifest": StateManifest(
-            {"d/a": SyncedFile("v1", "d1", 2, 3)}, ["", "d"], ["d"], {"eu": "v1"}
+        "sync_manifest": _MANIFEST,
+        "sync_directory": DirectoryRecord(
+            manifest=_MANIFEST,
+            way_back=WayBack(
+                manifest=_MANIFEST,
+                saved={"d/a": SavedFile(StoredContent("old-0", 0o640, 1, 2), "3 4 5")},
+                added=["b"],
+                folders=["d"],
+                is_due=True,
+            ),
+            is_reload_due=True,
+            has_loaded=True,
         ),
         "rollout_plan": StagePlan(
             [PlannedChange("a", "v1", _CONTENT, None)], RollCall(["till"], ["e1"])

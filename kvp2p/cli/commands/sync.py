@@ -14,14 +14,20 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Final
 
+import click
+from click.core import ParameterSource
+
 from kvp2p.cli.bulk_writes import RETRY_S
+from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace, default_state_folder
+from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
+from kvp2p.cli.delivery.directory.synced_directory import FileModes, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, FollowedKeys, StateRefused
 from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.delivery.reports import Reporter
-from kvp2p.cli.delivery.synced_directory import SyncedDirectory
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.cli.standard_streams import exiting_on_signals
@@ -64,7 +70,41 @@ def sync(
         list[str] | None,
         Option(metavar="FILE[:NAME]", help="Also render this Jinja template. Can be repeated."),
     ] = None,
-    mode: Annotated[str, Option(metavar="OCTAL", help="Permissions of the files.")] = "600",
+    has_only_templates: Annotated[
+        bool, Option("--templates-only", help="Write no file for a key, only those of --template.")
+    ] = False,
+    mode: Annotated[
+        str,
+        Option(
+            metavar="OCTAL",
+            help="Permissions of the files. Without it, --in-place keeps those of a present file.",
+        ),
+    ] = "600",
+    executable: Annotated[
+        list[str] | None,
+        Option(
+            metavar="PATTERN",
+            help="Make these files executable; * matches any text. Can be repeated.",
+        ),
+    ] = None,
+    is_in_place: Annotated[
+        bool,
+        Option(
+            "--in-place", help="Write ordinary files, one by one. The directory may have files."
+        ),
+    ] = False,
+    state: Annotated[
+        Path | None,
+        Option(
+            parser=path_only,
+            metavar="DIRECTORY",
+            help="Where --in-place keeps its own state. Default: ~/.local/state/kvp2p/sync, or "
+            "the StateDirectory of a systemd service.",
+        ),
+    ] = None,
+    allows_empty: Annotated[
+        bool, Option("--allow-empty", help="Delete all files if a start finds no keys.")
+    ] = False,
     is_once: Annotated[bool, Option("--once", help="End after one pass.")] = False,
     quiet_ms: QuietMs = QUIET_MS_DEFAULT,
     timeout: Annotated[
@@ -98,9 +138,13 @@ def sync(
 ) -> None:
     """Keep a directory equal to the keys: each key is a file.
 
-    A new state is built beside the old one, checked, and switched in one step. If the check or
-    the reload fails, the last good state stays or returns. Without a node, the files stay.
-    Files of other programs are never deleted. A key such as ../x refuses the whole state.
+    All files switch in one step, as in the volume of a ConfigMap. Use --in-place for a program
+    that needs ordinary files, or for a directory that has files already.
+
+    The check runs after each switch, before the reload. With {}, it first runs on a copy, so a
+    program that watches its files never loads refused ones. If the check or the reload fails, the
+    last good state stays or returns. Without a node, the files stay. A file that never had a key
+    is never deleted. A key such as ../x refuses the whole state.
 
     A template reads values as {{ keys["db/host"] }}. An undefined name is an error. Its output
     is NAME within the directory; app.conf.j2 makes app.conf by default.
@@ -113,7 +157,8 @@ def sync(
       kvp2p sync common shop-berlin --to /etc/till --reports health
       kvp2p sync till --to /etc/till --check 'till --test {}' --reload 'systemctl reload till'
       kvp2p sync assets --to /srv/assets --mode 644
-      kvp2p sync settings --to /etc/app --template app.conf.j2
+      kvp2p sync settings --to /etc/app --template app.conf.j2 --templates-only
+      kvp2p sync web --to /etc/nginx --in-place --check 'nginx -t' --reload 'nginx -s reload'
     """
     require_unix("kvp2p sync")
     session = session_of(url, token, as_json=False)
@@ -123,6 +168,10 @@ def sync(
         usage("--name is only for --reports")
     if reports in namespaces:
         usage("each report would change the files; use another namespace for --reports")
+    if state is not None and not is_in_place:
+        usage("--state is only for --in-place")
+    if has_only_templates and not template:
+        usage("--templates-only needs a --template")
     templates = []
     if template:
         from kvp2p.cli.delivery.templates import FileTemplate
@@ -131,9 +180,20 @@ def sync(
         if len({made.name for made in templates}) < len(templates):
             usage("two templates make the same file; name each output, as in FILE:NAME")
     options = SyncOptions(
-        namespaces=namespaces, templates=templates, check=check, reload=reload, timeout_s=timeout
+        namespaces=namespaces,
+        templates=templates,
+        has_only_templates=has_only_templates,
+        allows_empty=allows_empty,
+        check=check,
+        reload=reload,
+        timeout_s=timeout,
     )
-    directory = SyncedDirectory(to, int(mode, 8))
+    has_mode = click.get_current_context().get_parameter_source("mode") != ParameterSource.DEFAULT
+    modes = FileModes(
+        mode=int(mode, 8), executable=executable or (), keeps_present=is_in_place and not has_mode
+    )
+    layout = FilesInPlace(state or default_state_folder()) if is_in_place else LinkedFiles()
+    directory = SyncedDirectory(to, layout, modes)
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())
         if not is_once:  # a log that is not read must not keep the files old
@@ -142,6 +202,8 @@ def sync(
             has_lock = stack.enter_context(directory.locked())
         except (OSError, StateRefused) as error:
             raise Failure(REFUSED, "bad_directory", f"cannot use {to}: {error}") from error
+        if templates and not has_only_templates and modes.mode & 0o044 and not directory.manifest:
+            say("Note: each key also becomes a file that others can read. See --templates-only.")
         reporter = None
         if reports is not None:
             # A client of its own, because the reads of a client wait for its last write.

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvp2p.cli.bulk_reads import copy_value, read_versions
 from kvp2p.cli.output import say
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY, is_reserved, marks_incomplete
-from kvp2p.client import RequestFailed
+from kvp2p.client import Change, RequestFailed
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
@@ -51,12 +51,14 @@ class KeyState(NamedTuple):
     """The keys by their names without the prefix.
 
     By namespace, `versions` has the version of its newest key, and `rollouts` the version of the
-    reserved key of its rollout.
+    reserved key of its rollout. Between two states with the same `resets`, a watch has reported
+    each change.
     """
 
     keys: dict[str, FollowedKey]
     versions: dict[str, str]
     rollouts: dict[str, str]
+    resets: int
 
 
 class FollowedKeys:
@@ -75,6 +77,7 @@ class FollowedKeys:
         self._burst_deadline = 0.0  # when it ends even so
         self._final_at = 0.0  # until then, a write supersedes the last state
         self._is_superseded = False
+        self._resets = 0
         self._incomplete = ""
         logging.getLogger("kvp2p.mirror").disabled = True  # `problem` has the same errors
 
@@ -127,6 +130,9 @@ class FollowedKeys:
         Return None without a change, or if it is incomplete. The caller can prepare the state
         during the other half, and must then ask `is_final`.
         """
+        if self._resets != self._count_resets():  # a reset may change no key
+            self._resets = self._count_resets()
+            self._has_changed.set()
         if not self._has_changed.wait(timeout_s):
             return None
         if not self._is_superseded:
@@ -143,7 +149,7 @@ class FollowedKeys:
         return not self._is_superseded
 
     def _present_state(self) -> KeyState | None:
-        state = KeyState(keys={}, versions={}, rollouts={})
+        state = KeyState(keys={}, versions={}, rollouts={}, resets=self._count_resets())
         for namespace in self._namespaces:
             for put in self._mirrors[namespace].find_all():
                 if is_reserved(put.key):
@@ -152,12 +158,15 @@ class FollowedKeys:
                         return None
                     if put.key == ROLLOUT_KEY:
                         state.rollouts[namespace] = put.version
-                elif put.key.startswith(self._prefix):
+                elif put.key.startswith(self._prefix) and not _is_folder_key(put):
                     name = put.key.removeprefix(self._prefix)
                     state.keys[name] = FollowedKey(namespace, put.key, put.version, put.size or 0)
                     state.versions[namespace] = max(put.version, state.versions.get(namespace, ""))
         self._incomplete = ""
-        return state
+        return state if state.resets == self._count_resets() else None
+
+    def _count_resets(self) -> int:
+        return sum(mirror.resets for mirror in self._mirrors.values())
 
     def read_values(self, keys: Sequence[FollowedKey]) -> Iterator[tuple[str, CopyValue]]:
         """Yield the name of each key, and the function that copies its value."""
@@ -166,6 +175,11 @@ class FollowedKeys:
             for found in read_versions(self._client, namespace, versions):
                 name = found.name.removeprefix(self._prefix)
                 yield name, partial(copy_value, self._client, namespace, found)
+
+
+def _is_folder_key(put: Change) -> bool:
+    """Consul and the consoles of S3 stand for a folder with an empty key that ends in `/`."""
+    return put.key.endswith("/") and not put.size
 
 
 def _sleep_until(moment: Callable[[], float]) -> None:

@@ -15,7 +15,10 @@ from typing import Final
 
 from kvp2p.cli.delivery.followed_keys import StateRefused
 
-OWN_FOLDER: Final = ".kvp2p"
+# The names that `sync` needs in its directory. `directory/linked_files.py` shows them.
+CURRENT_FOLDER: Final = ".kvp2p"
+DATA_LINK: Final = "..data"
+OWN_PREFIX: Final = "..kvp2p"
 NAME_BYTES_MAX: Final = 255  # of most file systems
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -68,7 +71,8 @@ def why_no_path(name: str) -> str:
     for part in name.split("/"):
         if part in ("", ".", ".."):
             return "a part of its path is empty, '.' or '..'"
-        if part.lower() in (OWN_FOLDER, ".git"):  # git runs the programs that .git/config names
+        is_own = part.lower() == CURRENT_FOLDER or part.lower().startswith((DATA_LINK, OWN_PREFIX))
+        if is_own or part.lower() == ".git":  # git runs the programs that .git/config names
             return f"the name {part} is reserved"
         if (size := len(part.encode())) > NAME_BYTES_MAX:
             return f"a part of its path has {size} bytes; the limit is {NAME_BYTES_MAX}"

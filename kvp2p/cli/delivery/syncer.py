@@ -1,7 +1,9 @@
-"""The steps of `kvp2p sync` for each state of the keys: build, check, switch, reload.
+"""The steps of `kvp2p sync` for each state of the keys: build, check, switch, check, reload.
 
-Decides: when a refused state is tried again. A state that has broken the reload is not, because the
-program would see it again. All other causes may pass, such as a full disk.
+Decides:
+* When a refused state is tried again. It is not if it was shown, and the old state then worked: the
+  program would see the bad files again. All other causes may pass, such as a full disk.
+* Only deletes that a watch has reported can empty the directory.
 Keeps true: the report names the version of a rollout only when its state is loaded or refused.
 In and out: states of the keys in; files, hooks, lines on stderr and a report out.
 """
@@ -20,11 +22,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.bulk_reads import VersionGone
+from kvp2p.cli.delivery.directory.synced_directory import NewState, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import FollowedKeys, KeyState, StateRefused
 from kvp2p.cli.delivery.hooks import run_hook
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport
 from kvp2p.cli.delivery.safe_names import require_paths
-from kvp2p.cli.delivery.synced_directory import NewState, SyncedDirectory
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.client import RequestFailed, Unavailable
 from kvp2p.client.status.wording import counted
@@ -44,6 +46,8 @@ class SyncOptions:
 
     namespaces: Sequence[str]
     templates: Sequence[FileTemplate]
+    has_only_templates: bool
+    allows_empty: bool
     check: str | None
     reload: str | None
     timeout_s: float
@@ -51,6 +55,10 @@ class SyncOptions:
 
 class _Superseded(Exception):
     """The burst of writes went on while its state was built."""
+
+
+class _CheckFailed(StateRefused):
+    """The command of `--check` has failed."""
 
 
 class Syncer:
@@ -68,6 +76,7 @@ class Syncer:
         self._waiting = ""
         self._interval_s = PASS_INTERVAL_S
         self._next_pass_at = 0.0
+        self._resets_with_keys = -1  # `resets` of the last state that had a key
 
     @property
     def report(self) -> SyncReport:
@@ -79,9 +88,9 @@ class Syncer:
         )
 
     def recover(self) -> None:
-        """Complete a switch that a crash has interrupted. This needs no node."""
+        """Undo a switch that a crash has interrupted, or repeat its reload. This needs no node."""
         with self._noting_outcome():
-            self._directory.repair_links()
+            self._undo_unfinished_switch()
             self._reload_if_due()
 
     def step(self) -> None:
@@ -113,69 +122,97 @@ class Syncer:
             self._note_waiting(self._keys.problem)
 
     def _try(self, state: KeyState, *, is_due: bool) -> None:
+        if state.keys:
+            self._resets_with_keys = state.resets
         is_new = self.tried is None or state.keys != self.tried.keys
         if is_new or is_due:
             is_retry = bool(self._refused) and not is_new
             longer_s = min(2 * self._interval_s, PASS_INTERVAL_S_MAX)
             self._interval_s = longer_s if is_retry else PASS_INTERVAL_S
             with self._noting_outcome():
-                try:
-                    self._update_files(state)
-                    self._reload_if_due()
-                finally:
-                    self._remove_old_states(keeps_replaced=is_new)
+                self._undo_unfinished_switch()
+                self._require_keys(state)
+                self._update_files(state)
+                self._reload_if_due()
             self._next_pass_at = time.monotonic() + self._interval_s
         self.tried = state
 
+    def _undo_unfinished_switch(self) -> None:
+        if self._directory.recover():
+            say("The last switch was interrupted, so the old files are back.")
+
+    def _require_keys(self, state: KeyState) -> None:
+        """Refuse to empty the directory because of a wrong name, or of an emptied cluster."""
+        manifest = self._directory.manifest
+        has_watched_deletes = state.resets == self._resets_with_keys
+        if state.keys or has_watched_deletes or self._options.allows_empty:
+            return
+        if manifest is not None and manifest.versions:
+            raise StateRefused(
+                "there are no keys, so all files would be deleted. Check the namespaces and "
+                "--prefix. If that is right, pass --allow-empty"
+            )
+
     def _update_files(self, state: KeyState) -> None:
         directory = self._directory
-        sources = self._sources_of(state)
-        require_paths(sources)
-        present = directory.inspect()
-        files = present.intact
-        if not (present.has_names(sources) and all(map(present.has, sources, sources.values()))):
-            with directory.building(present) as new:
-                self._fill(new, state, sources)
-                if new.written or not present.has_names(sources):
-                    if not self._keys.is_final():
-                        raise _Superseded
-                    self._check(new)
-                    directory.switch_to(new, state.versions)
-                    say(f"Switched to {counted(len(sources), 'file')}, {new.written} of them new.")
-                    return
-                files = new.files
-        directory.relabel(files, state.versions)
-        directory.repair_links()
+        with directory.building() as new:
+            self._fill(new, state)
+            files = counted(len(new.files), "file")
+            if new.written or new.removed or directory.manifest is None:
+                if not self._keys.is_final():
+                    raise _Superseded
+                self._switch_to(new, state)
+                say(f"Switched to {files}, {len(new.written)} of them new.")
+                return
+            directory.relabel(new, state.versions)
         if self.tried is None or self._refused:
-            say(f"{directory.path} is current, with {counted(len(sources), 'file')}.")
+            say(f"{directory.path} is current, with {files}.")
 
-    def _sources_of(self, state: KeyState) -> dict[str, str]:
-        """Return a text for each file that changes whenever its content may change."""
-        sources = {name: f"{key.version} {key.key}" for name, key in state.keys.items()}
-        for template in self._options.templates:
-            if template.name in sources:
+    def _fill(self, new: NewState, state: KeyState) -> None:
+        """Add each file with a *source*: a text that changes whenever its content may change."""
+        options = self._options
+        keys = {} if options.has_only_templates else state.keys
+        for template in options.templates:
+            if template.name in keys:
                 raise StateRefused(f"both a key and a template make the file {template.name}")
-            inputs = repr((template.text, sorted(state.keys.items())))
-            sources[template.name] = hashlib.sha256(inputs.encode()).hexdigest()
-        return sources
-
-    def _fill(self, new: NewState, state: KeyState, sources: dict[str, str]) -> None:
-        changed = [
-            key for name, key in state.keys.items() if not new.shown.has(name, sources[name])
-        ]
+        require_paths({*keys, *(template.name for template in options.templates)})
+        sources = {name: f"{key.version} {key.key}" for name, key in keys.items()}
+        changed = [key for name, key in keys.items() if not new.keep(name, sources[name])]
         with count_progress("reading", len(changed), is_shown=self.tried is None) as advance:
             for name, copy in self._keys.read_values(changed):
                 new.add(name, sources[name], copy)
                 advance()
-        new.keep([name for name in state.keys if name not in new.files])
-        for template in self._options.templates:
-            render = partial(template.render, new.folder.read_bytes, state.keys)
-            new.add(template.name, sources[template.name], render)
-        new.keep_foreign_files()
+        if options.templates:
+            self._render(new, state)
 
-    def _check(self, new: NewState) -> None:
-        if problem := self._run(self._options.check, new.folder.path):
-            raise StateRefused(f"the check {problem}")
+    def _render(self, new: NewState, state: KeyState) -> None:
+        from kvp2p.cli.delivery.templates import TemplateValues
+
+        values = TemplateValues(self._keys, state.keys)
+        for template in self._options.templates:
+            inputs = repr((template.text, sorted(state.keys.items())))
+            source = hashlib.sha256(inputs.encode()).hexdigest()
+            if not new.keep(template.name, source):
+                new.add(template.name, source, partial(template.render, values.read, state.keys))
+
+    def _switch_to(self, new: NewState, state: KeyState) -> None:
+        """Check a copy, switch, and check the real files. A copy may include them by their path."""
+        directory, check = self._directory, self._options.check
+        if check is not None and "{}" in check:
+            with directory.copy_of(new) as copy:
+                self._check(copy)
+        try:
+            with directory.switching(new, state.versions):
+                self._check(directory.files_path())
+        except _CheckFailed:
+            say("Switched back, because the check has failed with the new files in their place.")
+            if not self._run(check, directory.files_path()):
+                self._interval_s = math.inf  # the old state passes, so the new one is at fault
+            raise
+
+    def _check(self, folder: Path) -> None:
+        if problem := self._run(self._options.check, folder):
+            raise _CheckFailed(f"the check {problem}")
 
     def _reload_if_due(self) -> None:
         directory = self._directory
@@ -196,12 +233,6 @@ class Syncer:
         if command is None:
             return ""
         return run_hook(command.replace("{}", shlex.quote(str(folder))), self._options.timeout_s)
-
-    def _remove_old_states(self, *, keeps_replaced: bool) -> None:
-        try:
-            self._directory.remove_old_states(keeps_replaced=keeps_replaced)
-        except OSError as error:
-            say(f"Warning: an old state cannot be removed: {error}")
 
     @contextmanager
     def _noting_outcome(self) -> Iterator[None]:

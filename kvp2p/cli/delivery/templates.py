@@ -3,23 +3,31 @@
 Decides: a template is a local file. Values are only its data, and are never rendered themselves.
 Keeps true: an undefined name or key is an error. A value is read only if the template uses it, and
 the output has a limit [I9].
-In and out: the files of a new state in; the parts of one more file out. Raises StateRefused.
+In and out: a state of the keys in; the parts of a file out. Raises StateRefused, and the errors of
+the client.
 """
 
 from __future__ import annotations
 
 import json
+import shlex
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Mapping
+from io import BytesIO
 from pathlib import Path
+from typing import Final
 
 from jinja2 import StrictUndefined, TemplateSyntaxError, Undefined
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.delivery.followed_keys import FollowedKey, FollowedKeys, StateRefused
 from kvp2p.cli.delivery.safe_names import why_no_path
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import open_file
-from kvp2p.core.limits import VALUE_BYTES_MAX
+from kvp2p.client import RequestFailed
+from kvp2p.core.limits import BULK_GET_KEYS_MAX, INLINE_VALUE_BYTES_MAX, VALUE_BYTES_MAX
+
+_KEPT_BYTES_MAX: Final = 16 << 20  # of values, during one pass; guess
 
 
 class FileTemplate:
@@ -34,6 +42,7 @@ class FileTemplate:
             undefined=_UndefinedName, keep_trailing_newline=True, finalize=_require_data
         )
         environment.filters["fromjson"] = lambda text: json.loads(str(text))
+        environment.filters["quote"] = lambda text: shlex.quote(str(text))
         try:
             with open_file(Path(file)) as stream:
                 self.text = stream.read().decode()
@@ -57,8 +66,35 @@ class FileTemplate:
                 if size > VALUE_BYTES_MAX:
                     raise ValueError(f"its output exceeds the limit of {VALUE_BYTES_MAX} bytes")
                 write(part)
+        except RequestFailed:
+            raise
         except Exception as error:  # the expressions of a template can raise any error
             raise StateRefused(f"the template of {self.name} has failed: {error}") from error
+
+
+class TemplateValues:
+    """Reads the values of one state for its templates, when they ask for them.
+
+    A small value comes with the small ones after it, so a loop needs few requests.
+    """
+
+    def __init__(self, followed: FollowedKeys, keys: Mapping[str, FollowedKey]) -> None:
+        self._followed = followed
+        self._keys = keys
+        self._small = sorted(name for name in keys if keys[name].size <= INLINE_VALUE_BYTES_MAX)
+        self._values: dict[str, bytes] = {}
+
+    def read(self, name: str) -> bytes:
+        if name not in self._values:
+            if sum(map(len, self._values.values())) > _KEPT_BYTES_MAX:
+                self._values.clear()
+            first = bisect_left(self._small, name)
+            names = self._small[first : first + BULK_GET_KEYS_MAX]
+            wanted = [self._keys[near] for near in (names if name in names else [name])]
+            for found, copy in self._followed.read_values(wanted):
+                copy((value := BytesIO()).write)
+                self._values[found] = value.getvalue()
+        return self._values[name]
 
 
 class _KeyTexts(Mapping[str, str]):

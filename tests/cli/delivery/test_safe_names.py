@@ -10,7 +10,16 @@ from kvp2p.cli.delivery.safe_names import require_paths, require_variables
     "name",
     [
         *("../x", "/x", "d/../../x", "d//x", "d/", "./x", "", "x\0", "x\n", "ä" * 128),
-        *(".kvp2p", ".kvp2p/current", "d/.git/config", "a/b", "a/b/c"),
+        *(
+            ".kvp2p",
+            ".kvp2p/current",
+            "..data",
+            "..data_tmp",
+            "..kvp2p-1/a",
+            "d/.git/config",
+            "a/b",
+            "a/b/c",
+        ),
     ],
 )
 def test_unsafe_path_refuses_the_state(name: str) -> None:

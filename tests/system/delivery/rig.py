@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -27,8 +27,8 @@ def files_in(directory: Path) -> dict[str, bytes]:
     """Return what a program can open in a directory of `sync`."""
     found = {}
     for folder, folders, names in os.walk(directory, followlinks=True):
-        folders[:] = [name for name in folders if name != ".kvp2p"]
-        for path in (Path(folder, name) for name in names):
+        folders[:] = [name for name in folders if not name.startswith((".kvp2p", ".."))]
+        for path in (Path(folder, name) for name in names if not name.startswith("..")):
             with suppress(FileNotFoundError):
                 found[str(path.relative_to(directory))] = path.read_bytes()
     return found
@@ -68,6 +68,7 @@ class Fleet:
         self.kv = stack.enter_context(Client(url, token, retry_s=WAIT_S))
         self.folder = folder
         self._variables = {"KVP2P_URL": url, "KVP2P_TOKEN": token}
+        self._variables["XDG_STATE_HOME"] = str(folder / "state")
         self._stack = stack
         self.health = self.namespace()
 
@@ -87,10 +88,12 @@ class Fleet:
     def source(self, files: Files) -> Path:
         return write_files(self.folder / f"source-{next(_numbers)}", files)
 
-    def start(self, *arguments: object, dies_at: str = "") -> Running:
+    def start(
+        self, *arguments: object, dies_at: str = "", program: Sequence[str] = KVP2P
+    ) -> Running:
         """Start a command. `dying.py` explains `dies_at`."""
         log = self.folder / f"log-{next(_numbers)}"
-        program = (sys.executable, _DYING, dies_at) if dies_at else KVP2P
+        program = (sys.executable, _DYING, dies_at) if dies_at else program
         with log.open("ab") as output:
             started = running_program(
                 [*program, *map(str, arguments)],
@@ -102,8 +105,8 @@ class Fleet:
             )
             return Running(self._stack.enter_context(started), log)
 
-    def run(self, *arguments: object, status: int = 0) -> str:
-        return self.start(*arguments).ends_with(status)
+    def run(self, *arguments: object, status: int = 0, program: Sequence[str] = KVP2P) -> str:
+        return self.start(*arguments, program=program).ends_with(status)
 
     def machine(self, name: str, namespace: str, *options: object) -> Running:
         """Start `sync` to the folder `name`, and wait for its first report."""

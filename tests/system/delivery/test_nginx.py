@@ -1,5 +1,6 @@
-"""A git repository configures three real nginx servers, one stage after the other."""
+"""Real nginx servers get their files from `kvp2p sync`: from a repository, and in Debian's tree."""
 
+import shutil
 import signal
 import subprocess
 import threading
@@ -13,7 +14,7 @@ import pytest
 
 from kvp2p.testing.ports import choose_ports
 from tests.programs import running_program
-from tests.system.delivery.rig import Fleet, write_files
+from tests.system.delivery.rig import Fleet, files_in, write_files
 from tests.system.edges.rig import EdgeCluster
 from tests.system.proxies.programs import PROGRAMS
 from tests.waiting import WAIT_S, wait_until
@@ -132,3 +133,64 @@ def test_nginx_gets_only_good_changes_and_serves_them_offline(
         (fleet.folder / stages[0] / "site/index.html").unlink()
         edge.start()
         wait_until(lambda: get(ports[0], "/") == (200, b"page two"))
+        cluster.member.start()
+
+
+def debian_tree(folder: Path, port: int) -> Path:
+    """Copy the configuration of Debian's package. Its includes and links stay absolute."""
+    tree = shutil.copytree("/etc/nginx", folder / "nginx", symlinks=True)
+    (tree / "sites-enabled/default").unlink()
+    (tree / "sites-enabled/default").symlink_to(tree / "sites-available/default")
+    temporary = "".join(
+        f"{kind}_temp_path {folder}/temp; "
+        for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    )
+    places = {
+        "/etc/nginx": str(tree),
+        "/run/": f"{folder}/",
+        "/var/log/nginx": str(folder),
+        "http {": f"http {{ {temporary}",
+        "listen 80 ": f"listen 127.0.0.1:{port} ",
+        "listen [::]:80 default_server;": "location /api { return 200 debian; }",
+    }
+    for path in (tree / "nginx.conf", tree / "sites-available/default"):
+        text = path.read_text()
+        for packaged, here in places.items():
+            text = text.replace(packaged, here)
+        path.write_text(text)
+    return tree
+
+
+@pytest.mark.parametrize("checked", ["{tree}", "{{}}"], ids=["real-path", "copy"])
+def test_debian_tree_follows_changes_in_place_and_a_bad_one_is_undone(
+    fleet: Fleet, checked: str
+) -> None:
+    (port,) = choose_ports(1)
+    tree = debian_tree(fleet.folder, port)
+    assert f"include {tree}/sites-enabled/*;" in (tree / "nginx.conf").read_text()
+    packaged, site = files_in(tree), (tree / "sites-available/default").read_text()
+    nginx, space = f"{NGINX} -c {tree}/nginx.conf", fleet.namespace()
+
+    def change_to(route: str) -> None:
+        fleet.kv.put(space, "sites-available/default", site.replace("return 200 debian", route))
+
+    with running_program(
+        [*nginx.split(), "-g", "daemon off;"],
+        is_ready=(fleet.folder / "nginx.pid").exists,
+        ending=signal.SIGTERM,
+    ):
+        check = f"{NGINX} -t -c {checked.format(tree=tree)}/nginx.conf"
+        hooks = ("--check", check, "--reload", f"{nginx} -s reload")
+        machine = fleet.machine("nginx", space, "--in-place", *hooks)
+        for number in range(20):
+            change_to(f"return 200 {number}")
+            wait_until(lambda text=b"%d" % number: get(port, "/api")[1] == text)  # type: ignore[misc]
+        good = files_in(tree)
+        change_to("retrun 200 bad")
+        machine.wait_for('unknown directive "retrun"')
+        assert files_in(tree) == good
+        change_to("return 200 debian")
+        wait_until(lambda: get(port, "/api") == (200, b"debian"))
+    assert files_in(tree) == packaged
+    assert (tree / "sites-available/default").stat().st_mode & 0o777 == 0o644
+    assert not list(tree.rglob(".*"))

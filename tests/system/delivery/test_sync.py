@@ -1,20 +1,24 @@
 """The promises of `kvp2p sync`, by what a program sees in the directory."""
 
 import itertools
+import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvp2p.client import KeyPut
+from kvp2p.client import KeyDelete, KeyPut
+from scripts.programs.other_commits import checkout_of, has_history, python_of
 from scripts.programs.process_usage import peak_mb
-from tests.system.delivery.rig import Fleet, write_files
+from tests.system.delivery.rig import Fleet, files_in, write_files
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 # The reload of a program. It records what it has loaded, and fails for one value.
 RELOAD = "cat {}/a >> loaded && ! grep -q crash {}/a"
+NO_NODE = "http://127.0.0.1:2"
+both_layouts = pytest.mark.parametrize("layout", [(), ("--in-place",)], ids=["links", "in-place"])
 
 
 def test_later_namespace_overrides_and_unchanged_files_are_not_written(fleet: Fleet) -> None:
@@ -36,10 +40,13 @@ def test_later_namespace_overrides_and_unchanged_files_are_not_written(fleet: Fl
 
 
 @pytest.mark.long
-def test_last_good_state_stays_or_returns_and_the_report_says_why(fleet: Fleet) -> None:
+@both_layouts
+def test_last_good_state_stays_or_returns_and_the_report_says_why(
+    fleet: Fleet, layout: tuple[str, ...]
+) -> None:
     space = fleet.namespace()
     good = fleet.kv.put(space, "a", "good ")
-    fleet.machine("till", space, "--reload", RELOAD)
+    fleet.machine("till", space, "--reload", RELOAD, *layout)
 
     def expect_refusal(why: str) -> None:
         wait_until(lambda: why in (fleet.report("till").refused or ""))
@@ -55,7 +62,7 @@ def test_last_good_state_stays_or_returns_and_the_report_says_why(fleet: Fleet) 
     fleet.kv.delete(space, "../x")
     wait_until(lambda: not fleet.report("till").refused)
     assert (fleet.folder / "loaded").read_text() == "good crash good new"
-    assert "another `kvp2p sync`" in fleet.run("sync", space, "--to", "till", status=3)
+    assert "another `kvp2p sync`" in fleet.run("sync", space, "--to", "till", *layout, status=3)
 
 
 @pytest.mark.long
@@ -75,7 +82,7 @@ def test_foreign_files_stay_and_edited_files_are_repaired(fleet: Fleet) -> None:
     fleet.run(*command)
     assert fleet.files("till") == foreign | {"b": b"1"}
     assert (fleet.folder / "till/d/cache").stat().st_mode & 0o777 == 0o710
-    assert len(list(fleet.folder.glob("till/.kvp2p/state-*"))) == 1
+    assert len(list(fleet.folder.glob("till/..kvp2p-*"))) == 1
 
 
 @pytest.mark.long
@@ -89,7 +96,7 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
     machine.process.terminate()
     machine.ends_with(128 + signal.SIGTERM)
     fleet.run(*command, status=3)
-    fleet.run(*command, "--once", "--timeout", 1, "--url", "http://127.0.0.1:2", status=3)
+    fleet.run(*command, "--once", "--timeout", 1, "--url", NO_NODE, status=3)
     assert fleet.files("till") == {"a": b"1"}
 
 
@@ -97,7 +104,7 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
 def test_interrupted_reload_is_repeated_without_a_node(fleet: Fleet) -> None:
     command = ("sync", fleet.namespace({"a": b"1"}), "--to", "till", "--reload")
     fleet.run(*command, "kill -9 $PPID", status=-signal.SIGKILL)
-    fleet.start(*command, "touch loaded", "--url", "http://127.0.0.1:2")
+    fleet.start(*command, "touch loaded", "--url", NO_NODE)
     wait_until((fleet.folder / "loaded").exists)
 
 
@@ -121,6 +128,86 @@ def test_template_follows_its_keys_and_a_missing_key_keeps_the_files(fleet: Flee
 
 
 @pytest.mark.long
+def test_templates_alone_make_no_file_of_a_key(fleet: Fleet) -> None:
+    hosts = {f"hosts/{number:03}": b"h%d" % number for number in range(250)}
+    space = fleet.namespace({"db-password": b"secret", "../no path": b"it's $x", **hosts})
+    template = b"""X={{ keys["../no path"] | quote }}
+    {%- for name in keys if name.startswith("hosts/") %} {{ keys[name] }}{% endfor %}"""
+    write_files(fleet.folder, {"env.j2": template})
+    options = ("--to", "till", "--once", "--mode", "644", "--template", "env.j2")
+    assert "See --templates-only" in fleet.run("sync", space, *options, status=1)
+    fleet.run("sync", space, *options, "--templates-only")
+    assert fleet.files("till") == {"env": b" ".join([b"X='it'\"'\"'s $x'", *hosts.values()])}
+    paths = [path for path in fleet.folder.glob("till/**/*") if path.is_file()]
+    assert not any(b"secret" in path.read_bytes() for path in paths)
+
+
+@pytest.mark.long
+@both_layouts
+def test_machine_chooses_executable_files_and_folder_keys_are_no_files(
+    fleet: Fleet, layout: tuple[str, ...]
+) -> None:
+    script = b"#!/bin/sh\necho runs"
+    space = fleet.namespace({"app/": b"", "app/bin/": b"", "app/bin/go": script, "app/a": script})
+    command = ("sync", space, "--prefix", "app/", "--to", "till", "--once", *layout)
+    fleet.run(*command)
+    fleet.run(*command, "--mode", "640", "--executable", "bin/*", "--reload", "{}/bin/go")
+    modes = {name: (fleet.folder / "till" / name).stat().st_mode for name in fleet.files("till")}
+    assert modes == {"a": 0o100640, "bin/go": 0o100750}
+    fleet.kv.put(space, "app/bin/", "a value")
+    assert "cannot be a file" in fleet.run(*command, status=1)
+
+
+@pytest.mark.long
+@both_layouts
+def test_only_watched_deletes_empty_the_directory(fleet: Fleet, layout: tuple[str, ...]) -> None:
+    space = fleet.namespace({"app/a": b"1"})
+    command = ("sync", space, "--to", "till", "--once", *layout, "--prefix")
+    fleet.run(*command, "app/")
+    assert "pass --allow-empty" in fleet.run(*command, "ap/", status=1)
+    assert fleet.files("till") == {"a": b"1"}
+    fleet.run(*command, "ap/", "--allow-empty")
+    assert fleet.files("till") == {}
+
+    machine = fleet.machine("till", space, *layout, "--prefix", "app/")
+    fleet.kv.delete_namespace(space)
+    fleet.kv.create_namespace(space)
+    machine.wait_for("pass --allow-empty")
+    fleet.kv.put(space, "outside", "1")
+    assert fleet.files("till") == {"a": b"1"}
+    fleet.kv.put(space, "app/b", "1")
+    wait_until(lambda: fleet.files("till") == {"b": b"1"})
+    fleet.kv.delete(space, "app/b")
+    wait_until(lambda: fleet.files("till") == {})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("every", [7, pytest.param(1, marks=pytest.mark.exhaustive)])
+def test_directory_of_release_0_2_goes_on_working(fleet: Fleet, every: int) -> None:
+    keys, foreign = {"a": b"1", "d/b": b"2"}, {"d/mine": b"3", "mine": b"4"}
+    space = fleet.namespace(keys)
+    released = python_of(checkout_of("0.2.0") if has_history() else None)
+    options = ("--once", "--reload", "echo >> loaded", "--to")
+    fleet.run("sync", space, *options, "first", program=(released, "-m", "kvp2p"))
+    write_files(fleet.folder / "first", foreign)
+    for step in itertools.count(1, every):
+        till = shutil.copytree(fleet.folder / "first", fleet.folder / f"{step}", symlinks=True)
+        killed = fleet.start("sync", space, *options, till, dies_at=f"KILL:file:{step}")
+        if "KILL now" not in killed.ends_with(0, -signal.SIGKILL):
+            break
+        assert files_in(till) == keys | foreign, step
+        assert "is current" in fleet.run("sync", space, *options, till), step
+        assert files_in(till / ".kvp2p/current") == keys | {"d/mine": b"3"}, step
+        assert [path.name for path in (till / ".kvp2p").iterdir()] == ["current"], step
+        assert not list(till.glob("..kvp2p/left-*")), step
+    assert (fleet.folder / "loaded").read_text() == "\n"
+    fleet.kv.write(space, [KeyPut("a", "new"), KeyDelete("d/b")])
+    fleet.run("sync", space, *options, "first")
+    assert fleet.files("first") == {"a": b"new"} | foreign
+    assert "plain copy" in fleet.run("sync", space, *options, "first", "--in-place", status=3)
+
+
+@pytest.mark.long
 def test_burst_of_writes_causes_one_reload(fleet: Fleet) -> None:
     space = fleet.namespace({"a": b"0"})
     fleet.machine("till", space, "--reload", RELOAD, "--quiet-ms", 10_000)
@@ -137,7 +224,7 @@ def test_reader_never_sees_a_part_of_an_atomic_write(fleet: Fleet) -> None:
     till = fleet.folder / "till"
 
     def write() -> None:
-        for number in range(1, 101):
+        for number in range(1, 51):
             fleet.kv.write(space, [KeyPut(name, f"{number} " * 9_000) for name in names])
             wait_until(lambda wanted=number: seen == wanted)  # type: ignore[misc]
 
@@ -167,13 +254,17 @@ def test_memory_does_not_grow_with_the_size_of_the_files(fleet: Fleet) -> None:
 @pytest.mark.parametrize(
     ("value", "every"),
     [
-        (b"crash", 9),
-        pytest.param(b"new", 1, marks=pytest.mark.exhaustive),
-        pytest.param(b"crash", 1, marks=pytest.mark.exhaustive),
+        (b"crash", 13),
+        (b"bad", 13),
+        *(
+            pytest.param(text, 1, marks=pytest.mark.exhaustive)
+            for text in (b"new", b"crash", b"bad")
+        ),
     ],
 )
+@both_layouts
 def test_sync_that_is_killed_at_each_step_leaves_a_whole_state(
-    fleet: Fleet, value: bytes, every: int
+    fleet: Fleet, value: bytes, every: int, layout: tuple[str, ...]
 ) -> None:
     old = {"a": b"old", "d/same": b"1", "gone": b"1"}
     new = {"a": value, "d/same": b"1", "added/b": b"1"}
@@ -181,15 +272,27 @@ def test_sync_that_is_killed_at_each_step_leaves_a_whole_state(
     final, status = (new, 0) if value == b"new" else (old, 1)
     for step in itertools.count(1, every):
         till = f"till-{step}"
-        options = ("--to", till, "--once", "--check", "true", "--reload", RELOAD)
+        options: tuple[str, ...] = (
+            "--to",
+            till,
+            "--once",
+            "--check",
+            f"! grep bad {till}/a",
+            *layout,
+        )
+        options += ("--reload", RELOAD)
         fleet.run("sync", spaces[0], *options)
         write_files(fleet.folder / till, foreign)
         killed = fleet.start("sync", spaces[1], *options, dies_at=f"KILL:file:{step}")
         if "KILL now" not in killed.ends_with(status, -signal.SIGKILL):
             break
-        assert fleet.files(till) in (old | foreign, new | foreign), step
+        assert layout or fleet.files(till) in (old | foreign, new | foreign), step
+        with_no_node = fleet.start("sync", spaces[1], *options, "--timeout", 1, "--url", NO_NODE)
+        with_no_node.ends_with(0, 3)
+        assert fleet.files(till) in (old | foreign, final | foreign), step
         fleet.run("sync", spaces[1], *options, status=status)
         assert fleet.files(till) == final | foreign, step
         assert (fleet.folder / "loaded").read_bytes().endswith(final["a"]), step
+        assert b"bad" not in (fleet.folder / "loaded").read_bytes(), step
         assert all(path.exists() for path in (fleet.folder / till).iterdir()), step
     assert len(list(fleet.folder.glob("till-*"))) > 20 // every

@@ -118,13 +118,25 @@ class OpenFolder:
     def names(self) -> list[str]:
         return os.listdir(self.descriptor)  # noqa: PTH208  pathlib takes no descriptor
 
-    def entries(self, prefix: str = "") -> Iterator[tuple[str, os.DirEntry[str]]]:
-        """Yield each entry below this folder with its name, a folder before its content."""
+    def entries(
+        self, prefix: str = "", *, skips_closed: bool = False
+    ) -> Iterator[tuple[str, os.DirEntry[str]]]:
+        """Yield each entry below this folder with its name, a folder before its content.
+
+        If it `skips_closed`, a folder that this user may not list counts as empty.
+        """
+        ignored = (PermissionError,) if skips_closed else ()
         for entry in list(os.scandir(self.descriptor)):
             yield prefix + entry.name, entry
             if entry.is_dir(follow_symlinks=False):
-                with unless_replaced(), self.inner(entry.name) as inner:
-                    yield from inner.entries(f"{prefix}{entry.name}/")
+                with suppress(*ignored), unless_replaced(), self.inner(entry.name) as inner:
+                    yield from inner.entries(f"{prefix}{entry.name}/", skips_closed=skips_closed)
+
+    def is_at_its_path(self) -> bool:
+        """Return whether `path` still leads to this folder."""
+        with unless_replaced():
+            return os.path.samestat(self.path.stat(), os.fstat(self.descriptor))
+        return False
 
     def sync(self) -> None:
         """Write all changes of the names in this folder to the disk."""
