@@ -1,7 +1,10 @@
 """Programs that watch their files get each change from `kvp2p sync`, and no refused one."""
 
+import ctypes
 import json
 import os
+import select
+import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -49,6 +52,26 @@ def running_watcher(fleet: Fleet, name: str, port: int, *options: str) -> Iterat
             user=None if os.geteuid() else NOBODY,
         ):
             yield
+
+
+def test_watchers_of_a_config_map_get_their_events_before_the_reload(fleet: Fleet) -> None:
+    """Some wait for a rename to `..data`, and some for the end of the file that they have read."""
+    moved_to, delete_self = 0x80, 0x400  # see inotify(7)
+    command = ("sync", space := fleet.namespace({"a": b"1"}), "--to", "till")
+    fleet.run(*command, "--once")
+    library = ctypes.CDLL(None)
+    with os.fdopen(library.inotify_init(), "rb", buffering=0) as watch:
+        for name, mask in (("till", moved_to), ("till/a", delete_self)):
+            assert library.inotify_add_watch(watch.fileno(), bytes(fleet.folder / name), mask) > 0
+        fleet.kv.put(space, "a", "2")
+        fleet.run(*command, "--reload", "kill -9 $PPID", status=-9)
+        assert select.select([watch], [], [], WAIT_S)[0]
+        data, events = watch.read(4096), set()
+    while data:
+        _, mask, _, size = struct.unpack_from("iIII", data)
+        events.add((mask, data[16 : 16 + size].rstrip(b"\0")))
+        data = data[16 + size :]
+    assert {(moved_to, b"..data"), (delete_self, b"")} <= events
 
 
 def route(name: str, service: str = "ping@internal") -> bytes:
