@@ -23,7 +23,7 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast, get_args
 
@@ -147,7 +147,7 @@ class _Base:
         return MirrorSource(self._nodes, namespace, prefix, path, bytes_max, has_values=values)
 
 
-def _perform(client: Client, series: Series[T]) -> Generator[T, None, None]:
+def _perform(transports: _BlockingTransports, series: Series[T]) -> Generator[T, None, None]:
     """Perform the steps of one call, and yield the items that it delivers."""
     stream: BlockingStream | None = None
     result: object = None
@@ -160,7 +160,7 @@ def _perform(client: Client, series: Series[T]) -> Generator[T, None, None]:
                 if step.is_stream and stream:
                     ended, stream = stream, None
                     ended.close()
-                result, opened = client._transport.send(step)
+                result, opened = transports.own.send(step)
                 stream = opened or stream
             elif isinstance(step, steps.Receive):
                 assert stream is not None
@@ -226,7 +226,7 @@ def _blocking(
 ) -> Callable[Concatenate[Client, P], T]:
     def method(client: Client, /, *arguments: P.args, **named: P.kwargs) -> T:
         series = _as_series(call(client._calls, *arguments, **named))
-        [result] = _perform(client, series)
+        [result] = _perform(client._blocking_transports, series)
         return result
 
     return _described_as(call, method)
@@ -249,7 +249,7 @@ def _iterated(
     def method(
         client: Client, /, *arguments: P.args, **named: P.kwargs
     ) -> Generator[T, None, None]:
-        return _perform(client, call(client._calls, *arguments, **named))
+        return _perform(client._blocking_transports, call(client._calls, *arguments, **named))
 
     return _described_as(call, method, Iterator)
 
@@ -341,16 +341,13 @@ class Client(_Base):
         from kvp2p.client.mirror import ThreadMirror
 
         source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
-        # It only performs the steps of the mirror, which uses the nodes of this client.
-        inner = AsyncClient(URL_DEFAULT, "", ca_file="")
-        inner._headers, inner._trust = self._headers, self._trust
+        transports = _BlockingTransports(self._headers, self._trust)  # they end with the mirror
 
-        @asynccontextmanager
-        async def feeding(mirror: Mirror) -> AsyncIterator[None]:
-            async with inner, source.feeding(mirror, functools.partial(_perform_async, inner)):
-                yield
+        def on_close(closed: Mirror) -> None:
+            self._mirrors.pop(id(closed), None)
+            transports.own.pool.close()
 
-        mirror = ThreadMirror(feeding, lambda closed: self._mirrors.pop(id(closed), None))
+        mirror = ThreadMirror(source, functools.partial(_perform, transports), on_close)
         self._mirrors[id(mirror)] = mirror
         return mirror
 

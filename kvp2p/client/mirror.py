@@ -6,6 +6,7 @@ Keeps true
   change a *draft*. Readers get it when the watch is ready, no group is open, and no key is
   `skipped`.
 * A mirror that has started never ends by itself. After a failure it keeps its state, and retries.
+* The mirror of a blocking client runs no event loop. With gevent, all threads would see that.
 * I9. The draft has at most `bytes_max`.
 In and out: the events of a watch in; reads, callbacks and a file out. `js/kvp2p.js` has the same
 rules, and the same file.
@@ -14,7 +15,6 @@ rules, and the same file.
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import json
 import logging
@@ -28,21 +28,14 @@ from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
     Callable,
+    Generator,
     ItemsView,
     Iterator,
     Mapping,
     ValuesView,
 )
-from concurrent.futures import Future
-from contextlib import (
-    AbstractAsyncContextManager,
-    AsyncExitStack,
-    aclosing,
-    asynccontextmanager,
-    suppress,
-)
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
@@ -51,7 +44,7 @@ import anyio
 from kvp2p.client.documents import Change, change_of
 from kvp2p.client.errors import RequestFailed, Unavailable
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, fork_safe_lock, target_of
-from kvp2p.client.steps import Series
+from kvp2p.client.steps import Deliver, Pause, Series
 from kvp2p.client.watching import ValueFetcher, watch_events
 
 # Guesses.
@@ -59,11 +52,14 @@ KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
 FILE_AFTER_S: Final = 2.0  # a start waits this long for a node, and then uses the file
 REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
 SAVE_AGE_S: Final = 600.0  # an unchanged file is saved this often, to update its age
+_UPKEEP_S: Final = 1.0  # expired values are dropped, and the file is saved, this often
+_CLOSE_WAIT_S: Final = 0.5  # for a thread that is connecting, which nothing can interrupt
 
 FILE_FORMAT: Final = 1  # a later release may add fields without raising it
 
 Callback = TypeVar("Callback", bound=Callable[[dict[str, bytes | None]], object])
-Perform = Callable[[Series[Change]], AsyncGenerator[Change, None]]
+Perform = Callable[[Series[None]], Generator[None, None, None]]
+PerformAsync = Callable[[Series[None]], AsyncGenerator[None, None]]
 
 _LOG: Final = logging.getLogger("kvp2p.mirror")
 # Guards the keys of all mirrors. A child of `fork` must inherit neither the lock nor half a write.
@@ -257,7 +253,10 @@ class _Draft:
 
 @dataclass(slots=True)
 class MirrorSource:
-    """Where a mirror gets its keys, and the tasks that keep it current."""
+    """Where a mirror gets its keys, and its rules for watches and for the file.
+
+    `feeding` runs them in tasks, and `_Threads` in threads.
+    """
 
     nodes: Nodes
     namespace: str
@@ -267,38 +266,21 @@ class MirrorSource:
     has_values: bool = True
     _saved_at: float = 0.0  # the `current_at` in the file
     _save_error: int | None = None
+    _loaded_at: float = 0.0  # the `current_at` before the first watch
+    _deadline: float = math.inf  # of the start, in monotonic seconds
 
-    @asynccontextmanager
-    async def feeding(self, mirror: Mirror, perform: Perform) -> AsyncIterator[Mirror]:
-        """Wait until a mirror has a state, and keep it current. Raises RequestFailed."""
-        failure: BaseException | None = None
-        has_answer = anyio.Event()
-        is_inherited = bool(mirror._current_at)  # by a child of `fork`
-        if not is_inherited:
-            await anyio.to_thread.run_sync(self._load, mirror)
-        async with AsyncExitStack() as stack:
-            stack.push_async_callback(self._save, mirror)
-            tasks = await stack.enter_async_context(anyio.create_task_group())
-            tasks.start_soon(self._follow, mirror, perform, has_answer)
-            try:
-                if not is_inherited:
-                    await self._start(mirror, has_answer)
-                tasks.start_soon(self._expire_and_save, mirror)
-                yield mirror
-            except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001
-                failure = error  # it is raised below, so that the caller gets no exception group
-            tasks.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
+    def _start_wait_s(self, mirror: Mirror) -> float:
+        """Return how long the start waits for `has_answer`."""
+        return FILE_AFTER_S if self._loaded_at else math.inf
 
-    async def _start(self, mirror: Mirror, has_answer: anyio.Event) -> None:
-        with anyio.move_on_after(FILE_AFTER_S if mirror._current_at else math.inf):
-            await has_answer.wait()
+    def _check_start(self, mirror: Mirror) -> None:
+        """Raise the error of a mirror that cannot start after that wait."""
         if mirror.error and not (mirror._current_at and isinstance(mirror.error, Unavailable)):
             raise mirror.error
-        await self._save(mirror)
 
-    async def _follow(self, mirror: Mirror, perform: Perform, has_answer: anyio.Event) -> None:
+    def _follow(self, mirror: Mirror, has_answer: anyio.Event | threading.Event) -> Series[None]:
+        """Feed a mirror from one watch, until that raises. It delivers nothing."""
+
         def target_after(position: str | None) -> str:
             return target_of(
                 self.namespace,
@@ -308,48 +290,87 @@ class MirrorSource:
                 after=position,
             )
 
-        loaded_at = mirror._current_at
-        deadline = math.inf
-
         def note_failure(failure: Unavailable) -> None:
             # A running watch retries for ever, but the start of a mirror has a time limit.
-            nonlocal deadline
             mirror.error = failure
-            deadline = min(deadline, time.monotonic() + self.nodes.retry_s)
-            if time.monotonic() >= deadline:
+            self._deadline = min(self._deadline, time.monotonic() + self.nodes.retry_s)
+            if time.monotonic() >= self._deadline:
                 has_answer.set()
 
         def note_break(failure: Unavailable) -> None:
             draft.is_ready = False
             note_failure(failure)
 
+        draft = _Draft(mirror, self.bytes_max)
+        watch = watch_events(self.nodes, target_after, None, note_break, draft.note_lag)
+        if self.has_values:
+            watch = ValueFetcher(self.nodes, self.namespace, note_failure).add_to(watch)
+        step = next(watch)
         while True:
-            draft = _Draft(mirror, self.bytes_max)
-            watch = watch_events(self.nodes, target_after, None, note_break, draft.note_lag)
-            if self.has_values:
-                watch = ValueFetcher(self.nodes, self.namespace, note_failure).add_to(watch)
-            try:
-                async with aclosing(perform(watch)) as events:
-                    async for change in events:
-                        draft.take(change)
-                        if mirror._current_at != loaded_at:
-                            has_answer.set()
-            except _StartOver:
-                continue
-            except Exception as error:  # noqa: BLE001  the program reads it from the mirror
-                is_refused = not isinstance(error, Unavailable)
-                if is_refused and has_answer.is_set() and str(error) != str(mirror.error):
-                    _LOG.warning("the mirror of %s gets no changes: %s", self.namespace, error)
-                mirror.error = error
-                has_answer.set()
-                is_missing = isinstance(error, RequestFailed) and error.is_missing_namespace
-                await anyio.sleep(REFUSED_PAUSE_S if is_refused and not is_missing else PAUSE_S_MAX)
+            if isinstance(step, Deliver):
+                draft.take(step.item)
+                if mirror._current_at != self._loaded_at:
+                    has_answer.set()
+                step = next(watch)
+            else:
+                step = watch.send((yield step))
 
-    async def _expire_and_save(self, mirror: Mirror) -> None:
-        while True:
-            await anyio.sleep(1)
-            mirror._show({})
-            await self._save(mirror)
+    def _note_end(
+        self, mirror: Mirror, has_answer: anyio.Event | threading.Event, error: Exception
+    ) -> float:
+        """Record why a watch has ended. Return the seconds to wait before the next one."""
+        if isinstance(error, _StartOver):
+            return 0
+        is_refused = not isinstance(error, Unavailable)
+        if is_refused and has_answer.is_set() and str(error) != str(mirror.error):
+            _LOG.warning("the mirror of %s gets no changes: %s", self.namespace, error)
+        mirror.error = error
+        has_answer.set()
+        is_missing = isinstance(error, RequestFailed) and error.is_missing_namespace
+        return REFUSED_PAUSE_S if is_refused and not is_missing else PAUSE_S_MAX
+
+    @asynccontextmanager
+    async def feeding(self, mirror: Mirror, perform: PerformAsync) -> AsyncIterator[Mirror]:
+        """Wait until a mirror has a state, and keep it current. Raises RequestFailed."""
+        failure: BaseException | None = None
+        has_answer = anyio.Event()
+
+        async def follow() -> None:
+            while True:
+                try:
+                    async with aclosing(perform(self._follow(mirror, has_answer))) as watch:
+                        await anext(watch)
+                except Exception as error:  # noqa: BLE001  the program reads it from the mirror
+                    await anyio.sleep(self._note_end(mirror, has_answer, error))
+
+        async def save() -> None:
+            if self._is_save_due(mirror):
+                with anyio.CancelScope(shield=True):
+                    await anyio.to_thread.run_sync(self._save, mirror)
+
+        async def expire_and_save() -> None:
+            while True:
+                await anyio.sleep(_UPKEEP_S)
+                mirror._show({})
+                await save()
+
+        await anyio.to_thread.run_sync(self._load, mirror)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(save)
+            tasks = await stack.enter_async_context(anyio.create_task_group())
+            tasks.start_soon(follow)
+            try:
+                with anyio.move_on_after(self._start_wait_s(mirror)):
+                    await has_answer.wait()
+                self._check_start(mirror)
+                await save()
+                tasks.start_soon(expire_and_save)
+                yield mirror
+            except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001
+                failure = error  # it is raised below, so that the caller gets no exception group
+            tasks.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
 
     def _load(self, mirror: Mirror) -> None:
         if self.file is None:
@@ -367,22 +388,26 @@ class MirrorSource:
             }
             if source == (self.namespace, self.prefix):
                 mirror._show(puts)
-                mirror._current_at = self._saved_at = current_at
+                mirror._current_at = self._saved_at = self._loaded_at = current_at
                 mirror._is_saved = True
         except FileNotFoundError:
             pass
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             _LOG.warning("the mirror cannot read %s, and starts without it: %s", self.file, error)
 
-    async def _save(self, mirror: Mirror) -> None:
+    def _is_save_due(self, mirror: Mirror) -> bool:
         is_due = not mirror._is_saved or mirror._current_at > self._saved_at + SAVE_AGE_S
-        if self.file and mirror._current_at and is_due:
-            puts = list(mirror._puts.values())
-            current_at = mirror._current_at
-            mirror._is_saved = True
+        return bool(self.file and mirror._current_at and is_due)
+
+    def _save(self, mirror: Mirror) -> None:
+        """Write the file if that is due. The mirror may change meanwhile."""
+        if self.file and self._is_save_due(mirror):
+            with _lock:
+                mirror._is_saved = True
+                puts = list(mirror._puts.values())
+                current_at = mirror._current_at
             try:
-                with anyio.CancelScope(shield=True):
-                    await anyio.to_thread.run_sync(self._write, self.file, puts, current_at)
+                self._write(self.file, puts, current_at)
                 self._saved_at = current_at
                 self._save_error = None
             except OSError as error:
@@ -424,6 +449,80 @@ def _event_data(put: Change) -> dict[str, Any]:
     }
 
 
+class _Threads:
+    """Keep a mirror current in one process: one thread watches, and one expires and saves.
+
+    With gevent they are greenlets, which a child of `fork` inherits. There they end.
+    """
+
+    def __init__(self, source: MirrorSource, mirror: Mirror, perform: Perform) -> None:
+        self.process = os.getpid()
+        self.stop = threading.Event()
+        self._source = source
+        self._mirror = mirror
+        self._perform = perform
+        self._has_answer = threading.Event()
+        self._changing = threading.Lock()  # held while the mirror changes, and calls back
+        self.watcher = threading.Thread(None, self._watch, "kvp2p.mirror", daemon=True)
+        self.saver = threading.Thread(None, self._expire_and_save, "kvp2p.mirror", daemon=True)
+
+    @property
+    def _is_running(self) -> bool:
+        return not self.stop.is_set() and self.process == os.getpid()
+
+    def wait_for_state(self) -> None:
+        """Wait until the mirror can start, and save it. Raises RequestFailed."""
+        wait_s = self._source._start_wait_s(self._mirror)
+        self._has_answer.wait(None if wait_s == math.inf else wait_s)
+        with self._changing:
+            self._source._check_start(self._mirror)
+        self._source._save(self._mirror)
+
+    def join(self) -> None:
+        """After `stop`, wait for the last callback and the last save, unless a callback asks."""
+        if threading.current_thread() not in (self.watcher, self.saver):
+            if self.saver.is_alive():
+                self.saver.join()
+            if self.watcher.is_alive():
+                self.watcher.join(_CLOSE_WAIT_S)
+
+    def _watch(self) -> None:
+        while self._is_running:
+            try:
+                next(self._perform(self._steps_until_stop()), None)
+            except Exception as error:  # noqa: BLE001  the program reads it from the mirror
+                with self._changing:
+                    if not self._is_running:
+                        return
+                    pause_s = self._source._note_end(self._mirror, self._has_answer, error)
+                self.stop.wait(pause_s)
+
+    def _steps_until_stop(self) -> Series[None]:
+        watch = self._source._follow(self._mirror, self._has_answer)
+        result = None
+        while True:
+            with self._changing:
+                if not self._is_running:
+                    return
+                step = watch.send(result)
+            if isinstance(step, Pause):
+                self.stop.wait(step.seconds)
+                result = None
+            else:
+                result = yield step
+
+    def _expire_and_save(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self.stop.wait(_UPKEEP_S)
+            if self.process != os.getpid():
+                return
+            with self._changing:
+                if not is_last:
+                    self._mirror._show({})
+            self._source._save(self._mirror)
+
+
 class ThreadMirror(Mirror):
     """The mirror of a blocking client. Its watch runs in a thread. Close it, or use `with`.
 
@@ -431,56 +530,43 @@ class ThreadMirror(Mirror):
     """
 
     def __init__(
-        self,
-        feeding: Callable[[Mirror], AbstractAsyncContextManager[object]],
-        on_close: Callable[[Mirror], object],
+        self, source: MirrorSource, perform: Perform, on_close: Callable[[Mirror], object]
     ) -> None:
+        """`on_close` must close the connections of `perform`, which wakes the watch."""
         super().__init__()
-        self._feeding = feeding
+        self._source = source
+        self._perform = perform
         self._on_close = on_close
         self._is_closed = False
-        started = self._start_thread()
+        source._load(self)
+        self._threads = _Threads(source, self, perform)
         try:
-            started.result()
-        finally:
-            if not started.done():  # KeyboardInterrupt
-                self.close()
+            self._threads.watcher.start()
+            self._threads.wait_for_state()
+            self._threads.saver.start()
+        except BaseException:
+            self.close()
+            raise
 
     def _before_read(self) -> None:
-        if self._process != os.getpid():
-            with _lock:
-                if self._process != os.getpid() and not self._is_closed:
-                    self._start_thread()
-
-    def _start_thread(self) -> Future[None]:
-        started: Future[None] = Future()
-        self._stop: Future[Callable[[], object]] = Future()
-
-        async def run() -> None:
-            scope = anyio.CancelScope()
-            loop = asyncio.get_running_loop()
-            self._stop.set_result(partial(loop.call_soon_threadsafe, scope.cancel))
-            try:
-                with scope:
-                    async with self._feeding(self):
-                        started.set_result(None)
-                        await anyio.sleep_forever()
-            except Exception as error:  # noqa: BLE001  the constructor raises it
-                started.set_exception(error)
-
-        self._process = os.getpid()
-        self._thread = threading.Thread(None, anyio.run, "kvp2p.mirror", [run], daemon=True)
-        self._thread.start()
-        return started
+        if self._threads.process == os.getpid():
+            return
+        with _lock:
+            if self._threads.process == os.getpid() or self._is_closed:
+                return
+            self._threads = _Threads(self._source, self, self._perform)
+        self._threads.watcher.start()
+        self._threads.saver.start()
 
     def close(self) -> None:
         """End the watch, and save the file. The last state stays readable."""
         self._is_closed = True
+        is_own = self._threads.process == os.getpid()
+        if is_own:
+            self._threads.stop.set()
         self._on_close(self)
-        if self._process == os.getpid():
-            with suppress(RuntimeError):  # the thread has ended, or a callback runs in it
-                self._stop.result()()
-                self._thread.join()
+        if is_own:
+            self._threads.join()
 
     def __enter__(self) -> Self:
         return self
