@@ -167,4 +167,5 @@ def _as_in_client(changes: Iterator[ReplicaChange], position: str | None) -> Ite
             has_more=change.position is None,
             position=position,
             headers=decode_headers(change.header_lines),
+            is_catching_up=change.is_catching_up,
         )

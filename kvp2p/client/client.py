@@ -335,12 +335,22 @@ class Client(_Base):
         """Return a mapping with the keys that have a prefix. A thread keeps it current.
 
         This waits until the mirror has all keys. It keeps a copy in `file`, and starts from that if
-        no node answers within 2 seconds. Raises RequestFailed, also if the keys and values need
-        more than `bytes_max`. Without `values`, each value is empty, and `find` has all else.
+        no node has sent a whole state within 2 seconds. Raises RequestFailed, also if the node is
+        catching up for `retry_s`, or if the keys and values need more than `bytes_max`. Without
+        `values`, each value is empty, and `find` has all else.
         """
+        source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
+        return self._open_mirror(source)
+
+    def _follow_names(self, namespace: str, prefix: str, awaited_prefix: str) -> ThreadMirror:
+        """Return a mirror without values at once, for `kvp2p sync` and `run`."""
+        source = self._mirror_source(namespace, prefix, None, MIRROR_BYTES_MAX, values=False)
+        source.awaited_prefix, source.waits = awaited_prefix, False
+        return self._open_mirror(source)
+
+    def _open_mirror(self, source: MirrorSource) -> ThreadMirror:
         from kvp2p.client.mirror import ThreadMirror
 
-        source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
         transports = _BlockingTransports(self._headers, self._trust)  # they end with the mirror
 
         def on_close(closed: Mirror) -> None:

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from kvp2p.client.steps import Response
 
-EventKind = Literal["put", "delete", "expired", "skipped", "ready", "reset"]
+EventKind = Literal["put", "delete", "expired", "skipped", "ready", "reset", "caught_up"]
 
 
 class WrittenVersion(str):  # noqa: SLOT000  a subclass of str can have no slot
@@ -192,6 +192,9 @@ class Change:
     Only a `put` has a `size`. It has a `value` if the watch asked for values. `has_more` is true if
     more events of the same atomic write follow at once.
 
+    With `is_catching_up`, the node only passes through the state after this event. Do not act on it
+    before `caught_up`, or a `ready` without this flag.
+
     To continue after this event, pass `position` as `after`. With `has_more`, the whole atomic
     write then comes again.
     """
@@ -206,6 +209,7 @@ class Change:
     has_more: bool = False
     position: str | None = None
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+    is_catching_up: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,6 +377,7 @@ def change_of(
         has_more,
         position,
         data.get("headers", {}),
+        data.get("catching_up") is True,
     )
 
 

@@ -3,8 +3,9 @@
 Decides: when readers get the events, when a mirror starts from its file, and when it saves that.
 Keeps true
 * Readers see only committed states of the cluster, without the values that have expired. Events
-  change a *draft*. Readers get it when the watch is ready, no group is open, and no key is
-  `skipped`.
+  change a *draft*. Readers get it when the watch is ready, no group is open, no key is
+  `skipped`, and the node is not catching up.
+* A start ends. Only keys and values that arrive prolong it.
 * A mirror that has started never ends by itself. After a failure it keeps its state, and retries.
 * The mirror of a blocking client runs no event loop. With gevent, all threads would see that.
 * I9. The draft has at most `bytes_max`.
@@ -37,7 +38,8 @@ from collections.abc import (
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
+from urllib.parse import quote
 
 import anyio
 
@@ -52,6 +54,7 @@ KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
 FILE_AFTER_S: Final = 2.0  # a start waits this long for a node, and then uses the file
 REFUSED_PAUSE_S: Final = 30.0  # a refusal lasts until a person acts
 SAVE_AGE_S: Final = 600.0  # an unchanged file is saved this often, to update its age
+_START_LOOK_S: Final = 0.25  # a start checks its time limit this often
 _UPKEEP_S: Final = 1.0  # expired values are dropped, and the file is saved, this often
 _CLOSE_WAIT_S: Final = 0.5  # for a thread that is connecting, which nothing can interrupt
 
@@ -69,13 +72,16 @@ _lock: Final = fork_safe_lock()
 class Mirror(Mapping[str, bytes]):
     """A read-only mapping from whole keys to values. Reads come from memory, in any thread.
 
-    `error` is the last failure of the watch, or None once it has caught up again. `resets` counts
-    how often the mirror has got all keys anew, instead of their changes.
+    `error` is the last failure of the watch, or None once it has caught up again. `waiting` is
+    why the node holds back a newer state, or None: it is catching up, or receiving a large value.
     """
 
     def __init__(self) -> None:
         self.error: Exception | None = None
-        self.resets = 0
+        self.waiting: str | None = None
+        self._is_catching_up = False
+        self._catch_ups = 0  # how many have ended
+        self._resets = 0  # how often it has got all keys anew, instead of their changes
         self._puts: dict[str, Change] = {}
         self._current_at = 0.0  # in unix seconds; 0 until the mirror has a state
         self._next_expiry = math.inf
@@ -142,15 +148,17 @@ class Mirror(Mapping[str, bytes]):
     def _before_read(self) -> None:
         """Let a subclass check that its watch runs."""
 
-    def _show(
-        self, puts: Mapping[str, Change | None], expired_upto: float = 0, *, is_reset: bool = False
-    ) -> None:
+    def _show(self, puts: Mapping[str, Change | None]) -> None:
         """Apply changes in one step, drop the expired values, and call back."""
+        self._call_back(self._apply(puts, expired_upto=0))
+
+    def _apply(
+        self, puts: Mapping[str, Change | None], expired_upto: float
+    ) -> dict[str, bytes | None]:
         now = max(time.time(), expired_upto)
         shown = self._puts
         changes: dict[str, bytes | None] = {}
         with _lock:
-            self.resets += is_reset
             if self._next_expiry <= now:
                 puts = {**{key: put for key, put in shown.items() if put.expires_at}, **puts}
                 self._next_expiry = math.inf
@@ -162,8 +170,11 @@ class Mirror(Mapping[str, bytes]):
                     shown[key] = put
                 elif shown.pop(key, None):
                     changes[key] = None
+        self._is_saved = self._is_saved and not changes
+        return changes
+
+    def _call_back(self, changes: dict[str, bytes | None]) -> None:
         if changes:
-            self._is_saved = False
             for callback in tuple(self._callbacks):
                 try:
                     callback(changes)
@@ -208,13 +219,18 @@ class _Draft:
             self._reset()
         elif change.event == "ready":
             self.is_ready = True
-        else:
+        elif change.event != "caught_up":
             self._change_key(change)
-        if self.is_ready and not (change.has_more or self._skipped):
+        if self.is_ready and not (change.has_more or self._skipped or change.is_catching_up):
             puts = {key: self._events.get(key) for key in sorted(self._unshown)}
-            if change.event == "ready" or self._mirror.error or not self._mirror._current_at:
-                self._confirm()
-            self._mirror._show(puts, self._expired_upto, is_reset=self._is_reset)
+            mirror = self._mirror
+            with _lock:  # a thread that waits for the first state must not see it too early
+                changes = mirror._apply(puts, self._expired_upto)
+                if change.event in ("ready", "caught_up") or mirror.error or not mirror._current_at:
+                    self._confirm()
+                mirror._catch_ups += change.event == "caught_up"
+                mirror._resets += self._is_reset
+            mirror._call_back(changes)
             self._is_reset = False
             self._unshown = set()
             self._expired_upto = 0
@@ -240,9 +256,9 @@ class _Draft:
     def note_lag(self, lag_s: float) -> None:
         """Record the lag that a node reports with its response, and with each heartbeat."""
         self._lag_s = lag_s
-        if self.is_ready and not self._skipped:
+        if self.is_ready and not (self._skipped or self._mirror._is_catching_up):
             self._confirm()
-        elif self.is_ready and self._is_quiet:
+        elif self.is_ready and self._is_quiet and not self._mirror.waiting:
             raise _StartOver  # no event has followed `skipped`, from one heartbeat to the next
         self._is_quiet = True
 
@@ -264,19 +280,37 @@ class MirrorSource:
     file: Path | None
     bytes_max: int
     has_values: bool = True
+    awaited_prefix: str = ""  # only large values of these keys delay the others
+    waits: bool = True  # for the first state. Otherwise the caller must look at the mirror
     _saved_at: float = 0.0  # the `current_at` in the file
     _save_error: int | None = None
     _loaded_at: float = 0.0  # the `current_at` before the first watch
     _deadline: float = math.inf  # of the start, in monotonic seconds
+    _held_since: float = math.inf  # since when the node has given a reason for a wait
 
-    def _start_wait_s(self, mirror: Mirror) -> float:
-        """Return how long the start waits for `has_answer`."""
-        return FILE_AFTER_S if self._loaded_at else math.inf
+    def _start_waits(self) -> Iterator[float]:
+        """Yield for how long the start waits for `has_answer`, again and again."""
+        if self._loaded_at:
+            yield FILE_AFTER_S
+            return
+        while self.waits and time.monotonic() < self._held_since + self._held_s_max:
+            yield _START_LOOK_S
+
+    @property
+    def _held_s_max(self) -> float:
+        return max(self.nodes.retry_s, FILE_AFTER_S)
 
     def _check_start(self, mirror: Mirror) -> None:
         """Raise the error of a mirror that cannot start after that wait."""
+        if not self.waits:
+            return
         if mirror.error and not (mirror._current_at and isinstance(mirror.error, Unavailable)):
             raise mirror.error
+        if not mirror._current_at:
+            lacks = f"no whole state of {self.namespace} has come within {self._held_s_max:g} s"
+            why = mirror.waiting or "the node is catching up"
+            advice = "try again, or let the mirror keep a `file`"
+            raise Unavailable("not_caught_up", f"{lacks}: {why}; {advice}")
 
     def _follow(self, mirror: Mirror, has_answer: anyio.Event | threading.Event) -> Series[None]:
         """Feed a mirror from one watch, until that raises. It delivers nothing."""
@@ -301,10 +335,28 @@ class MirrorSource:
             draft.is_ready = False
             note_failure(failure)
 
+        def note_waiting(reason: str | None, is_catching_up: bool) -> None:
+            mirror.waiting, mirror._is_catching_up = reason, is_catching_up
+            self._held_since = min(self._held_since, time.monotonic()) if reason else math.inf
+
+        def note_replaced(key: str) -> None:
+            if not mirror._current_at:
+                now = time.monotonic()
+                if now > replaced_at.setdefault(key, now) + self._held_s_max:
+                    message = f"the value of {key!r} changes faster than it can be read"
+                    raise Unavailable("changed_meanwhile", message)
+
+        replaced_at: dict[str, float] = {}
+        prefer = b"await-prefix=" + quote(os.fsencode(self.awaited_prefix), safe="").encode()
+        headers = ((b"Prefer", prefer),) if self.awaited_prefix else ()
         draft = _Draft(mirror, self.bytes_max)
-        watch = watch_events(self.nodes, target_after, None, note_break, draft.note_lag)
+        watch = watch_events(
+            self.nodes, target_after, None, note_break, draft.note_lag, note_waiting, headers
+        )
         if self.has_values:
-            watch = ValueFetcher(self.nodes, self.namespace, note_failure).add_to(watch)
+            watch = ValueFetcher(self.nodes, self.namespace, note_failure, note_replaced).add_to(
+                watch
+            )
         step = next(watch)
         while True:
             if isinstance(step, Deliver):
@@ -360,8 +412,10 @@ class MirrorSource:
             tasks = await stack.enter_async_context(anyio.create_task_group())
             tasks.start_soon(follow)
             try:
-                with anyio.move_on_after(self._start_wait_s(mirror)):
-                    await has_answer.wait()
+                for wait_s in self._start_waits():
+                    with anyio.move_on_after(wait_s):
+                        await has_answer.wait()
+                        break
                 self._check_start(mirror)
                 await save()
                 tasks.start_soon(expire_and_save)
@@ -449,6 +503,29 @@ def _event_data(put: Change) -> dict[str, Any]:
     }
 
 
+class MirrorProgress(NamedTuple):
+    """What `kvp2p sync` and `run` must know to combine mirrors.
+
+    `catch_ups` have ended. With each of the `resets`, the mirror has got all keys anew.
+    """
+
+    has_state: bool
+    is_catching_up: bool
+    catch_ups: int
+    resets: int
+
+
+def progress_of(mirror: Mirror) -> MirrorProgress:
+    """Return the progress of a mirror, as of one moment."""
+    with _lock:
+        return MirrorProgress(
+            has_state=bool(mirror._current_at),
+            is_catching_up=mirror._is_catching_up,
+            catch_ups=mirror._catch_ups,
+            resets=mirror._resets,
+        )
+
+
 class _Threads:
     """Keep a mirror current in one process: one thread watches, and one expires and saves.
 
@@ -472,8 +549,7 @@ class _Threads:
 
     def wait_for_state(self) -> None:
         """Wait until the mirror can start, and save it. Raises RequestFailed."""
-        wait_s = self._source._start_wait_s(self._mirror)
-        self._has_answer.wait(None if wait_s == math.inf else wait_s)
+        any(map(self._has_answer.wait, self._source._start_waits()))
         with self._changing:
             self._source._check_start(self._mirror)
         self._source._save(self._mirror)

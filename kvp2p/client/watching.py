@@ -17,6 +17,7 @@ import math
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, get_args
 
 from kvp2p.client.documents import Change, EventKind, change_of
@@ -39,8 +40,15 @@ from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
 _INCOMPLETE: Final = "0"  # the position until all existing keys are sent
+_CATCHING_UP: Final = "the node is catching up"
+_NOT_READY: Final = (
+    "the node has not sent all keys; it may be catching up"  # older ones say no more
+)
 _DELIVERED: Final = get_args(EventKind)
 _KNOWN: Final = frozenset({*_DELIVERED, "heartbeat", "end"})
+
+# Gets why the watch lacks the newest state, or None, and whether the node is catching up.
+OnWaiting = Callable[[str | None, bool], object]
 
 
 def watch_events(
@@ -49,9 +57,12 @@ def watch_events(
     position: str | None,
     on_break: Callable[[Unavailable], object] | None,
     on_lag: Callable[[float], object] = lambda _: None,
+    on_waiting: OnWaiting = lambda *_: None,
+    headers: Headers = (),
 ) -> Series[Change]:
     """Deliver events without an end. `target_after` returns the target for a position.
     `on_lag` gets the lag of the node at the start of each connection, and with each heartbeat.
+    `on_waiting` is called before each group of events, and with each heartbeat.
 
     Until the first event has arrived, failures count as for any other read. So a wrong address
     raises Unavailable. After that, only the refusal of a node ends the watch, with RequestFailed.
@@ -60,8 +71,8 @@ def watch_events(
     has_begun = False
     while True:
         yield from rounds.choose_node()
-        stream = EventStream(rounds.url, position, on_lag)
-        failure = yield from _follow(nodes, rounds, stream, target_after(position))
+        stream = EventStream(rounds.url, position, on_lag, on_waiting)
+        failure = yield from _follow(nodes, rounds, stream, target_after(position), headers)
         position = stream.position
         if stream.has_events:
             has_begun = True
@@ -73,12 +84,14 @@ def watch_events(
 
 
 def _follow(
-    nodes: Nodes, rounds: Rounds, stream: EventStream, target: str
+    nodes: Nodes, rounds: Rounds, stream: EventStream, target: str, headers: Headers
 ) -> Generator[Step | Deliver[Change], Any, RequestFailed | None]:
     """Deliver the events of one connection. Return why it ended, or None if it has only returned
     to an address that is well again.
     """
-    result = yield SendRequest("GET", stream.url, target, (), b"", SILENCE_S_MAX, is_stream=True)
+    result = yield SendRequest(
+        "GET", stream.url, target, headers, b"", SILENCE_S_MAX, is_stream=True
+    )
     lag_s = result.lag_s if isinstance(result, Response) else 0
     try:
         if not (isinstance(result, Response) and result.status == 200):
@@ -112,8 +125,14 @@ class EventStream:
     """Turns the bytes of one connection into events. `position` is after the last whole group."""
 
     def __init__(
-        self, url: str, position: str | None, on_lag: Callable[[float], object] = lambda _: None
+        self,
+        url: str,
+        position: str | None,
+        on_lag: Callable[[float], object] = lambda _: None,
+        on_waiting: OnWaiting = lambda *_: None,
     ) -> None:
+        self._on_waiting = on_waiting
+        self._is_ready = False
         self.on_lag = on_lag
         self.url = url
         self.position = position
@@ -158,6 +177,13 @@ class EventStream:
             return
         group, self._group = self._group, []
         before, self.position = self.position, after or self.position
+        self._is_ready = kind == "ready" or (self._is_ready and kind != "reset")
+        is_catching_up = data.get("catching_up") is True
+        if kind == "heartbeat":
+            reason = data.get("waiting") or (None if self._is_ready else _NOT_READY)
+            self._on_waiting(reason, is_catching_up)
+        elif group:
+            self._on_waiting(_CATCHING_UP if is_catching_up else None, is_catching_up)
         for number, (name, fields) in enumerate(group, start=1):
             has_more = number < len(group)
             yield change_of(name, fields, before if has_more else self.position, has_more=has_more)
@@ -176,12 +202,17 @@ class ValueFetcher:
       to read its stream, and then sends all existing keys again, perhaps for ever.
     * If a key has changed since its event, another event follows. A change becomes `skipped`, and
       an existing key is left out. `ready` waits for the next event, or the caller would take the
-      key for a deleted one.
+      key for a deleted one. `on_replaced` gets such a key.
     """
 
     def __init__(
-        self, nodes: Nodes, namespace: str, on_break: Callable[[Unavailable], object] | None
+        self,
+        nodes: Nodes,
+        namespace: str,
+        on_break: Callable[[Unavailable], object] | None,
+        on_replaced: Callable[[str], object] = lambda _: None,
     ) -> None:
+        self._on_replaced = on_replaced
         self._nodes = nodes
         self._namespace = namespace
         self._on_break = on_break
@@ -199,6 +230,7 @@ class ValueFetcher:
                 step = events.send((yield step))
 
     def _take(self, change: Change) -> Series[Change]:
+        bare = partial(Change, position=change.position, is_catching_up=change.is_catching_up)
         if change.event != "skipped":
             self._owed.pop(change.key, None)
         if change.event == "reset":
@@ -213,14 +245,12 @@ class ValueFetcher:
             if change.position != _INCOMPLETE:
                 yield from self._deliver_with_value(change)
                 if change.key in self._owed:
-                    yield Deliver(
-                        Change("skipped", change.key, change.version, position=change.position)
-                    )
+                    yield Deliver(bare("skipped", change.key, change.version))
         else:
             yield Deliver(change)
         if self._owes_ready and not (self._owed or change.has_more):
             self._owes_ready = False
-            yield Deliver(Change("ready", position=change.position))
+            yield Deliver(bare("ready"))
 
     def _deliver_with_value(self, put: Change) -> Series[Change]:
         # A URL token may not use `?version=`.
@@ -232,6 +262,7 @@ class ValueFetcher:
                 target = target_of(self._namespace, put.key, raw=True)
                 value = yield from self._read(target, headers)
             except ConditionFailed:
+                self._on_replaced(put.key)
                 return
             except Unavailable as failure:
                 if self._on_break is not None:

@@ -103,6 +103,8 @@ WATCH_WAIT_SECONDS: Final = 5.0
 # A watch waits this long while no namespace has its title, as during a swap. It gets no heartbeat
 # meanwhile, and clients leave a node that is silent for 25 s.
 WATCH_TITLE_WAIT_SECONDS: Final = 10.0
+# A node that gets an older write is catching up. Guess: well above an election or a short pause.
+CATCH_UP_AGE_MS: Final = 10_000
 WATCH_HEARTBEAT_SECONDS: Final = 10.0  # guess: well below the timeouts of usual proxies
 KEY_WAIT_SECONDS_MAX: Final = 300  # the greatest value of the header KV-Wait; guess
 URL_TOKEN_BODY_BYTES_MAX: Final = 8  # an empty list or `null`, and white space

@@ -129,6 +129,10 @@ class StoreReadTransaction:
         return self._fact(meta.CURRENT_AT)
 
     @property
+    def catch_up_target(self) -> Version:
+        return self._fact(meta.CATCH_UP_TARGET)
+
+    @property
     def term_vote(self) -> TermVote:
         return self._fact(meta.TERM_VOTE)
 

@@ -521,6 +521,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_current_at_ms(self, at_ms: int) -> None:
         self._set_fact(meta.CURRENT_AT, at_ms)
 
+    def set_catch_up_target(self, target: Version) -> None:
+        self._set_fact(meta.CATCH_UP_TARGET, target)
+
     def set_clock_offset_ms(self, offset_ms: int) -> None:
         self._set_fact(meta.CLOCK_OFFSET, offset_ms)
 

@@ -8,20 +8,21 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import pytest
 import trio
 
 from kvp2p import Client
+from kvp2p.client import Unavailable
 from tests.client.fake_server import Caller, answer, fake_server, refusal
 from tests.client.mirror_checker import WRITERS, check, keys_after, write_until
 from tests.client.rig import KINDS, CuttingProxy, client_of_kind, until_ready
 from tests.client.test_javascript import PACKAGE
 from tests.programs import running_program
 from tests.system.cluster.rig import running_cluster, until_equal
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 State = dict[str, str]
 READER = """
@@ -128,14 +129,16 @@ def test_readers_see_only_whole_writes_while_nodes_are_killed() -> None:
 def stream_of(script: str) -> bytes:
     """Return the events of a script. `a=1` is a put, `a=1+` one with `more`, and `a=1@` one that
     expires in an hour. `a=L` has a large value, and `skipped:a` stands for the other kinds.
+    With `~` at its end, an event has `catching_up`.
     """
     stream, in_an_hour = "", int(time.time()) + 3_600
     for word in script.split():
-        key, is_put, value = word.rstrip("+@").partition("=")
+        key, is_put, value = word.rstrip("+@~").partition("=")
         kind, _, key = ("put", "", key) if is_put else key.partition(":")
         data = {"key": key, "version": value or "2", "value": value.strip("L"), "more": "+" in word}
         data = {name: value for name, value in data.items() if value} if key else {"lag_s": 0}
         data |= {"expires_at": in_an_hour} if "@" in word else {}
+        data |= {"catching_up": True} if "~" in word else {}
         stream += f"event: {kind}\ndata: {json.dumps(data)}\nid: p\n\n"
     return stream.encode()
 
@@ -150,6 +153,10 @@ SCRIPTS = {
     "reset that is cut": ("reset a=2 | reset a=3 c=3 ready", ["a3 c3"]),
     "large values": ("a=L b=2 a=3 c=L b=4", ["a3 b2", "a3 b2 cL", "a3 b4 cL"]),
     "skipped while ready waits": ("reset a=L ready skipped:b c=2 a=3 b=4", ["a3 b4 c2"]),
+    "catching up": ("a=2~ b=2~ heartbeat~ a=3~ caught_up", ["a3 b2"]),
+    "catching up across a break": ("a=2~ | ready~ c=L~ | a=3 ready", ["a3 b1 cL"]),
+    "always behind": ("a=2~ a=3~ caught_up a=4~ a=5~ caught_up a=6~", ["a3 b1", "a5 b1"]),
+    "catching up after a reset": ("reset c=L ready~ a=2~ caught_up", ["a2 cL"]),
     "common expiry": ("a=2@+ b=2@ expired:a expired:b c=3", ["a2 b2", "", "c3"]),
 }
 
@@ -184,3 +191,48 @@ async def test_mirror_shows_exactly_the_whole_states(kind: str, name: str) -> No
 
     async with fake_server(serve) as url:
         assert await trio.to_thread.run_sync(read, url) == ["a1 b1", *states]
+
+
+STARTER = """
+const { Client } = await import(process.argv[1]);
+const client = new Client({ url: process.argv[2], token: "kv_any", retrySeconds: 0 });
+await client.mirror("space").catch((error) => console.log(error.retryable && error.message));
+"""
+# What a node sends again and again after `a=1`, and the reason that ends the start.
+OBSTACLES = {
+    "catching up": (stream_of("ready~"), "the node is catching up"),
+    "arriving value": (b'event: heartbeat\ndata: {"lag_s":0,"waiting":"a film"}\n\n', "a film"),
+    "older node": (stream_of("heartbeat"), "has not sent all keys"),
+    "value that is always replaced": (stream_of("a=L ready"), "changes faster"),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["blocking", "trio", "javascript"])
+@pytest.mark.parametrize("name", OBSTACLES)
+async def test_start_without_a_file_ends_with_the_reason(kind: str, name: str) -> None:
+    events, reason = OBSTACLES[name]
+
+    async def serve(caller: Caller) -> None:
+        while (requests := await caller.read()) and b"?watch" not in requests[0].line:
+            await caller.say(refusal(412, "precondition_failed", "no"))
+        with suppress(trio.BrokenResourceError):
+            await caller.say(b"HTTP/1.1 200 OK\r\n\r\n" + stream_of("a=1"))
+            while requests:
+                await caller.say(events)
+                await trio.sleep(0.2)
+
+    def start(url: str) -> str:
+        if kind == "javascript":
+            command = ["node", "--input-type=module", "-e", STARTER, f"{PACKAGE}/kvp2p.js", url]
+            return subprocess.check_output(command, text=True, timeout=WAIT_S)
+        with (
+            client_of_kind(kind, [url], "kv_any", retry_s=0) as client,
+            pytest.raises(Unavailable) as raised,
+            client.mirror("space"),
+        ):
+            pass
+        return str(raised.value)
+
+    async with fake_server(serve) as url:
+        assert reason in await trio.to_thread.run_sync(start, url)

@@ -3,6 +3,7 @@
 Decides: without `--restart`, the program replaces this process. So it gets signals and the terminal
 as if it had been started directly.
 Keeps true: a running program is stopped only for a state that is whole, safe and different.
+The last state in `--state` passes the same checks as one from a node.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from io import BytesIO
+from pathlib import Path
 from typing import Annotated, Final, NoReturn
 
 import click
@@ -24,7 +26,9 @@ from kvp2p.cli.commands.sync import DAY_S, Namespaces, QuietMs, StrippedPrefix
 from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, FollowedKeys, StateRefused
 from kvp2p.cli.delivery.hooks import require_unix, signal_group
 from kvp2p.cli.delivery.safe_names import require_variables
+from kvp2p.cli.delivery.saved_variables import SavedVariables
 from kvp2p.cli.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.parameters import PROGRAM, Option
 from kvp2p.cli.session import Token, Url, session_of
@@ -52,12 +56,20 @@ def run(
             help="Accept only these variables; * matches any text. Can be repeated.",
         ),
     ] = None,
+    state: Annotated[
+        Path | None,
+        Option(
+            parser=path_only,
+            metavar="FILE",
+            help="Keep the variables in this private file, for a start without a whole state.",
+        ),
+    ] = None,
     quiet_ms: QuietMs = QUIET_MS_DEFAULT,
     timeout: Annotated[
         int,
         Option(
             metavar="SECONDS",
-            help="Limit for the wait for an incomplete change, and from SIGTERM to SIGKILL.",
+            help="Limit for the wait for a whole state, and from SIGTERM to SIGKILL.",
             min=1,
             max=DAY_S,
         ),
@@ -75,21 +87,24 @@ def run(
     code, such as LD_PRELOAD or NODE_OPTIONS, unless --allow has exactly that name. Without
     --allow, only the list of these names protects you, and no such list is complete.
 
-    Exit codes before the start: 1 the keys were refused; 3 there is no node, or a large change is
-    incomplete; 127 the program cannot be started.
+    With --state, the program starts with its last variables if no node answers, the node is
+    catching up, a large change is incomplete, or the keys are refused.
+
+    Exit codes before the start: 1 the keys were refused; 3 there is no whole state; 127 the program
+    cannot be started.
 
     Examples:
       kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' -- ./server --port 8080
-      kvp2p run settings --prefix env/ --allow 'APP_*' --restart -- ./server
+      kvp2p run settings --prefix env/ --allow 'APP_*' --state env.json --restart -- ./server
     """
     require_unix("kvp2p run")
     program: list[str] = click.get_current_context().meta[PROGRAM]
     if not (program and program[0]):
         usage("name the program after --, as in: kvp2p run settings -- ./server")
     with session_of(url, token, as_json=False).client(min(timeout, RETRY_S)) as client:
-        keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000)
-        keys.connect()
-        environment = _Environment(keys, allow or ())
+        keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
+        saved = None if state is None else SavedVariables(state, namespaces, prefix)
+        environment = _Environment(keys, allow or (), saved)
         environment.wait_for_first(timeout)
         if restarts:
             threading.Thread(target=environment.follow, daemon=True).start()
@@ -100,21 +115,45 @@ def run(
 class _Environment:
     """The `variables` of the last state that was accepted."""
 
-    def __init__(self, keys: FollowedKeys, allowed: Sequence[str]) -> None:
+    def __init__(
+        self, keys: FollowedKeys, allowed: Sequence[str], saved: SavedVariables | None
+    ) -> None:
+        self._saved = saved
         self._keys = keys
         self._allowed = allowed
         self._waiting = ""
         self.variables: dict[str, str] = {}
 
     def wait_for_first(self, timeout_s: int) -> None:
-        deadline = time.monotonic() + timeout_s
+        last = self._load()
         try:
-            while not self._update():
-                if time.monotonic() >= deadline:
-                    message = f"gave up after {timeout_s} s: {self._waiting}"
-                    raise Failure(REFUSED, "keys_unavailable", message)
+            why = self._keys.wait_for_first(
+                lambda: None if self._update() else self._waiting, has_last_state=last is not None
+            )
         except StateRefused as error:
-            raise Failure(NOT_WELL, "keys_refused", str(error)) from error
+            if last is None:
+                raise Failure(NOT_WELL, "keys_refused", str(error)) from error
+            why = f"the new ones are refused: {error}"
+        if why is None:
+            return
+        if last is None:
+            advice = "" if self._saved else "With --state FILE, it starts with its last variables."
+            message = f"gave up after {timeout_s} s: {why}"
+            raise Failure(REFUSED, "keys_unavailable", message, advice)
+        say(f"kvp2p: the variables are the last whole state, and may be out of date: {shown(why)}")
+        self.variables = last
+
+    def _load(self) -> dict[str, str] | None:
+        if self._saved is None:
+            return None
+        try:
+            if (variables := self._saved.load()) is not None:
+                require_variables(variables, self._allowed)
+                _require_values(variables)
+        except StateRefused as error:
+            say(f"kvp2p: {self._saved.path} is not used: {shown(str(error))}")
+            return None
+        return variables
 
     def follow(self) -> None:
         while True:
@@ -122,9 +161,15 @@ class _Environment:
                 self._update()
             except StateRefused as error:
                 say(f"kvp2p: refused, and the program goes on: {error}")
+            except (
+                RequestFailed
+            ) as error:  # a refusal of the first watch, after a start from --state
+                self._note_waiting(str(error))
+                time.sleep(_STEP_S)
 
     def _update(self) -> bool:
         """Wait a moment for a new state, and return whether there was one."""
+        self._keys.connect()
         state = self._keys.next_state(_STEP_S)
         self._note_waiting(self._keys.problem)
         if state is None or not self._keys.is_final():
@@ -136,13 +181,14 @@ class _Environment:
             for name, copy in self._keys.read_values(list(state.keys.values())):
                 copy((value := BytesIO()).write)
                 variables[name] = os.fsdecode(value.getvalue())
-                if "\0" in variables[name]:
-                    raise StateRefused(f"the value of {name} has a NUL, which no variable can hold")
         except RequestFailed as error:
             self._note_waiting(f"the values cannot be read: {error}")
             self._keys.repeat()
             time.sleep(_STEP_S)
             return False
+        _require_values(variables)
+        if self._saved is not None:
+            self._saved.save(variables)
         self.variables = variables
         return True
 
@@ -150,6 +196,13 @@ class _Environment:
         if reason and not self._waiting:
             say(f"kvp2p: waiting: {shown(reason)}")
         self._waiting = reason
+
+
+def _require_values(variables: dict[str, str]) -> None:
+    _require_sizes({name: len(os.fsencode(name + value)) for name, value in variables.items()})
+    for name, value in variables.items():
+        if "\0" in value:
+            raise StateRefused(f"the value of {name} has a NUL, which no variable can hold")
 
 
 def _require_sizes(sizes: dict[str, int]) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import socket
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -149,8 +148,9 @@ def sync(
     A template reads values as {{ keys["db/host"] }}. An undefined name is an error. Its output
     is NAME within the directory; app.conf.j2 makes app.conf by default.
 
-    Exit codes with --once: 0 the files are current; 1 the state was refused; 3 there is no node,
-    or a large change is incomplete.
+    Exit codes with --once: 0 the files are current, or with a warning the last whole state; 1 the
+    state was refused; 3 the directory has no whole state, and no node has one: none answers, it is
+    catching up, or a large change is incomplete.
 
     Examples:
       kvp2p sync settings --to ./config --once
@@ -211,12 +211,13 @@ def sync(
             name = name or f"{socket.gethostname()}:{directory.path}"
             reporter = Reporter(writer, reports, name, report_lifetime)
         client = stack.enter_context(session.client(min(timeout, RETRY_S)))
-        keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000)
+        keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
         syncer = Syncer(keys, directory, options)
         try:
             syncer.recover()
             if is_once:
-                _sync_once(syncer, reporter, timeout)
+                has_last_state = directory.has_whole_state_of(namespaces)
+                _sync_once(keys, syncer, reporter, timeout, has_last_state=has_last_state)
             else:
                 _sync_while(has_lock, syncer, reporter)
                 message = f"{to} was removed or replaced"
@@ -232,16 +233,26 @@ def _sync_while(has_lock: Callable[[], bool], syncer: Syncer, reporter: Reporter
             reporter.update(syncer.report)
 
 
-def _sync_once(syncer: Syncer, reporter: Reporter | None, timeout_s: int) -> None:
-    deadline = time.monotonic() + timeout_s
-    while syncer.tried is None and time.monotonic() < deadline:
+def _sync_once(
+    keys: FollowedKeys,
+    syncer: Syncer,
+    reporter: Reporter | None,
+    timeout_s: int,
+    *,
+    has_last_state: bool,
+) -> None:
+    def attempt() -> str | None:
         syncer.step()
+        return None if syncer.tried is not None else syncer.report.waiting or ""
+
+    why = keys.wait_for_first(attempt, has_last_state=has_last_state)
     report = syncer.report
     if reporter is not None:
         reporter.send(report)
-    if syncer.tried is None:
-        why = report.waiting or "the keys change faster than they can be read"
-        raise Failure(REFUSED, "keys_unavailable", f"gave up after {timeout_s} s: {why}")
+    if why is not None:
+        if not has_last_state:
+            raise Failure(REFUSED, "keys_unavailable", f"gave up after {timeout_s} s: {why}")
+        say(f"Warning: the files are the last whole state, and may be out of date: {why}")
     if report.refused:
         advice = "Correct the keys or the command, and run it again."
         raise Failure(NOT_WELL, "keys_refused", "the state of the keys was refused", advice)

@@ -64,12 +64,13 @@ def watch(
       skipped  with key and version: this version is gone, and another line has a newer one
       ready    the watch has caught up: at the start, and after each break
       reset    changes were missed: forget all keys; the current ones follow
+      caught_up  the lines with "catching_up": true have ended. They showed outdated states
     "more": true means that the next line belongs to the same atomic write.
     After a break, the watch reconnects and misses nothing, also at another node.
 
-    With --exec, the command runs for each event but ready and skipped, one after another. It gets
-    the value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY, KVP2P_VERSION,
-    KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT and KVP2P_POSITION. Some may be empty.
+    With --exec, the command runs for each event but ready, caught_up and skipped, one after
+    another. It gets the value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY,
+    KVP2P_VERSION, KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT and KVP2P_POSITION. Some may be empty.
     If it fails, the watch ends with exit code 7, and says how to repeat this change.
     To ignore failures, end the command with `|| true`.
 
@@ -135,6 +136,7 @@ def _print_lines(events: Iterable[Change]) -> None:
             "expires_at": change.expires_at,
             **({} if change.value is None else value_fields(change.value)),
             "more": change.has_more or None,
+            "catching_up": change.is_catching_up or None,
             "position": change.position,
         }
         # ASCII only, so that a key or value cannot control the terminal.
@@ -150,7 +152,7 @@ def _run_for_each(
             say(f"Skipped the key '{shown(change.key)}': a variable cannot contain NUL.")
         elif (value := _value_of(client, namespace, change)) is None:
             say(f"Skipped the version {change.version} of '{shown(change.key)}': it was replaced.")
-        elif change.event != "ready":
+        elif change.event not in ("ready", "caught_up"):
             problem = _run(command, namespace, change, value)
             if problem:
                 where = f" of '{shown(change.key)}'" if change.key else ""

@@ -3,7 +3,8 @@
 Decides: a later namespace overrides an earlier one, and a burst of writes makes one new state.
 Keeps true:
 * A state has whole atomic writes, because it comes from mirrors. There is no new state while a
-  reserved key marks a change as incomplete.
+  reserved key marks a change as incomplete, or while a node is catching up.
+* A large value outside the prefix delays nothing, and the first wait has a time limit.
 * Only names and versions are in memory. `read_values` reads exactly these versions [I9].
 In and out: a client in; each new `KeyState` out. The errors are those of the client.
 """
@@ -20,15 +21,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvp2p.cli.bulk_reads import copy_value, read_versions
 from kvp2p.cli.output import say
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY, is_reserved, marks_incomplete
-from kvp2p.client import Change, RequestFailed
+from kvp2p.client import Change, RequestFailed, Unavailable
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
-    from kvp2p.client.mirror import Mirror
+    from kvp2p.client.mirror import MirrorProgress, ThreadMirror
 
 # Guesses. A loop in a shell takes about 200 ms for each `kvp2p put`.
 QUIET_MS_DEFAULT: Final = 500
 QUIET_TIMES_MAX: Final = 10  # writes that never pause delay a state by this many quiet times
+LAST_STATE_AFTER_S: Final = 2.0  # a start uses the last whole state after an obstacle of this age
+_LOOK_S: Final = 0.1  # at mirrors that have no state yet, or are catching up
 
 # Passes the parts of a value to a function.
 CopyValue = Callable[[Callable[[bytes], object]], None]
@@ -50,8 +53,8 @@ class FollowedKey(NamedTuple):
 class KeyState(NamedTuple):
     """The keys by their names without the prefix.
 
-    By namespace, `versions` has the version of its newest key, and `rollouts` the version of the
-    reserved key of its rollout. Between two states with the same `resets`, a watch has reported
+    By namespace, `versions` has the version of its newest key or "", and `rollouts` the version of
+    the reserved key of its rollout. Between two states with the same `resets`, a watch has reported
     each change.
     """
 
@@ -62,16 +65,27 @@ class KeyState(NamedTuple):
 
 
 class FollowedKeys:
-    """The keys with a prefix in some namespaces. Closing the client ends their mirrors."""
+    """The keys with a prefix in some namespaces. Closing the client ends their mirrors.
+
+    `timeout_s` from now limits the wait for the first state.
+    """
 
     def __init__(
-        self, client: Client, namespaces: Sequence[str], prefix: str, quiet_s: float
+        self,
+        client: Client,
+        namespaces: Sequence[str],
+        prefix: str,
+        quiet_s: float,
+        timeout_s: float,
     ) -> None:
+        self._deadline = time.monotonic() + timeout_s
         self._client = client
         self._namespaces = namespaces
         self._prefix = prefix
         self._quiet_s = quiet_s
-        self._mirrors: dict[str, Mirror] = {}
+        self._mirrors: dict[str, ThreadMirror] = {}
+        self._narrowed: set[str] = set()  # the namespaces of which only the prefix is watched
+        self._catch_ups: dict[str, int] = {}  # of each started mirror, before the present one
         self._has_changed = threading.Event()
         self._quiet_at = 0.0  # when the present burst ends, unless another write follows
         self._burst_deadline = 0.0  # when it ends even so
@@ -87,29 +101,72 @@ class FollowedKeys:
         for namespace, mirror in self._mirrors.items():
             if error := mirror.error:
                 return f"{namespace} gets no changes: {error}"
+            if reason := mirror.waiting:
+                return f"{namespace} has no newer whole state: {reason}"
         return self._incomplete
 
     def connect(self) -> None:
-        """Open the mirrors that are not open yet."""
-        for namespace in self._namespaces:
-            if namespace not in self._mirrors:
-                self._mirrors[namespace] = mirror = self._open_mirror(namespace)
-                mirror.on_change(self._note_change)
-                self._has_changed.set()
+        """Wait until each mirror has a state, a `problem` is known, or the first wait is over.
 
-    def _open_mirror(self, namespace: str) -> Mirror:
-        try:
+        Raises RequestFailed if a node refuses the first watch of a namespace.
+        """
+        began = time.monotonic()
+        while not all([self._start(namespace) for namespace in self._namespaces]):  # noqa: C419
+            if self.problem or (now := time.monotonic()) >= self._deadline:
+                time.sleep(_LOOK_S)
+                return
+            time.sleep(min((now - began) / 8, _LOOK_S))
+
+    def _start(self, namespace: str) -> bool:
+        """Take the next step towards the first state of a mirror. Return whether it has one."""
+        if namespace in self._catch_ups:
+            return True
+        if namespace not in self._mirrors:
             # Only one watch of both shows the reserved keys and the others in their order.
-            return self._client.mirror(namespace, values=False)
-        except RequestFailed as error:
-            if not self._prefix or error.code not in ("forbidden", "mirror_too_large"):
-                raise
-            mirror = self._client.mirror(namespace, self._prefix, values=False)
-            say(
-                f"Warning: a large change of {namespace} may arrive in parts, and a rollout gets "
-                f"no answer, because only the keys with the prefix can be watched: {error}"
-            )
-            return mirror
+            watched = self._prefix if namespace in self._narrowed else ""
+            follow = self._client._follow_names  # noqa: SLF001  not for programs
+            self._mirrors[namespace] = follow(namespace, watched, self._prefix)
+        mirror = self._mirrors[namespace]
+        if _progress(mirror).has_state:
+            mirror.on_change(self._note_change)
+            self._catch_ups[namespace] = 0
+            self._has_changed.set()
+            return True
+        if (error := mirror.error) and not isinstance(error, Unavailable):
+            self._narrow(namespace, error)
+        return False
+
+    def _narrow(self, namespace: str, error: Exception) -> None:
+        """Watch only the prefix if that may help against a refusal. Otherwise raise it."""
+        code = error.code if isinstance(error, RequestFailed) else ""
+        may_help = self._prefix and code in ("forbidden", "mirror_too_large")
+        if not may_help or namespace in self._narrowed:
+            raise error
+        self._narrowed.add(namespace)
+        self._mirrors.pop(namespace).close()
+        say(
+            f"Warning: a large change of {namespace} may arrive in parts, and a rollout gets "
+            f"no answer, because only the keys with the prefix can be watched: {error}"
+        )
+
+    def wait_for_first(
+        self, attempt: Callable[[], str | None], *, has_last_state: bool
+    ) -> str | None:
+        """Repeat an attempt until it returns None. Return the reason if the caller must give up.
+
+        An attempt that fails returns its obstacle, or "". A caller that has the last whole state
+        gives up soon after an obstacle, because its program waits.
+        """
+        gives_up_at = self._deadline
+        while (obstacle := attempt()) is not None:
+            now = time.monotonic()
+            soon = min(gives_up_at, now + LAST_STATE_AFTER_S)
+            gives_up_at = soon if obstacle and has_last_state else self._deadline
+            if now >= gives_up_at:
+                if missing := [name for name in self._namespaces if name not in self._catch_ups]:
+                    return obstacle or f"no node has sent all keys of {missing[0]}"
+                return obstacle or "the keys change faster than they can be read"
+        return None
 
     def _note_change(self, changes: Mapping[str, object]) -> None:
         has_data = any(key.startswith(self._prefix) and not is_reserved(key) for key in changes)
@@ -134,14 +191,32 @@ class FollowedKeys:
             self._resets = self._count_resets()
             self._has_changed.set()
         if not self._has_changed.wait(timeout_s):
+            self._may_switch()
             return None
         if not self._is_superseded:
             self._burst_deadline = time.monotonic() + QUIET_TIMES_MAX * self._quiet_s
         _sleep_until(lambda: min(self._quiet_at - self._quiet_s / 2, self._burst_deadline))
+        if not self._may_switch():
+            time.sleep(_LOOK_S)
+            return None
         self._has_changed.clear()
         self._final_at = min(self._quiet_at, self._burst_deadline)
         self._is_superseded = False
         return self._present_state()
+
+    def _may_switch(self) -> bool:
+        """Return whether each mirror has a state that fits those of the others.
+
+        One that is catching up has an older state, unless it has just ended the last catch-up.
+        """
+        found = {name: _progress(mirror) for name, mirror in self._mirrors.items()}
+        may_switch = self._catch_ups.keys() == set(self._namespaces) and not any(
+            progress.is_catching_up and progress.catch_ups == self._catch_ups[name]
+            for name, progress in found.items()
+        )
+        if may_switch:
+            self._catch_ups = {name: progress.catch_ups for name, progress in found.items()}
+        return may_switch
 
     def is_final(self) -> bool:
         """Wait for the rest of the quiet time. Return False if a write has come within it."""
@@ -149,7 +224,8 @@ class FollowedKeys:
         return not self._is_superseded
 
     def _present_state(self) -> KeyState | None:
-        state = KeyState(keys={}, versions={}, rollouts={}, resets=self._count_resets())
+        versions = dict.fromkeys(self._namespaces, "")
+        state = KeyState(keys={}, versions=versions, rollouts={}, resets=self._count_resets())
         for namespace in self._namespaces:
             for put in self._mirrors[namespace].find_all():
                 if is_reserved(put.key):
@@ -161,12 +237,12 @@ class FollowedKeys:
                 elif put.key.startswith(self._prefix) and not _is_folder_key(put):
                     name = put.key.removeprefix(self._prefix)
                     state.keys[name] = FollowedKey(namespace, put.key, put.version, put.size or 0)
-                    state.versions[namespace] = max(put.version, state.versions.get(namespace, ""))
+                    state.versions[namespace] = max(put.version, state.versions[namespace])
         self._incomplete = ""
         return state if state.resets == self._count_resets() else None
 
     def _count_resets(self) -> int:
-        return sum(mirror.resets for mirror in self._mirrors.values())
+        return sum(_progress(mirror).resets for mirror in self._mirrors.values())
 
     def read_values(self, keys: Sequence[FollowedKey]) -> Iterator[tuple[str, CopyValue]]:
         """Yield the name of each key, and the function that copies its value."""
@@ -180,6 +256,12 @@ class FollowedKeys:
 def _is_folder_key(put: Change) -> bool:
     """Consul and the consoles of S3 stand for a folder with an empty key that ends in `/`."""
     return put.key.endswith("/") and not put.size
+
+
+def _progress(mirror: ThreadMirror) -> MirrorProgress:
+    from kvp2p.client.mirror import progress_of
+
+    return progress_of(mirror)
 
 
 def _sleep_until(moment: Callable[[], float]) -> None:

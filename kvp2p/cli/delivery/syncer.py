@@ -28,7 +28,7 @@ from kvp2p.cli.delivery.hooks import run_hook
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport
 from kvp2p.cli.delivery.safe_names import require_paths
 from kvp2p.cli.output import count_progress, say, shown
-from kvp2p.client import RequestFailed, Unavailable
+from kvp2p.client import RequestFailed
 from kvp2p.client.status.wording import counted
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Syncer:
     @property
     def report(self) -> SyncReport:
         return SyncReport(
-            running={name: self._running.get(name) for name in self._options.namespaces},
+            running={name: self._running.get(name) or None for name in self._options.namespaces},
             refused=self._refused or None,
             rollouts=self.tried.rollouts if self.tried else {},
             waiting=self._waiting or None,
@@ -98,12 +98,7 @@ class Syncer:
 
         Raises RequestFailed only if a node refuses the first watch of a namespace.
         """
-        try:
-            self._keys.connect()
-        except Unavailable as error:
-            self._note_waiting(str(error))
-            time.sleep(_STEP_S)
-            return
+        self._keys.connect()
         is_due = time.monotonic() >= self._next_pass_at
         if is_due:
             self._next_pass_at = time.monotonic() + self._interval_s
@@ -147,7 +142,7 @@ class Syncer:
         has_watched_deletes = state.resets == self._resets_with_keys
         if state.keys or has_watched_deletes or self._options.allows_empty:
             return
-        if manifest is not None and manifest.versions:
+        if manifest is not None and any(manifest.versions.values()):
             raise StateRefused(
                 "there are no keys, so all files would be deleted. Check the namespaces and "
                 "--prefix. If that is right, pass --allow-empty"

@@ -194,6 +194,8 @@ export type WatchEvent = {
   position: string | null;
   /** More events of the same atomic write follow at once. */
   more: boolean;
+  /** The state after this event is outdated. Wait for `caught_up`, or a `ready` without this. */
+  catchingUp?: true;
 } & (
   | {
       type: "put";
@@ -211,6 +213,8 @@ export type WatchEvent = {
   | { type: "delete" | "expired" | "skipped"; key: string; version: string }
   /** The watch has caught up. */
   | { type: "ready" }
+  /** The events with `catchingUp` have ended. */
+  | { type: "caught_up" }
   /** Changes were missed. Forget all keys; the current ones and `ready` follow. */
   | { type: "reset"; message: string }
 );
@@ -292,7 +296,7 @@ export class Value {
 }
 
 export interface MirrorOptions {
-  /** In Node.js: keep a copy here, and start from it if no node answers within 2 seconds. */
+  /** In Node.js: keep a copy here, and start from it if no whole state comes within 2 seconds. */
   file?: string;
   /** The limit for keys and values, with 400 bytes more for each key. Default: 64 MiB. */
   bytesMax?: number;
@@ -305,6 +309,8 @@ export interface Mirror extends Iterable<[string, Value]> {
   readonly ageSeconds: number;
   /** The last failure of the watch, or null once it has caught up again. */
   readonly error: KvError | null;
+  /** Why the node holds back a newer state: it is catching up, or receiving a large value. */
+  readonly waiting: string | null;
   /** Integers above 2^53 in the metadata are rounded, also in `metadataText`. */
   get(key: string): Value | undefined;
   has(key: string): boolean;

@@ -37,7 +37,9 @@ const FILE_AFTER_MS = 2_000;
 const REFUSED_PAUSE_MS = 30_000;
 const SAVE_AGE_SECONDS = 600;
 const FILE_FORMAT = 1;
-const EVENTS = /^(put|delete|expired|skipped|ready|reset)$/; // that a watch yields
+const EVENTS = /^(put|delete|expired|skipped|ready|reset|caught_up)$/; // that a watch yields
+const CATCHING_UP = "the node is catching up";
+const NOT_READY = "the node has not sent all keys; it may be catching up"; // older ones say no more
 const VALUE_HEADERS = /^(content-type|content-encoding|cache-control)$/i;
 const USERS_FIELDS = new Set(["metadata", "values"]); // the user has chosen the names inside them
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
@@ -454,6 +456,8 @@ export class Client {
     let owesReady = false;
     for await (const event of events) {
       let due = [];
+      const bare = { more: false, position: event.position };
+      if (event.catchingUp) bare.catchingUp = true;
       if (event.type !== "skipped") owed.delete(event.key);
       if (event.type === "reset") {
         owed.clear();
@@ -472,8 +476,9 @@ export class Client {
         const bytes = await this.#largeValue(namespace, put, options);
         if (options.signal?.aborted) return;
         if (!bytes) {
-          const { key, version, position } = put;
-          if (put === event) yield { type: "skipped", key, version, more: false, position };
+          const { key, version } = put;
+          options.onReplaced?.(key);
+          if (put === event) yield { type: "skipped", key, version, ...bare };
           continue;
         }
         owed.delete(put.key);
@@ -481,7 +486,7 @@ export class Client {
       }
       if (owesReady && owed.size === 0 && !event.more && !options.signal?.aborted) {
         owesReady = false;
-        yield { type: "ready", more: false, position: event.position };
+        yield { type: "ready", ...bare };
       }
     }
   }
@@ -507,9 +512,10 @@ export class Client {
     return null;
   }
 
-  async *#events(namespace, { prefix, values, after, skipExisting, signal, onBreak, onLag }) {
+  async *#events(namespace, options) {
+    const { prefix, values, after, skipExisting, signal, onBreak, onLag, onWaiting } = options;
     const path = namespacePath(namespace);
-    const state = { position: after ?? null, hasEvents: false, onLag };
+    const state = { position: after ?? null, hasEvents: false, onLag, onWaiting };
     const rounds = new Rounds(this.#addresses);
     // Until the first event, the time for retries is limited, so that a wrong address is noticed.
     let deadline = performance.now() + this.#retryMs;
@@ -565,6 +571,7 @@ export class Client {
       this.#addresses.noteAnswer(node, lagSeconds);
       state.onLag?.(lagSeconds);
       let group = [];
+      let isReady = false;
       for await (const { type, id, data } of serverSentEvents(response.body, timer)) {
         if (type === "end") throw new KvError(data.code, data.message, data);
         state.hasEvents = true;
@@ -572,6 +579,13 @@ export class Client {
         if (data.more) continue;
         const before = state.position;
         state.position = id ?? before;
+        isReady = type === "ready" || (isReady && type !== "reset");
+        const isCatchingUp = data.catching_up === true;
+        if (type === "heartbeat") {
+          state.onWaiting?.(data.waiting ?? (isReady ? null : NOT_READY), isCatchingUp);
+        } else if (group.length) {
+          state.onWaiting?.(isCatchingUp ? CATCHING_UP : null, isCatchingUp);
+        }
         for (const event of group) {
           if (signal?.aborted) return;
           const more = event !== group.at(-1);
@@ -945,6 +959,7 @@ class Rounds {
 // The same rules as in mirror.py: events change a draft, and readers get it when it is whole.
 class Mirror {
   error = null;
+  waiting = null;
   #values = new Map();
   #currentAt = 0; // in unix seconds; 0 until the mirror has a state
   #nextExpiry = Infinity;
@@ -1012,8 +1027,35 @@ class Mirror {
 
   async #follow(watch, bytesMax, retryMs, onAnswer) {
     const { signal } = this.#closing;
-    let draft, lagSeconds;
+    let draft, lagSeconds, heldTimer, isCatchingUp;
     let deadline = Infinity;
+    const heldMsMax = Math.min(Math.max(retryMs, FILE_AFTER_MS), 2 ** 31 - 1);
+    const replacedAt = new Map();
+    const stopHeldTimer = () => {
+      clearTimeout(heldTimer);
+      heldTimer = undefined;
+    };
+    signal.addEventListener("abort", stopHeldTimer);
+    // A start ends. Only keys and values that arrive prolong it.
+    const failStart = (code, message) => {
+      this.error = new KvError(code, message, { retryable: true });
+      onAnswer();
+    };
+    const onHeldTooLong = () => {
+      const lacks = `no whole state has come within ${heldMsMax / 1000} s: ${this.waiting}`;
+      failStart("not_caught_up", `${lacks}; try again, or let the mirror keep a \`file\``);
+    };
+    const onWaiting = (reason, catchingUp) => {
+      [this.waiting, isCatchingUp] = [reason, catchingUp];
+      if (!reason) stopHeldTimer();
+      else if (!this.#currentAt) heldTimer ??= setTimeout(onHeldTooLong, heldMsMax);
+    };
+    const onReplaced = (key) => {
+      if (this.#currentAt) return;
+      if (!replacedAt.has(key)) replacedAt.set(key, performance.now());
+      if (performance.now() <= replacedAt.get(key) + heldMsMax) return;
+      failStart("changed_meanwhile", `the value of '${key}' changes faster than it can be read`);
+    };
     const confirm = () => {
       this.#currentAt = unixNow() - lagSeconds;
       this.error = null;
@@ -1021,8 +1063,8 @@ class Mirror {
     };
     const onLag = (seconds) => {
       lagSeconds = seconds;
-      if (draft.isWhole) confirm();
-      else if (draft.isReady && draft.isQuiet) {
+      if (draft.isWhole && !isCatchingUp) confirm();
+      else if (draft.isReady && draft.isQuiet && !this.waiting) {
         throw new KvError("start_over", "no event has followed `skipped` between two heartbeats");
       }
       draft.isQuiet = true;
@@ -1040,11 +1082,12 @@ class Mirror {
     while (!signal.aborted) {
       draft = new Draft(this.#values, bytesMax);
       try {
-        for await (const event of watch({ signal, onLag, onBreak, onFailure })) {
+        const options = { signal, onLag, onBreak, onFailure, onWaiting, onReplaced };
+        for await (const event of watch(options)) {
           if (event.type === "reset") draft = new Draft(this.#values, bytesMax);
           else draft.take(event);
-          if (event.more || !draft.isWhole) continue;
-          if (event.type === "ready" || this.error || !this.#currentAt) confirm();
+          if (event.more || event.catchingUp || !draft.isWhole) continue;
+          if (event.key === undefined || this.error || !this.#currentAt) confirm();
           this.#show(...draft.takeUnshown());
         }
       } catch (error) {

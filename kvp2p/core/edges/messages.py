@@ -121,6 +121,7 @@ class Delta(_Growing, frozen=True):
     purge     a Purge at the position `upto`
     digest    now and then: the `state_digest` of the stream's namespaces at `upto`
     call      while a client waits for one of these namespaces
+    ahead     a committed position after `upto`, if the member knows one
     """
 
     epoch: EpochField
@@ -133,6 +134,7 @@ class Delta(_Growing, frozen=True):
     purge: Purge | None = None
     digest: Count | None = None
     call: ReportCall | None = None
+    ahead: VersionField | None = None
 
     @property
     def after(self) -> Version:

@@ -76,6 +76,7 @@ from kvp2p.core.state.archive_backlog import (
     keep_for_archive,
     trim_backlog,
 )
+from kvp2p.core.state.catch_up import note_writes
 from kvp2p.core.state.chunk_rows import pending_of
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.last_writer_wins import RowJoiner
@@ -122,7 +123,9 @@ def apply_batch(
     applier = _BatchApplier(txn, is_full=is_full)
     match batch:
         case batches.ApplyBatch():
+            before = txn.position
             applier.apply_entries(batch.entries)
+            note_writes(txn, before, batch.known)
         case batches.SnapshotBatch():
             applier.apply_snapshot_part(batch)
         case batches.RepairBatch() | batches.RecountBatch():
@@ -352,6 +355,8 @@ class _BatchApplier:
         txn, part = self.txn, batch.part
         txn.set_uncovered(max(txn.uncovered, part.position, part.uncovered))
         txn.set_gc_horizon(max(txn.gc_horizon, part.gc_horizon))
+        if part.after is None:
+            txn.set_catch_up_target(txn.uncovered)
         txn.note_history_gap(max(txn.position, txn.uncovered))
         forget_lost_hashes(txn)
         has_rows_here = self._remove_absent_rows(batch) or bool(part.equal)

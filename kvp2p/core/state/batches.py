@@ -22,6 +22,7 @@ from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.fast_dataclass import fast_dataclass
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, NamespaceId, NodeId, Stamp, Version
+from kvp2p.core.state.catch_up import NOTHING_KNOWN, Known
 from kvp2p.core.state.chunk_rows import PendingSummary
 from kvp2p.core.state.store_port import Identity, TermVote
 
@@ -40,6 +41,7 @@ class ApplyBatch:
 
     entries: tuple[LogEntry, ...]
     may_use_reserve: bool
+    known: Known = NOTHING_KNOWN
 
 
 @dataclass(frozen=True, slots=True)

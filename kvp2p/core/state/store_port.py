@@ -259,6 +259,10 @@ class ReadTransaction(Protocol):
         """A time of the leader's clock at which this member did not lag, or 0."""
 
     @property
+    def catch_up_target(self) -> Version:
+        """The position up to which this node has last been catching up (`catch_up.py`)."""
+
+    @property
     def term_vote(self) -> TermVote: ...
 
     @property
@@ -529,6 +533,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_clock_offset_ms(self, offset_ms: int) -> None: ...
 
     def set_current_at_ms(self, at_ms: int) -> None: ...
+
+    def set_catch_up_target(self, target: Version) -> None: ...
 
     def set_term_vote(self, term_vote: TermVote) -> None: ...
 

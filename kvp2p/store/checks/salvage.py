@@ -58,6 +58,7 @@ from kvp2p.store.write_transaction import StoreWriteTransaction
 # A node can go on without these values: they are counted again, or come from its peers.
 _REPLACEABLE: Final = (
     meta.BACKLOG_BYTES,
+    meta.CATCH_UP_TARGET,  # the next old write sets another one
     meta.CLOCK_OFFSET,
     meta.CURRENT_AT,
     meta.HISTORY_TOTALS,

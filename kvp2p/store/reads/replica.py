@@ -665,8 +665,8 @@ os.register_at_fork(after_in_child=Replica._open_all_again)  # noqa: SLF001
 class ReplicaChange:
     """An event of a watch. `docs/reference/watch.md` describes the events.
 
-    event       `put`, `delete`, `expired`, `skipped`, `ready` or `reset`
-    key         "" for `ready` and `reset`, which also have no version
+    event       `put`, `delete`, `expired`, `skipped`, `ready`, `reset` or `caught_up`
+    key         "" for the last three, which also have no version
     value       only for `put`
     metadata    compact JSON
     expires_at  unix seconds, 0 for never
@@ -682,6 +682,7 @@ class ReplicaChange:
     expires_at: int
     position: str | None
     header_lines: bytes = b""
+    is_catching_up: bool = False
 
 
 def follow(
@@ -769,7 +770,7 @@ def _change_with(event: Event, value: bytes | None, position: str | None) -> Rep
     version = None if event.version == VERSION_ZERO else event.version
     if value is None:
         kind = EventKind.SKIPPED if row else event.kind
-        return ReplicaChange(kind, key, version, None, None, 0, position)
+        return ReplicaChange(kind, key, version, None, None, 0, position, b"", event.is_catching_up)
     return ReplicaChange(
         event.kind,
         key,
@@ -779,4 +780,5 @@ def _change_with(event: Event, value: bytes | None, position: str | None) -> Rep
         row_expires_at(row),
         position,
         row_header_lines(row),
+        event.is_catching_up,
     )

@@ -5,6 +5,8 @@ Decides: the order of changes and which event each one becomes, when a watcher g
 Keeps true
 * A watcher that applies all events has the keys of this node when it gets `ready`, and follows them
   from then on.
+* Events have `catching_up` until the watcher has the target of the node (`core/state/catch_up.py`).
+  It keeps this target if the node sets the next one, so `caught_up` comes even if it always lags.
 * A watch by title starts over when another namespace has the title, and pauses while none has it.
 * I9. The existing keys are read in several short transactions. A key that changes meanwhile is left
   out, and arrives as a change before `ready`.
@@ -46,6 +48,7 @@ from kvp2p.core.limits import (
     WATCH_WAIT_SECONDS,
 )
 from kvp2p.core.state.apply_purge import purge_at
+from kvp2p.core.state.catch_up import is_old, target_of
 from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.core.state.log_positions import is_in_log, written_row
 from kvp2p.core.state.lost_ranges import require_not_lost
@@ -63,7 +66,8 @@ class Watch:
 
     `after` is the text of the position from which the watch continues. With `skips_existing`, it
     reports only changes. One step reads up to `step_rows` rows. `bytes_of` returns how much of a
-    step's bytes a row takes. Raises RequestError `bad_position`.
+    step's bytes a row takes. The watch waits only for the large values of keys that begin with
+    `awaited_prefix`. Raises RequestError `bad_position`.
     """
 
     def __init__(
@@ -73,6 +77,7 @@ class Watch:
         after: str | None = None,
         *,
         skips_existing: bool = False,
+        awaited_prefix: bytes = b"",
         step_rows: int = WATCH_STEP_ROWS_MAX,
         bytes_of: Callable[[bytes], int] = len,
     ) -> None:
@@ -80,6 +85,9 @@ class Watch:
         self.prefix = prefix
         self.progress = StopReason.MORE
         self._skips_existing = skips_existing
+        self._awaited_prefix = awaited_prefix
+        self._catch_up = _CatchUp()
+        self._arriving: bytes | None = None  # the key whose value has stopped the last read
         self._step_rows = step_rows
         self._bytes_of = bytes_of
         self._reader: ChangeReader | None = None
@@ -105,8 +113,21 @@ class Watch:
     def continue_after(self, position: Position) -> None:
         """Go on from a position. The watcher has all changes up to there."""
         self._reader = ChangeReader(
-            position, self._wants, step_rows=self._step_rows, bytes_of=self._bytes_of
+            position, self._wants, self._awaits, self._step_rows, self._bytes_of
         )
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the state after the last event is one that the node only passes through."""
+        return self._catch_up.is_under_way
+
+    @property
+    def waiting(self) -> str:
+        """Why the watcher does not have the newest state that the node knows of, or ""."""
+        if self._arriving is not None:
+            return f"the value of {self._arriving.decode('utf-8', 'replace')!r} is still arriving"
+        is_held = self.is_catching_up or self.progress is StopReason.WAITING
+        return "the node is catching up" if is_held else ""
 
     def follow_title(self, namespace: NamespaceId) -> None:
         """Go on with the namespace that has the title now. If it is another, `reset` comes next."""
@@ -136,11 +157,19 @@ class Watch:
     def _wants(self, row_key: RowKey) -> bool:
         return row_key[0] == self.namespace and row_key[1].startswith(self.prefix)
 
+    def _awaits(self, row_key: RowKey) -> bool:
+        """Return whether to wait for the chunks of this key's value. If so, note the key."""
+        if is_awaited := row_key[1].startswith(self._awaited_prefix):
+            self._arriving = row_key[1]
+        return is_awaited
+
     def read(self, txn: ReadTransaction, now_s: float) -> list[EventGroup]:
         """Return the next events. `now_s` is the time by which values expire, in unix seconds."""
         require_not_lost(txn, self.namespace, self.prefix)  # it could miss the expiry of such a row
+        self._arriving = None
         if self.progress is StopReason.LOST:
             self.progress = StopReason.MORE
+            self._catch_up = _CatchUp()
             self._reader = None
             self._is_ready = False
             return [EventGroup((Event(EventKind.RESET),), None)]
@@ -153,16 +182,21 @@ class Watch:
             self._lacks_keys = not self._skips_existing
         reader = self._reader
         assert reader is not None, "the watch has a position now"
-        groups = [] if self._listed_upto is None else list(self._existing(txn, reader, now_s))
+        catch_up = self._catch_up
+        catch_up.follow(txn, reader.position.version)
+        existing = () if self._listed_upto is None else self._existing(txn, reader, now_s)
+        groups = list(map(catch_up.marked, existing))
         if self._listed_upto is not None:
             return groups
-        for group in reader.read(txn, now_s):
+        for group in catch_up.read(reader, txn, now_s):
+            if group.events[0].kind is EventKind.CAUGHT_UP and not self._is_ready:
+                continue  # `ready` will say it
             groups.append(group._replace(position=None) if self._lacks_keys else group)
         self.progress = reader.progress
         if self.progress is StopReason.CAUGHT_UP and not self._is_ready:
             self._is_ready = True
             self._lacks_keys = False
-            groups.append(EventGroup((Event(EventKind.READY),), reader.position))
+            groups.append(catch_up.marked(EventGroup((Event(EventKind.READY),), reader.position)))
         return groups
 
     def _existing(
@@ -177,7 +211,8 @@ class Watch:
                 return
             version = row_version(row)
             is_unchanged = version <= reader.position.version
-            if is_unchanged and shown_of(txn, row) is not row:
+            is_pending = is_unchanged and shown_of(txn, row) is not row
+            if is_pending and self._awaits((self.namespace, key)):
                 self.progress = StopReason.WAITING  # for the chunks of this value [I3]
                 return
             if is_unchanged and not is_hidden(row, lambda: now_s):
@@ -187,6 +222,61 @@ class Watch:
                 reader.skip_expired(row_expires_at(row))
             self._listed_upto = key
         self._listed_upto = None
+
+
+class _CatchUp:
+    """The position that one watcher must reach before its state is worth using."""
+
+    def __init__(self) -> None:
+        self._target = VERSION_ZERO
+        self._reached = VERSION_ZERO  # the last target. The log of an edge may lack this position
+        self._late_value = VERSION_ZERO  # the write whose chunks have set the target
+        self._is_told = False  # whether the watcher may know of the target
+
+    @property
+    def is_under_way(self) -> bool:
+        return self._target != VERSION_ZERO
+
+    def follow(self, txn: ReadTransaction, seen: Version) -> None:
+        """Take the target of the node, unless the watcher has one."""
+        target = target_of(txn)
+        if self.is_under_way:  # a new epoch may have dropped it
+            self._target = min(self._target, max(target, txn.position))
+        elif target > max(seen, self._reached):
+            self._target = target
+
+    def marked(self, group: EventGroup) -> EventGroup:
+        if not self.is_under_way:
+            return group
+        self._is_told = True
+        events = tuple(event._replace(is_catching_up=True) for event in group.events)
+        return group._replace(events=events)
+
+    def read(
+        self, reader: ChangeReader, txn: ReadTransaction, now_s: float
+    ) -> Iterator[EventGroup]:
+        """Yield the next changes, and `caught_up` after the last one up to the target."""
+        before = reader.position
+        for group in reader.read(txn, now_s):
+            while self.is_under_way and reader.position.version > self._target:
+                yield from self._end(txn, before)
+            yield self.marked(group)
+            before = reader.position
+        while self.is_under_way and (
+            reader.position.version >= self._target or reader.waits_at > self._target
+        ):
+            yield from self._end(txn, reader.position)
+        # A node also lacks a write while it lacks its chunks. Later rows pass those on the line.
+        is_late = reader.waits_at != VERSION_ZERO and is_old(reader.waits_at, int(now_s * 1_000))
+        if is_late and (not self.is_under_way or self._late_value == reader.waits_at):
+            self._target, self._late_value = txn.position, reader.waits_at
+        self._is_told = self.is_under_way  # by a heartbeat
+
+    def _end(self, txn: ReadTransaction, position: Position) -> Iterator[EventGroup]:
+        if self._is_told:
+            yield EventGroup((Event(EventKind.CAUGHT_UP),), position)
+        self._reached, self._target, self._is_told = self._target, VERSION_ZERO, False
+        self.follow(txn, position.version)
 
 
 class Position(NamedTuple):
@@ -293,16 +383,18 @@ class EventKind(StrEnum):
     SKIPPED = "skipped"
     READY = "ready"
     RESET = "reset"
+    CAUGHT_UP = "caught_up"
 
 
 class Event(NamedTuple):
-    """An event. Only `put` has a row; `ready` and `reset` have only their kind."""
+    """An event. Only `put` has a row; `ready`, `reset` and `caught_up` have no key."""
 
     kind: EventKind
     namespace: NamespaceId = SYSTEM_NAMESPACE
     key: bytes = b""
     version: Version = VERSION_ZERO
     row: bytes = b""
+    is_catching_up: bool = False
 
     @property
     def small_value(self) -> bytes | None:
@@ -337,8 +429,8 @@ class ChangeReader:
     * I9. One call reads a limited number of positions and bytes.
 
     If a value lacks chunks, `must_wait` is called with its key. The reader passes over the value if
-    the result is False. `progress` says why the last call of `read` has ended. One call reads up
-    to `step_rows` rows, and counts their bytes with `bytes_of`.
+    the result is False. `progress` says why the last call of `read` has ended, and `waits_at` for
+    which write. One call reads up to `step_rows` rows, and counts their bytes with `bytes_of`.
     """
 
     def __init__(
@@ -351,6 +443,7 @@ class ChangeReader:
     ) -> None:
         self.position = position
         self.progress = StopReason.MORE
+        self.waits_at = VERSION_ZERO
         self._wants = wants
         self._must_wait = must_wait
         self._step_rows = step_rows
@@ -361,6 +454,7 @@ class ChangeReader:
     def read(self, txn: ReadTransaction, now_s: float) -> Iterator[EventGroup]:
         """Yield the next changes. `now_s` is the time by which values expire, in unix seconds."""
         version, _, awaited, skipped_until_s = self.position
+        self.waits_at = VERSION_ZERO
         if version > txn.position or (awaited > txn.position and awaited > txn.uncovered):
             self.progress = self._progress_when_behind(txn, now_s)
             return
@@ -430,7 +524,7 @@ class ChangeReader:
             if is_gone or any(
                 _is_hidden(txn, key, version) and self._must_wait(key) for key in keys
             ):
-                self.progress = StopReason.WAITING
+                self.progress, self.waits_at = StopReason.WAITING, version
                 return
             events = [
                 self._event(txn, key, version, row if key == row_key else None, now_s)

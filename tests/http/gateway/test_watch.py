@@ -11,7 +11,7 @@ import pytest
 from kvp2p.core.data.operations import Delete, DeleteNamespace, Put
 from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.ids import Stamp
+from kvp2p.core.ids import Stamp, moved_version
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import LogTrim
 from kvp2p.http.gateway.connection import new_client
@@ -140,6 +140,35 @@ async def test_value_without_its_chunks_delays_only_its_own_watchers(short_tmp_p
         assert metric(r, "watch_events_total") == 3
         r.writer.stage((chunk, b"content"))
         assert await all_keys.summaries(2) == ["put big", "put flag"]
+
+
+async def test_watch_names_the_value_that_it_awaits_and_passes_one_outside_its_awaited_prefix(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r:
+        chunks = encode_chunk_list(ChunkList(7, 7, (chunk_id(b"content"),)))
+        apply(r.writer.store, row_without_chunks(r.writer.store, NAMESPACE, b"big", chunks))
+        async with watching(r, headers={"Prefer": "x, await-prefix=f%2F"}) as stream:
+            assert await stream.until_ready() == ["put big"]
+        async with watching(r, headers={"Prefer": "await-prefix=%62"}) as stream:
+            assert (await stream.next()).data["waiting"] == "the value of 'big' is still arriving"
+
+
+async def test_events_say_that_the_node_is_catching_up(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, watching(r, "&prefix=f") as live:
+        await live.until_ready()
+        with r.writer.store.write() as txn:
+            txn.set_catch_up_target(moved_version(txn.position, 1 << 40))
+        assert (await live.next()).data.items() >= {"catching_up": True}.items()
+        r.writer.put(b"f", b"1")
+        async with watching(r, "&skip_existing") as new:
+            assert (await new.next())[:2] == ("ready", {"catching_up": True})
+        put = await live.next()
+        assert (put.event, put.data["catching_up"]) == ("put", True)
+        with r.writer.store.write() as txn:
+            txn.set_catch_up_target(txn.position)
+        assert (await live.next())[:2] == ("caught_up", {})
+        assert (await live.next()).data.keys() == {"lag_s"}
 
 
 async def test_heartbeat_has_the_position_and_the_lag(

@@ -21,7 +21,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WATCH_STEP_ROWS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import require_namespace
-from kvp2p.store.reads.watch import Event, Position, StopReason, Watch, encode_position
+from kvp2p.store.reads.watch import Event, EventGroup, Position, StopReason, Watch, encode_position
 from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Watched, WatchEvent, WatchFinished, WatchOpened
 from tests.simulator.observers.store_inspection import served_content
@@ -177,6 +177,7 @@ class _Client:
                 self._check_reset(watch, self._seen, txn, clock_ms / 1_000)
             groups = host.read_watch(watch, txn, clock_ms / 1_000)
             self._check_reset(watch, watch.position, txn, clock_ms / 1_000)
+            self._check_marks(txn, groups)
             if breaks:
                 groups = groups[: self._random.randint(0, len(groups))]
             for events, position in groups:
@@ -197,6 +198,18 @@ class _Client:
             self._watch = None
         elif self._random.random() < HEARTBEAT_CHANCE:
             self._remember(watch.position)
+
+    def _check_marks(self, txn: ReadTransaction, groups: Sequence[EventGroup]) -> None:
+        """Check that events have `catching_up` while the node has not reached its target."""
+        target = txn.catch_up_target
+        if txn.position < target and not txn.epoch.excludes(target):
+            events = (event for group in groups for event in group.events)
+            if any(
+                event.kind not in ("reset", "caught_up") and not event.is_catching_up
+                for event in events
+            ):
+                text = f"does not tell watcher {self._number} that it is catching up"
+                self._cluster.recorder.alarm(self._host, "C24", text)
 
     def _check_reset(
         self, watch: Watch, seen: Position | None, txn: ReadTransaction, now_s: float
@@ -232,7 +245,7 @@ class _Client:
             if watch.progress not in {StopReason.MORE, StopReason.LOST}:
                 break
         if self._watch is not None:
-            return self._watch.progress is StopReason.CAUGHT_UP
+            return self._watch.progress is StopReason.CAUGHT_UP and not self._watch.is_catching_up
         with self._host.disk.store.read() as txn:
             is_connected = self._host in self._cluster.hosts
             is_current = is_connected and self._host.disk.generation == self._disk

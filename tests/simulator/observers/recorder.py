@@ -31,10 +31,17 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.row import decode_row, is_tombstone
 from kvp2p.core.data.system_rows import decode_namespace, namespace_of_key
 from kvp2p.core.data.voters import VoterId
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, moved_version
-from kvp2p.core.member.events import Effect, Event, Judge, Judged, Notice, Received, Send
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    EpochId,
+    Version,
+    moved_version,
+    with_stamp,
+)
+from kvp2p.core.member.events import Effect, Event, Judge, Judged, Notice, Persist, Received, Send
 from kvp2p.core.member.shared_state import SharedState
-from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, BatchResult
+from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch, BatchResult, SnapshotBatch
 from tests.simulator.exemptions import Exemption
 from tests.simulator.history import (
     ABSENT_CONTENT,
@@ -50,6 +57,7 @@ from tests.simulator.history import (
     content_of,
 )
 from tests.simulator.observers.atomic_views import AtomicViews
+from tests.simulator.observers.catch_ups import CatchUps
 from tests.simulator.observers.commit_ledger import CommitLedger
 from tests.simulator.observers.past_states import COMPARED, PastStates
 from tests.simulator.observers.true_time import TrueTime, check_start_of_lifetimes
@@ -147,6 +155,7 @@ class Recorder:
         self.acked = 0  # number of acknowledged writes
         self.leader_clocks = LeaderClocks()
         self.watch_resets = WatchResets()
+        self.catch_ups = CatchUps()
         self._true_time = TrueTime(schedule)
         # called when a node asks for votes, has voted or begins to lead, so that a fault can strike
         # at this moment
@@ -247,6 +256,7 @@ class Recorder:
             self.alarm(host, "C19", text)
         for text in self._true_time.on_applied(host, batch):
             self.alarm(host, "C22", text)
+        self._check_catching_up(host, batch)
         for entry in batch.entries if isinstance(batch, AppendBatch | ApplyBatch) else ():
             judged = self._judged.get(entry.position)
             if judged is not None and judged[0] == entry:
@@ -263,6 +273,20 @@ class Recorder:
                     if (version := Version(bytes.fromhex(record.version))) in judged[2]:
                         self.from_outboxes.setdefault(version, []).append(record.operation)
 
+    def _check_catching_up(self, host: Host, batch: Batch) -> None:
+        store = host.disk.store
+        if Exemption.ROWS_OF_A_DAMAGED_STORE.applies(store.has_had_damage):
+            return
+        entries: Sequence[LogEntry] = ()
+        told = VERSION_ZERO
+        if isinstance(batch, ApplyBatch):
+            entries, told = batch.entries, batch.known.position
+        written = (with_stamp(entry.position, at) for entry in entries for at, _ in entry.positions)
+        disk, is_snapshot = (store, host.disk.generation), isinstance(batch, SnapshotBatch)
+        with store.read() as txn:
+            for text in self.catch_ups.on_stored(disk, txn, written, told, is_snapshot=is_snapshot):
+                self.alarm(host, "C24", text)
+
     def on_handled(self, host: Host, event: Event, effects: Sequence[Effect]) -> None:
         """Check a machine after an event, and remember what its leader has accepted."""
         assert host.machine is not None, "a running process has handled the event"
@@ -274,6 +298,10 @@ class Recorder:
             if isinstance(effect, Judge):
                 for text in check_start_of_lifetimes(shared, effect.group):
                     self.alarm(host, "C22", text)
+            elif isinstance(effect, Persist) and isinstance(effect.batch, ApplyBatch):
+                upstream = None if isinstance(event, Received) else shared.upstream_digest()
+                if upstream and effect.batch.known.position < upstream.position:
+                    self.alarm(host, "C24", "does not know the position of its upstream")
         if isinstance(event, Judged):
             self._on_judged(host, event)
             self.watch_resets.on_judged(host, event)

@@ -288,7 +288,7 @@ def test_large_value_is_reported_when_readers_see_it() -> None:
     new = Client(follower)
     assert (client.read(), new.read(), other.read()) == ([], [], ["put small v"])
     apply(follower, ChunkBatch(contents=contents))
-    assert client.read() == ["put large", "put small v"]
+    assert client.read() == ["put large", "put small v", "caught_up"]  # its stamp is old
     assert new.read() == ["put large", "put small v", "ready"]
 
 

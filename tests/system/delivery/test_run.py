@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from kvp2p.client import KeyPut
+from tests.client.rig import NOWHERE
 from tests.system.delivery.rig import Fleet
 
 pytestmark = pytest.mark.slow
@@ -28,6 +29,59 @@ def test_program_gets_the_keys_and_its_own_arguments(fleet: Fleet) -> None:
     assert "cannot start ./missing" in fleet.run(*command, "./missing", status=127)
     fleet.kv.put(common, "env/A", b"\0")
     assert "has a NUL" in fleet.run(*command, "true", status=1)
+
+
+@pytest.mark.long
+def test_state_file_is_private_and_counts_only_for_the_same_keys_and_rules(fleet: Fleet) -> None:
+    space, file = fleet.namespace({"env/A": b"\xc3\xa9 1"}), fleet.folder / "state"
+
+    def run(*options: object, prefix: str = "env/", status: int = 0) -> str:
+        command = ("run", space, "--prefix", prefix, "--state", file, *options)
+        return fleet.run(*command, "--", "sh", "-c", 'echo "has $A"', status=status)
+
+    assert run() == "has é 1\n"
+    assert file.stat().st_mode & 0o777 == 0o600
+    offline = ("--url", NOWHERE, "--timeout", 1)
+    assert run(*offline).endswith("has é 1\n")
+    assert "matches no --allow" in run(*offline, "--allow", "B", status=3)
+    assert "another prefix" in run(*offline, prefix="e", status=3)
+    assert "token" in run("--token", "kv_wrong", status=3)
+    fleet.kv.write(space, [KeyPut("env/A", "2"), KeyPut("env/LD_PRELOAD", "evil.so")])
+    assert run().endswith("has é 1\n")
+    file.chmod(0o620)
+    assert "no other can write" in run(status=1)
+    fleet.kv.delete(space, "env/LD_PRELOAD")
+    file.write_text("damaged")
+    assert run().endswith("has 2\n")
+    assert run(*offline).endswith("has 2\n")
+
+
+@pytest.mark.long
+def test_program_starts_from_its_state_during_a_large_change_and_restarts_after_it(
+    fleet: Fleet,
+) -> None:
+    space = fleet.namespace({"PORT": b"1"})
+    fleet.run("run", space, "--state", "state", "--", "true")
+    fleet.kv.put(space, ".kvp2p/import/x", "", metadata={"incomplete": True})
+    fleet.kv.put(space, "PORT", "2")
+    options = ("--state", "state", "--restart")
+    server = fleet.start("run", space, *options, "--", sys.executable, "-c", SERVER)
+    server.wait_for("serves 1")
+    fleet.kv.delete(space, ".kvp2p/import/x")
+    server.wait_for("serves 2")
+    server.process.terminate()
+    assert "the last whole state" in server.ends_with(42)
+
+
+@pytest.mark.long
+def test_sync_once_uses_only_the_last_state_of_the_same_namespaces(fleet: Fleet) -> None:
+    spaces = (fleet.namespace({"a": b"1"}), fleet.namespace())
+    options = ("--to", "till", "--once")
+    fleet.run("sync", *spaces, *options)
+    offline = (*options, "--url", NOWHERE, "--timeout", 1)
+    assert "the last whole state" in fleet.run("sync", *spaces, *offline)
+    for others in (spaces[:1], spaces[::-1]):
+        assert "gave up after 1 s" in fleet.run("sync", *others, *offline, status=3)
 
 
 @pytest.mark.long

@@ -96,8 +96,18 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
     machine.process.terminate()
     machine.ends_with(128 + signal.SIGTERM)
     fleet.run(*command, status=3)
-    fleet.run(*command, "--once", "--timeout", 1, "--url", NO_NODE, status=3)
+    fleet.run(*command, "--once", "--timeout", 1, "--url", NO_NODE)
     assert fleet.files("till") == {"a": b"1"}
+
+
+@pytest.mark.long
+def test_directory_that_lacks_a_file_is_no_state_to_start_from(fleet: Fleet) -> None:
+    command = ("sync", fleet.namespace({"a": b"1", "b": b"2"}), "--to", "till", "--in-place")
+    fleet.run(*command, "--once")
+    offline = (*command, "--once", "--timeout", 1, "--url", NO_NODE)
+    fleet.run(*offline)
+    (fleet.folder / "till/a").unlink()
+    fleet.run(*offline, status=3)
 
 
 @pytest.mark.long

@@ -213,6 +213,16 @@ class SyncedDirectory:
         """The manifest of the last whole state, or None if there is none."""
         return self._record.manifest
 
+    def has_whole_state_of(self, namespaces: Sequence[str]) -> bool:
+        """Return whether the last state is one of these namespaces, and has all its files."""
+        manifest, way_back = self.manifest, self._record.way_back
+        if manifest is None or (way_back is not None and way_back.is_due):
+            return False
+        if list(manifest.versions) != list(dict.fromkeys(namespaces)):
+            return False
+        with self._layout.present() as present:
+            return dict(_regular_files(present, manifest.files)).keys() == manifest.files.keys()
+
     @property
     def is_reload_due(self) -> bool:
         return self._record.is_reload_due

@@ -42,12 +42,13 @@ from kvp2p.core.edges.messages import (
     decoded_bytes,
 )
 from kvp2p.core.edges.signatures import require_signed
-from kvp2p.core.ids import VERSION_ZERO, Version
+from kvp2p.core.ids import VERSION_ZERO, Version, version_ms
 from kvp2p.core.limits import (
     DELTA_BYTES,
     EDGE_HOPS_MAX,
     EDGE_UNSTORED_BYTES_MAX,
 )
+from kvp2p.core.state.catch_up import Known, is_old
 
 STALE_NS: Final = HEARTBEAT_NS + 500 * MS
 # The following values are guesses.
@@ -77,6 +78,7 @@ class Tree:
         self.call: ReportCall | None = None  # of the newest delta
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
+        self._known = VERSION_ZERO  # the newest position that a delta has named, also after a gap
         self.heard_ns = state.now_ns  # when the upstream has last brought news
         self._member_at_ns: int | None = None  # while there is no upstream: when to ask a member
         self._compare_at_ns: int | None = None
@@ -349,6 +351,7 @@ class Tree:
                 return None
             # Its writes count, but its time does not end the lag [E5].
             delta = structs.replace(delta, clock_ms=state.clock_ms(), lag_ms=state.clock_ms())
+        self._known = max(self._known, delta.ahead or delta.upto)
         if not is_news:
             self._promote(link)
             return None
@@ -420,7 +423,8 @@ class Tree:
         is_new_position = delta.upto > state.head
         state.head = delta.upto
         if is_new_position:
-            self.kept.add(delta, signed, has_all_revocations=self.has_all_revocations)
+            known = Known(self._known, state.clock_ms())
+            self.kept.add(delta, signed, known, has_all_revocations=self.has_all_revocations)
             self._last_write = delta.upto if delta.writes else self._last_write
         is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
         if is_old and not state.storing:
@@ -451,7 +455,7 @@ class Tree:
         """Forget the newest delta, because it is of another key, stream, epoch or position."""
         self._clock_ms = self._trial_clock_ms = 0
         self._heartbeat = b""
-        self._last_write = VERSION_ZERO
+        self._last_write = self._known = VERSION_ZERO
         self.changed_at = VERSION_ZERO
 
     # --- passing deltas on
@@ -468,7 +472,12 @@ class Tree:
                 state.send(link, Lacks())
                 return
             size = 0
-            for kept in self.kept.after(after):
+            missed = list(self.kept.after(after))
+            if len(missed) > 1 and is_old(after, max(state.clock_ms(), version_ms(state.head))):
+                # It cannot apply this one yet, but learns how far it must catch up. An announced
+                # position would not do: a lie could make it wait for ever.
+                state.send(link, Push(missed[-1].signed))
+            for kept in missed:
                 if size >= _ANSWER_BYTES:
                     state.send(link, More(after))
                     return

@@ -28,6 +28,7 @@ from kvp2p.core.edges.signatures import is_signed
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_ms
 from kvp2p.core.limits import EDGE_CERTIFICATE_MS, EDGE_KEPT_BYTES_MAX, EDGE_WAITING_DELTAS_MAX
+from kvp2p.core.state.catch_up import Known
 from kvp2p.core.state.store_port import KeptDelta
 
 _OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
@@ -76,7 +77,7 @@ class KeptDeltas:
 
     # --- adding and storing
 
-    def add(self, delta: Delta, signed: bytes, *, has_all_revocations: bool) -> None:
+    def add(self, delta: Delta, signed: bytes, known: Known, *, has_all_revocations: bool) -> None:
         """Keep a delta that has moved the head. Store it, unless it may wait."""
         self._append(KeptDelta(delta.after, delta.upto, signed))
         may_wait = self._changes_no_row(delta) and len(self._waiting) < EDGE_WAITING_DELTAS_MAX
@@ -89,7 +90,7 @@ class KeptDeltas:
             delta = structs.replace(delta, lag_ms=delta.clock_ms)
         while self._waiting and self._waiting[-1].delta.after >= delta.after:
             self._waiting.pop()
-        self._waiting.append(DeltaBatch(delta, signed, keeps_from=self._chain[0].after))
+        self._waiting.append(DeltaBatch(delta, signed, self._chain[0].after, known))
         if not may_wait:
             self.store_waiting()
 
@@ -98,6 +99,8 @@ class KeptDeltas:
         store = state.store
         # A batch on its way may begin a snapshot, whose parts need the head in the store.
         if delta.writes or state.storing or not store.progress.is_complete:
+            return False
+        if store.is_catching_up:  # watchers wait for the position
             return False
         oldest = store.first_garbage
         return purge is None or (

@@ -48,6 +48,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.apply_purge import apply_purge, trim_log
 from kvp2p.core.state.batches import ChunkBatch, HashBatch, LogTrim, RecountBatch
+from kvp2p.core.state.catch_up import NOTHING_KNOWN, Known, note_writes, target_of
 from kvp2p.core.state.chunk_rows import PendingSummary, pending_of
 from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.core.state.last_writer_wins import RowJoiner
@@ -71,6 +72,7 @@ class DeltaBatch:
     delta: Delta
     signed: bytes = b""
     keeps_from: Version = VERSION_ZERO
+    known: Known = NOTHING_KNOWN
 
     @property
     def may_use_reserve(self) -> bool:
@@ -179,6 +181,7 @@ class EdgeStoreState(NamedTuple):
     is_recounting: bool
     held_back: HeldBack
     fetching: Fetching
+    is_catching_up: bool
 
 
 class EdgeResult(NamedTuple):
@@ -243,7 +246,9 @@ def apply_edge_batch(
     match batch:
         case DeltaBatch():
             if _continues(txn, batch.delta):  # unless the disk was too full for an earlier batch
+                before = txn.position
                 _apply_delta(txn, rows, batch.delta)
+                note_writes(txn, before, batch.known)
                 _keep(txn, batch, is_full=is_full)
             if any(keyed_row[0] == SYSTEM_NAMESPACE for keyed_row in batch.delta.writes):
                 follow_patterns(txn, txn.edge_progress.caching.patterns)
@@ -338,6 +343,7 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
         is_recounting=txn.recount is not None,
         held_back=held_back_in(txn),
         fetching=fetching_in(txn),
+        is_catching_up=txn.position < target_of(txn),
     )
 
 
@@ -420,6 +426,7 @@ def _apply_part(
     if part.after is None and is_first_slice:
         progress = structs.replace(progress, holding=part.holding, is_complete=False)
         txn.set_uncovered(max(_head(txn), part.position))
+        txn.set_catch_up_target(txn.uncovered)  # a removed member may have forged the last [E10]
         txn.drop_deltas(VERSION_ZERO, VERSION_ZERO)
     if part.position > _head(txn):
         return None, 0  # the disk was too full for a delta, and the machine starts over [E2]

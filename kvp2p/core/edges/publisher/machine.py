@@ -68,6 +68,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.member.events import Notice, Reply
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.places import Places
+from kvp2p.core.state.catch_up import target_of
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import removed_members_of
@@ -246,6 +247,7 @@ class PublisherMachine:
             written_ms = version_ms(upto)
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
+        known = max(txn.position, target_of(txn))  # this member may be catching up itself
         delta = messages.Delta(
             epoch=txn.epoch.id,
             holding=stream.holding.digest,
@@ -257,6 +259,7 @@ class PublisherMachine:
             purge=changes.purge,
             digest=digest,
             call=self._calls.call_for(stream.holding.namespaces),
+            ahead=None if is_at_end and known == txn.position else known,
         )
         self.deltas_signed += 1
         return messages.Push(self._sign(context(Purpose.DELTA, self._cluster, stream.id), delta))

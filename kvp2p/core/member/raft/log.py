@@ -34,6 +34,7 @@ from kvp2p.core.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
 from kvp2p.core.member.large_values.staging import ChunkReferences
 from kvp2p.core.member.shared_state import SharedState, Timer
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch
+from kvp2p.core.state.catch_up import Known
 from kvp2p.core.state.system_state import voters_in
 
 # Called when a batch has ended: with "" if it is durable, else with the reason.
@@ -162,7 +163,9 @@ class Log:
             ended(failure)
             self.on_store_changed()
 
-        self.shared.persist(ApplyBatch(tuple(entries), may_use_reserve), lambda _: end(""), end)
+        shared = self.shared
+        known = Known(self.committed, shared.clock.read(shared.now))
+        shared.persist(ApplyBatch(tuple(entries), may_use_reserve, known), lambda _: end(""), end)
 
     def _pause_if_full(self, failure: str) -> None:
         if failure:

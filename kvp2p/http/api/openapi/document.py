@@ -99,7 +99,7 @@ _NATIVE: Final = {
     "GET /v1/{namespace}?watch": RequestForm(
         "Send the keys, and then each change, as the events of docs/reference/watch.md",
         schemas.WATCH_EVENT,
-        parameters="prefix values skip_existing after lastEventId Last-Event-ID",
+        parameters="prefix values skip_existing after lastEventId Last-Event-ID Prefer.watch",
     ),
     "POST /v1/{namespace}": RequestForm(
         "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_WRITE

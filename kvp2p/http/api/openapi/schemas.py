@@ -129,6 +129,10 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
             "can read that answer only for `write_keys`."
         ),
     ),
+    "Prefer.watch": (
+        str,
+        "With `await-prefix=TEXT`, only large values of keys with this prefix delay a watch.",
+    ),
     "Preference-Applied": (Literal["respond-async"], ""),
     "Location": (str, "The path at this edge that tells the state of the write."),
     "KV-Metadata": (str, f"JSON of up to {limits.METADATA_BYTES_MAX} bytes."),
@@ -200,7 +204,7 @@ WATCH_DATA: Final = record(
     "WatchData",
     {},
     {"key": str, "version": VERSION, **_ROW, **_VALUE, "more": bool, "lag_s": int}
-    | {"code": str, "message": str, "retryable": bool},
+    | {"catching_up": bool, "waiting": str, "code": str, "message": str, "retryable": bool},
     doc="The JSON in an event. docs/reference/watch.md says which event has which fields.",
 )
 _EVENT_NAME: Final = _with(str, extra_json_schema={"enum": [*EventKind, "heartbeat", "end"]})

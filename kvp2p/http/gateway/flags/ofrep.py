@@ -48,7 +48,7 @@ from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.tokens.url_tokens import stream_token
 from kvp2p.runtime.url_paths import decode_key, title_in
 from kvp2p.store.reads.listing import flag_rows
-from kvp2p.store.reads.watch import Event, Watch
+from kvp2p.store.reads.watch import Event, EventKind, Watch
 
 _EVALUATE: Final = Permission.EVALUATE
 # The web provider fetches when no event has come for 50 ms. So it needs pauses between events.
@@ -212,6 +212,8 @@ def _encoder_for(prefixes: tuple[bytes, ...]) -> Encoder:
 
 
 def _refetch_event(prefixes: tuple[bytes, ...], events: Sequence[Event], _position: str) -> bytes:
+    if events[0].kind is EventKind.CAUGHT_UP:
+        return b""
     if all(event.key and not event.key.startswith(prefixes) for event in events):
         return b""
     return _refetch_at(events[-1].version)
@@ -228,6 +230,7 @@ class _FlagWatcher(Watcher):
     """Sends one event for all changes that follow each other closely."""
 
     permission = _EVALUATE
+    may_see_keys = False
     _due = b""  # the unsent event with the greatest version
     _pause_ends = 0.0
 

@@ -16,12 +16,14 @@ Source: WHATWG, *HTML Standard*, section 9.2, "Server-sent events".
 from __future__ import annotations
 
 import json
+import re
 from binascii import hexlify
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic, thread_time
 from typing import Final
+from urllib.parse import unquote_to_bytes
 
 import structlog
 import trio
@@ -36,6 +38,7 @@ from kvp2p.core.limits import (
     WATCH_HEARTBEAT_SECONDS,
     WATCH_POLL_SECONDS,
 )
+from kvp2p.core.state.catch_up import target_of
 from kvp2p.core.state.lost_ranges import require_not_lost
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.gateway.connection.response_sender import ResponseSender
@@ -84,8 +87,12 @@ _FAILED: Final = RequestError(
 _PARAMETERS: Final = frozenset(
     {b"watch", b"prefix", b"values", b"after", b"lastEventId", b"skip_existing"}
 )
+# A preference, because older nodes must ignore it. They would reject a parameter.
+_AWAITED_PREFIX: Final = re.compile(rb'(?:^|,)[ \t]*await-prefix="?([^\s",;]*)', re.IGNORECASE)
+_CATCHING_UP: Final = b'"catching_up":true'
 _DATA_WITHOUT_KEY: Final = {
     EventKind.READY: b"{}",
+    EventKind.CAUGHT_UP: b"{}",
     EventKind.RESET: (
         b'{"message":"this node cannot continue from the position; forget all keys, '
         b'their current state follows"}'
@@ -102,6 +109,7 @@ class Watcher:
     """
 
     permission = READ
+    may_see_keys = True
 
     def __init__(
         self,
@@ -131,6 +139,7 @@ class Watcher:
         self.holder = NO_TOKEN  # whose share it uses; `Watchers.start` sets it
         self.unsent: list[bytes] = []
         self.heartbeat_at = monotonic()  # when the last heartbeat was sent
+        self._told = self._noted = b""  # `_delay` at the last heartbeat, and at the last look
         self.read_at = (0, 0)  # the commit and the second at which `watch` has last read the store
 
     def start(self, sender: ResponseSender, on_closed: Callable[[], None]) -> None:
@@ -157,6 +166,29 @@ class Watcher:
     def id_of(self, position: Position | None) -> str:
         """Return the id of an event after which the client has this position."""
         return encode_position(position, self.watch.namespace, self.watch.prefix)
+
+    def _delay(self) -> bytes:
+        """Return the members of a heartbeat that say why the client lacks the newest state."""
+        if not (self.may_see_keys and (reason := self.watch.waiting)):
+            return b""
+        members = b',"waiting":%b' % json.dumps(reason).encode("ascii")
+        return members + (b"," + _CATCHING_UP if self.watch.is_catching_up else b"")
+
+    @property
+    def has_told_delay(self) -> bool:
+        """Return whether the last heartbeat has named a reason, which the next one must end."""
+        return bool(self._told)
+
+    def has_new_delay(self) -> bool:
+        """Return whether the reason for a wait has changed, and has lasted since the last call."""
+        noted, self._noted = self._noted, self._delay()
+        return noted == self._noted != self._told
+
+    def send_heartbeat(self, lag_s: int, position: Position | None) -> None:
+        self.heartbeat_at, self._told = monotonic(), self._delay()
+        data = b'{"lag_s":%d%b}' % (lag_s, self._told)
+        self.unsent.append(_with_id("heartbeat", data, self.id_of(position)))
+        self.flush()
 
     def flush(self) -> None:
         """Send the events in `unsent`. If the client has gone, this closes the watcher."""
@@ -228,11 +260,13 @@ class Watchers:
         # `lastEventId` instead. So these are newer than `after`.
         newest = fields.values.get(b"last-event-id") or query.get(b"lastEventId")
         after = newest or query.get(b"after")
+        awaited = _AWAITED_PREFIX.search(fields.values.get(b"prefer", b""))
         watch = Watch(
             namespace,
             prefix_of(query),
             after.decode("ascii", "replace") if after else None,
             skips_existing=flag_of(query, b"skip_existing"),
+            awaited_prefix=unquote_to_bytes(awaited[1]) if awaited else b"",
         )
         return self.start(exchange, watch, _ENCODERS[flag_of(query, b"values")], Watcher)
 
@@ -436,15 +470,15 @@ class Watchers:
         if now < self._heartbeats_at:
             return
         self._heartbeats_at = now + WATCH_HEARTBEAT_SECONDS / 20
-        data = b'{"lag_s":%d}' % int(self._lag_s())
+        lag_s = int(self._lag_s())
         due_before = now - WATCH_HEARTBEAT_SECONDS
-        for watcher in [watcher for watcher in self._all if watcher.heartbeat_at <= due_before]:
+        due = [watcher for watcher in self._all if watcher.heartbeat_at <= due_before]
+        due += [watcher for watcher in self._alone if watcher.has_new_delay()]
+        for watcher in dict.fromkeys(due):
             if watcher.is_reading and not watcher.watch.is_paused:
-                watcher.heartbeat_at = now
                 is_live = watcher in self._live
                 position = self._live.position if is_live else watcher.watch.position
-                watcher.unsent.append(_with_id("heartbeat", data, watcher.id_of(position)))
-                watcher.flush()
+                watcher.send_heartbeat(lag_s, position)
 
 
 class LiveWatchers:
@@ -475,6 +509,8 @@ class LiveWatchers:
         """Add a watcher that has caught up. Return False if the others have another position."""
         position = watcher.watch.position
         assert position is not None, "the watcher has read all existing keys"
+        if watcher.watch.is_catching_up or watcher.has_told_delay:
+            return False
         if position.expired_upto > expiries_upto(now_s):
             # Its position comes from a clock that is ahead, so no other watcher could reach it.
             return False
@@ -510,9 +546,10 @@ class LiveWatchers:
         reader = self._reader
         if reader is None:
             return False
-        for group in reader.read(txn, now_s):
+        is_catching_up = target_of(txn) > reader.position.version  # each one keeps its own target
+        for group in () if is_catching_up else reader.read(txn, now_s):
             self._add_events(group)
-        if reader.progress is StopReason.LOST:  # each of them will start over
+        if is_catching_up or reader.progress is StopReason.LOST:  # then each starts over
             for watcher in [watcher for group in self._by_prefix.values() for watcher in group]:
                 self.let_go(watcher)
         return reader.progress is StopReason.MORE
@@ -584,7 +621,9 @@ def _with_id(name: str, data: bytes, position: str) -> bytes:
 
 def _data(event: Event, has_values: bool, more: bytes) -> bytes:
     if not event.key:
-        return _DATA_WITHOUT_KEY[event.kind]
+        return b"{%b}" % _CATCHING_UP if event.is_catching_up else _DATA_WITHOUT_KEY[event.kind]
+    if event.is_catching_up:
+        more += b"," + _CATCHING_UP
     members = row_members(event.row) if event.row else b""
     if has_values and (value := event.small_value) is not None:
         members += value_members(value)

@@ -329,8 +329,9 @@ def test_tail_is_applied_all_at_once_after_a_snapshot_has_removed_a_key() -> Non
     apply(store, AppendBatch((purge,), may_use_reserve=False))
     a.hold_disk()
     a.start()
-    assert ApplyBatch((*entries, purge), may_use_reserve=True) in [
-        persist.batch for persist in a.disk
+    applied = [persist.batch for persist in a.disk if isinstance(persist.batch, ApplyBatch)]
+    assert ((*entries, purge), True) in [
+        (batch.entries, batch.may_use_reserve) for batch in applied
     ]
     a.release_disk()
     assert (a.position, keys_in(store)) == (version(4), [])

@@ -15,6 +15,7 @@ Keeps true: it raises an alarm unless all of this holds.
   logs of one epoch may find one until its next repair.
 * I9. No node rejects an honest node as a liar, whatever liars have sent to the honest node.
 * I11. An edge drops its data for a new epoch only after an administrator has allowed that.
+* C24. It is catching up as `observers/catch_ups.py` says, and only to a committed position.
 """
 
 from __future__ import annotations
@@ -45,7 +46,14 @@ from kvp2p.core.data.system_rows import (
     namespace_of_key,
 )
 from kvp2p.core.edges import messages
-from kvp2p.core.edges.edge.store import EdgeBatch, EnrolmentBatch, RewindBatch
+from kvp2p.core.edges.edge.store import (
+    DeltaBatch,
+    EdgeBatch,
+    EnrolmentBatch,
+    PartBatch,
+    RewindBatch,
+    SnapshotEnd,
+)
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, version_epoch
 from kvp2p.core.member.events import Notice
@@ -142,6 +150,10 @@ class Inspector:
         self._seen.pop(edge, None)
 
     def _on_stored(self, edge: EdgeHost, batch: EdgeBatch) -> None:
+        if edge.name not in self.unreliable:
+            with edge.store.read() as txn:
+                texts = self._check_catching_up(edge, txn, batch)
+                self.alarm(edge.name, (Problem("C24", text) for text in texts))
         if isinstance(batch, RewindBatch):
             self._seen.pop(edge, None)
             self._mixing_logs.discard(edge)
@@ -154,6 +166,24 @@ class Inspector:
         elif not isinstance(batch, HashBatch | EnrolmentBatch):
             with edge.store.read() as txn:
                 self.alarm(edge.name, self._check_store(edge, txn))
+
+    def _check_catching_up(
+        self, edge: EdgeHost, txn: ReadTransaction, batch: EdgeBatch
+    ) -> Iterator[str]:
+        written, told = [], VERSION_ZERO
+        if isinstance(batch, DeltaBatch):
+            delta = batch.delta
+            written = [
+                at or row_version(row)
+                for held, _, row, at in delta.writes
+                if held != SYSTEM_NAMESPACE
+            ]
+            told = delta.ahead or delta.upto
+        is_snapshot = isinstance(batch, PartBatch | RewindBatch | SnapshotEnd)
+        catch_ups = self.mesh.cluster.recorder.catch_ups
+        yield from catch_ups.on_stored(edge.store, txn, written, told, is_snapshot=is_snapshot)
+        if txn.catch_up_target not in self.log.states:
+            yield f"catches up to {show_version(txn.catch_up_target)}, which is not committed"
 
     def _check_store(self, edge: EdgeHost, txn: ReadTransaction) -> Iterator[Problem]:
         stored = list(txn.all_rows())
