@@ -94,7 +94,7 @@ def run(
     cannot be started.
 
     Examples:
-      kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' -- ./server --port 8080
+      kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' --state env.json -- ./server
       kvp2p run settings --prefix env/ --allow 'APP_*' --state env.json --restart -- ./server
     """
     require_unix("kvp2p run")
@@ -161,9 +161,7 @@ class _Environment:
                 self._update()
             except StateRefused as error:
                 say(f"kvp2p: refused, and the program goes on: {error}")
-            except (
-                RequestFailed
-            ) as error:  # a refusal of the first watch, after a start from --state
+            except RequestFailed as error:  # of the first watch, after a start from --state
                 self._note_waiting(str(error))
                 time.sleep(_STEP_S)
 
