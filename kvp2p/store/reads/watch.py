@@ -230,7 +230,8 @@ class _CatchUp:
     def __init__(self) -> None:
         self._target = VERSION_ZERO
         self._reached = VERSION_ZERO  # the last target. The log of an edge may lack this position
-        self._late_value = VERSION_ZERO  # the write whose chunks have set the target
+        self._late_value = VERSION_ZERO  # the first write of this catch-up whose chunks were late
+        self._held_upto = VERSION_ZERO  # what the node has got while a late value held the watcher
         self._is_told = False  # whether the watcher may know of the target
 
     @property
@@ -238,12 +239,15 @@ class _CatchUp:
         return self._target != VERSION_ZERO
 
     def follow(self, txn: ReadTransaction, seen: Version) -> None:
-        """Take the target of the node, unless the watcher has one."""
+        """Take the target of the node. An earlier one counts while the node is still behind."""
         target = target_of(txn)
-        if self.is_under_way:  # a new epoch may have dropped it
-            self._target = min(self._target, max(target, txn.position))
-        elif target > max(seen, self._reached):
-            self._target = target
+        if not self.is_under_way:
+            target = max(target, min(self._held_upto, txn.position))
+            self._target = target if target > max(seen, self._reached) else VERSION_ZERO
+        elif target <= txn.position:  # a new epoch may have dropped the earlier one
+            self._target = max(target, min(self._target, txn.position))
+        else:
+            self._target = min(self._target, target)
 
     def marked(self, group: EventGroup) -> EventGroup:
         if not self.is_under_way:
@@ -267,15 +271,17 @@ class _CatchUp:
         ):
             yield from self._end(txn, reader.position)
         # A node also lacks a write while it lacks its chunks. Later rows pass those on the line.
-        is_late = reader.waits_at != VERSION_ZERO and is_old(reader.waits_at, int(now_s * 1_000))
-        if is_late and (not self.is_under_way or self._late_value == reader.waits_at):
-            self._target, self._late_value = txn.position, reader.waits_at
+        if reader.waits_at != VERSION_ZERO and is_old(reader.waits_at, int(now_s * 1_000)):
+            self._held_upto = txn.position
+            if self._late_value in (VERSION_ZERO, reader.waits_at):  # or it might never end
+                self._target, self._late_value = max(self._target, txn.position), reader.waits_at
         self._is_told = self.is_under_way  # by a heartbeat
 
     def _end(self, txn: ReadTransaction, position: Position) -> Iterator[EventGroup]:
         if self._is_told:
             yield EventGroup((Event(EventKind.CAUGHT_UP),), position)
         self._reached, self._target, self._is_told = self._target, VERSION_ZERO, False
+        self._late_value = VERSION_ZERO
         self.follow(txn, position.version)
 
 

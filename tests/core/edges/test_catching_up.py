@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvp2p.core.edges.messages import Announce, Delta, EdgeMessage, Push, decode_signed
+from kvp2p.core.edges.messages import Announce, Delta, EdgeMessage, Push, Slice, decode_signed
 from kvp2p.core.ids import LAST_POSITION, Version, moved_version
 from kvp2p.core.state.catch_up import target_of
 from kvp2p.store.reads.watch import StopReason, Watch
@@ -228,4 +228,50 @@ def test_young_large_value_after_the_target_does_not_delay_its_state() -> None:
     world.member.filter = lambda _, sent: sent if isinstance(sent, Push) else None
     world.put_large(b"poster", Random(0).randbytes(400_000))
     world.run(1)
+    assert program.look() == [b"old", b"good"]
+
+
+@pytest.mark.parametrize("arrived", [0, 1])
+def test_watcher_skips_the_states_that_pass_while_values_of_the_night_arrive(arrived: int) -> None:
+    world, [edge] = closed_shop()
+    program = Program(edge)
+    edge.stop()
+    for number in range(2):
+        world.put_large(b"poster %d" % number, Random(number).randbytes(400_000))
+    world.run(11)
+
+    def without_further_posters(_: Node, sent: EdgeMessage) -> EdgeMessage | None:
+        program.look()
+        has_enough = sum(bool(edge.value(b"poster %d" % number)) for number in range(2)) >= arrived
+        return None if isinstance(sent, Slice) and has_enough else sent
+
+    world.member.filter = without_further_posters
+    edge.start()
+    world.run(20)
+    for mode in (b"bad", b"good"):
+        world.put(b"app/mode", mode)
+        world.run(3)
+        assert (edge.value(b"app/mode"), program.look()) == (mode, [b"old"])
+    mend(world.member)
+    world.run_until(lambda: edge.value(b"poster 0") and edge.value(b"poster 1"), 120)
+    assert program.look() == [b"old", b"good"]
+
+
+def test_watcher_skips_its_target_if_the_edge_has_reached_a_later_one() -> None:
+    world, [edge] = closed_shop()
+    program = Program(edge)
+    edge.stop()
+    undone_change(world)
+    world.put(b"app/mode", b"bad")
+    world.run(11)
+    break_after(world.member, 1)
+    edge.start()
+    world.run(3)
+    assert (program.look(), is_catching_up(edge)) == ([b"old"], True)
+    edge.stop()
+    world.put(b"app/mode", b"good")
+    world.run(600)
+    mend(world.member)
+    edge.start()
+    world.run(10)
     assert program.look() == [b"old", b"good"]
