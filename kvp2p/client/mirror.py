@@ -529,7 +529,7 @@ def progress_of(mirror: Mirror) -> MirrorProgress:
 class _Threads:
     """Keep a mirror current in one process: one thread watches, and one expires and saves.
 
-    With gevent they are greenlets, which a child of `fork` inherits. There they end.
+    With gevent they are greenlets, which a child of `fork` inherits. There they only sleep.
     """
 
     def __init__(self, source: MirrorSource, mirror: Mirror, perform: Perform) -> None:
@@ -540,8 +540,16 @@ class _Threads:
         self._perform = perform
         self._has_answer = threading.Event()
         self._changing = threading.Lock()  # held while the mirror changes, and calls back
-        self.watcher = threading.Thread(None, self._watch, "kvp2p.mirror", daemon=True)
-        self.saver = threading.Thread(None, self._expire_and_save, "kvp2p.mirror", daemon=True)
+        self.watcher = self._thread(self._watch)
+        self.saver = self._thread(self._expire_and_save)
+
+    def _thread(self, work: Callable[[], None]) -> threading.Thread:
+        def run() -> None:
+            work()
+            while self.process != os.getpid():  # `threading` would print a KeyError at its end
+                time.sleep(3_600)
+
+        return threading.Thread(None, run, "kvp2p.mirror", daemon=True)
 
     @property
     def _is_running(self) -> bool:

@@ -13,6 +13,7 @@ import os
 import re
 import socket
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
@@ -164,6 +165,7 @@ class BlockingTransport:
         self._trust = trust
         self._probed: set[str] = set()  # the URLs whose probe is running
         self.pool = ConnectionPool[_HttpConnection]()
+        _transports.add(self)
 
     def start_probe(
         self, step: SendRequest, on_result: Callable[[Response | ConnectionLost], None]
@@ -195,6 +197,9 @@ class BlockingTransport:
             connection = self.pool.take_idle(step.url) or _HttpConnection(step, self._trust)
         except _NETWORK_ERRORS as error:
             return connections.not_connected(step, _reason_of(error)), None
+        if self.process != os.getpid():  # a greenlet was connecting during a `fork`
+            connection.close()
+            return connections.not_connected(step, connections.CLOSED), None
         self.pool.busy.add(connection)
         result = stream = None
         try:
@@ -235,6 +240,27 @@ class BlockingTransport:
             connection.response.close()
         is_open = connection.http.sock is not None
         self.pool.release(step.url, connection, is_reusable=is_reusable and is_open)
+
+
+_transports: Final = weakref.WeakSet[BlockingTransport]()
+
+
+def _leave_connections_to_parent() -> None:
+    """Put a closed connection in the place of each one that a child of `fork` has inherited.
+
+    With gevent the child also inherits their readers, which would take bytes from the parent.
+    """
+    if busy := [connection for transport in _transports for connection in transport.pool.busy]:
+        closed, other_end = socket.socketpair()
+        other_end.close()
+        with closed:
+            for connection in busy:
+                if (descriptor := connection.socket.fileno()) >= 0:
+                    os.dup2(closed.fileno(), descriptor, inheritable=False)
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no `fork`
+    os.register_at_fork(after_in_child=_leave_connections_to_parent)
 
 
 def _parts_of(body: bytes | FileBody) -> Iterator[bytes | memoryview]:
