@@ -70,7 +70,8 @@ def watch(
 
     With --exec, the command runs for each event but ready, caught_up and skipped, one after
     another. It gets the value on stdin, and the variables KVP2P_EVENT, KVP2P_NAMESPACE, KVP2P_KEY,
-    KVP2P_VERSION, KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT and KVP2P_POSITION. Some may be empty.
+    KVP2P_VERSION, KVP2P_METADATA (JSON), KVP2P_EXPIRES_AT, KVP2P_POSITION and KVP2P_CATCHING_UP
+    (1 if the change may be long outdated). Some may be empty.
     If it fails, the watch ends with exit code 7, and says how to repeat this change.
     To ignore failures, end the command with `|| true`.
 
@@ -236,6 +237,7 @@ def _run(command: str, namespace: str, change: Change, value: bytes) -> str:
         "KVP2P_METADATA": "" if change.metadata is None else json.dumps(change.metadata),
         "KVP2P_EXPIRES_AT": str(change.expires_at or ""),
         "KVP2P_POSITION": change.position or "",
+        "KVP2P_CATCHING_UP": "1" if change.is_catching_up else "",
     }
     try:
         status = subprocess.run(  # noqa: S602  the user's own command, unchanged
