@@ -21,9 +21,13 @@ from typing import Annotated, Final, NoReturn
 
 import click
 
-from kvp2p.cli.bulk_writes import RETRY_S
 from kvp2p.cli.commands.sync import DAY_S, Namespaces, QuietMs, StrippedPrefix
-from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, FollowedKeys, StateRefused
+from kvp2p.cli.delivery.followed_keys import (
+    QUIET_MS_DEFAULT,
+    READ_RETRY_S,
+    FollowedKeys,
+    StateRefused,
+)
 from kvp2p.cli.delivery.hooks import require_unix, signal_group
 from kvp2p.cli.delivery.safe_names import require_variables
 from kvp2p.cli.delivery.saved_variables import SavedVariables
@@ -101,7 +105,7 @@ def run(
     program: list[str] = click.get_current_context().meta[PROGRAM]
     if not (program and program[0]):
         usage("name the program after --, as in: kvp2p run settings -- ./server")
-    with session_of(url, token, as_json=False).client(min(timeout, RETRY_S)) as client:
+    with session_of(url, token, as_json=False).client(min(timeout, READ_RETRY_S)) as client:
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
         saved = None if state is None else SavedVariables(state, namespaces, prefix)
         environment = _Environment(keys, allow or (), saved)

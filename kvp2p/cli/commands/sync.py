@@ -16,11 +16,15 @@ from typing import Annotated, Final
 import click
 from click.core import ParameterSource
 
-from kvp2p.cli.bulk_writes import RETRY_S
 from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace, default_state_folder
 from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
 from kvp2p.cli.delivery.directory.synced_directory import FileModes, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, FollowedKeys, StateRefused
+from kvp2p.cli.delivery.followed_keys import (
+    QUIET_MS_DEFAULT,
+    READ_RETRY_S,
+    FollowedKeys,
+    StateRefused,
+)
 from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.delivery.reports import Reporter
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
@@ -193,7 +197,7 @@ def sync(
         mode=int(mode, 8), executable=executable or (), keeps_present=is_in_place and not has_mode
     )
     layout = FilesInPlace(state or default_state_folder()) if is_in_place else LinkedFiles()
-    directory = SyncedDirectory(to, layout, modes)
+    directory = SyncedDirectory(to, layout, modes, prefix)
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())
         if not is_once:  # a log that is not read must not keep the files old
@@ -210,7 +214,7 @@ def sync(
             writer = stack.enter_context(session.client())
             name = name or f"{socket.gethostname()}:{directory.path}"
             reporter = Reporter(writer, reports, name, report_lifetime)
-        client = stack.enter_context(session.client(min(timeout, RETRY_S)))
+        client = stack.enter_context(session.client(min(timeout, READ_RETRY_S)))
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
         syncer = Syncer(keys, directory, options)
         try:

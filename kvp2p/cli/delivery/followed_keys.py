@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 QUIET_MS_DEFAULT: Final = 500
 QUIET_TIMES_MAX: Final = 10  # writes that never pause delay a state by this many quiet times
 LAST_STATE_AFTER_S: Final = 2.0  # a start uses the last whole state after an obstacle of this age
+READ_RETRY_S: Final = 1.0  # of the client. Its callers retry too, and must know of an obstacle soon
 _LOOK_S: Final = 0.1  # at mirrors that have no state yet, or are catching up
 
 # Passes the parts of a value to a function.
@@ -157,12 +158,11 @@ class FollowedKeys:
         An attempt that fails returns its obstacle, or "". A caller that has the last whole state
         gives up soon after an obstacle, because its program waits.
         """
-        gives_up_at = self._deadline
+        gives_up_at, began_at = self._deadline, time.monotonic()
         while (obstacle := attempt()) is not None:
-            now = time.monotonic()
-            soon = min(gives_up_at, now + LAST_STATE_AFTER_S)
+            soon = min(gives_up_at, began_at + LAST_STATE_AFTER_S)
             gives_up_at = soon if obstacle and has_last_state else self._deadline
-            if now >= gives_up_at:
+            if (began_at := time.monotonic()) >= gives_up_at:
                 if missing := [name for name in self._namespaces if name not in self._catch_ups]:
                     return obstacle or f"no node has sent all keys of {missing[0]}"
                 return obstacle or "the keys change faster than they can be read"

@@ -240,3 +240,13 @@ def test_link_of_another_user_in_the_named_path_is_refused(
     os.lchown(tmp_path / foreign, user, -1)
     switch(tmp_path / named, NEW)
     assert files_in(tmp_path / named) == NEW
+
+
+def test_absolute_link_in_the_copy_leads_to_the_new_file(tmp_path: Path) -> None:
+    write_files(top := tmp_path / "top", {"available/site": b"broken"})
+    (top / "enabled").symlink_to(top / "available/site")
+    directory = directory_at(top, is_in_place=True)
+    with directory.locked(), directory.building() as new:
+        fill(new, {"available/site": b"repaired"})
+        with directory.copy_of(new) as copy:
+            assert (copy / "enabled").read_bytes() == b"repaired"

@@ -101,11 +101,12 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
 
 
 @pytest.mark.long
-def test_directory_that_lacks_a_file_is_no_state_to_start_from(fleet: Fleet) -> None:
+def test_other_keys_or_a_missing_file_are_no_state_to_start_from(fleet: Fleet) -> None:
     command = ("sync", fleet.namespace({"a": b"1", "b": b"2"}), "--to", "till", "--in-place")
     fleet.run(*command, "--once")
     offline = (*command, "--once", "--timeout", 1, "--url", NO_NODE)
     fleet.run(*offline)
+    fleet.run(*offline, "--prefix", "other/", status=3)
     (fleet.folder / "till/a").unlink()
     fleet.run(*offline, status=3)
 

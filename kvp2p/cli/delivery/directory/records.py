@@ -20,15 +20,16 @@ class SyncedFile(MapStruct, frozen=True):
 
 
 class StateManifest(MapStruct, frozen=True):
-    """The files and folders that `sync` has made, and `KeyState.versions`.
+    """The files and folders that `sync` has made, `KeyState.versions`, and the prefix of the keys.
 
-    Only releases before 0.3.0 use `links`.
+    Only releases before 0.3.0 use `links`, and they store no prefix.
     """
 
     files: dict[str, SyncedFile] = field(name="files")
     folders: list[str] = field(name="folders")
     links: list[str] = field(name="links")
     versions: dict[str, str] = field(name="versions")
+    prefix: bytes | None = field(name="prefix", default=None)
 
 
 class StoredContent(MapStruct, frozen=True):

@@ -179,9 +179,10 @@ class NewState:
 
 
 class SyncedDirectory:
-    """A directory in a layout. Use it inside `locked`."""
+    """A directory in a layout, for the keys with a prefix. Use it inside `locked`."""
 
-    def __init__(self, path: Path, layout: Layout, modes: FileModes) -> None:
+    def __init__(self, path: Path, layout: Layout, modes: FileModes, prefix: str = "") -> None:
+        self._prefix = os.fsencode(prefix)
         self.path = path.absolute()
         self._layout = layout
         self._modes = modes
@@ -214,11 +215,12 @@ class SyncedDirectory:
         return self._record.manifest
 
     def has_whole_state_of(self, namespaces: Sequence[str]) -> bool:
-        """Return whether the last state is one of these namespaces, and has all its files."""
+        """Return whether all files of the last state exist, and are from the same keys."""
         manifest, way_back = self.manifest, self._record.way_back
         if manifest is None or (way_back is not None and way_back.is_due):
             return False
-        if list(manifest.versions) != list(dict.fromkeys(namespaces)):
+        has_prefix = manifest.prefix in (None, self._prefix)
+        if not has_prefix or list(manifest.versions) != list(dict.fromkeys(namespaces)):
             return False
         with self._layout.present() as present:
             return dict(_regular_files(present, manifest.files)).keys() == manifest.files.keys()
@@ -257,7 +259,7 @@ class SyncedDirectory:
 
     def relabel(self, new: NewState, versions: dict[str, str]) -> None:
         """Record that the present files are also those of a state that changes none."""
-        manifest = replace(new.old, files=new.files, versions=versions)
+        manifest = replace(new.old, files=new.files, versions=versions, prefix=self._prefix)
         if manifest != self.manifest:
             self._store(replace(self._record, manifest=manifest))
         self._layout.repair()
@@ -272,7 +274,8 @@ class SyncedDirectory:
             self._store(replace(self._record, way_back=way_back))
             self._layout.show(change)
             self._layout.tidy({*change.written, *change.removed})
-            manifest = self._as_shown(StateManifest(new.files, [], [], versions), change)
+            manifest = StateManifest(new.files, [], [], versions, self._prefix)
+            manifest = self._as_shown(manifest, change)
             yield
             self._store(
                 replace(

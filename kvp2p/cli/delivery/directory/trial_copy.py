@@ -54,7 +54,7 @@ def _fill(copy: Path, present: OpenFolder, own: OpenFolder, change: FileChange) 
         if name in change.removed or any(map(change.written.get, (name, *folders_above(name)))):
             continue
         with unless_replaced():
-            _keep(present, name, entry.stat(follow_symlinks=False), copy / name)
+            _keep(present, name, entry.stat(follow_symlinks=False), copy)
     for name, content in change.written.items():
         for folder in reversed(list(folders_above(name))):
             with suppress(FileExistsError):
@@ -65,14 +65,18 @@ def _fill(copy: Path, present: OpenFolder, own: OpenFolder, change: FileChange) 
         _set_access(copy / name, content.mode, top.st_gid if content.group < 0 else content.group)
 
 
-def _keep(present: OpenFolder, name: str, found: os.stat_result, path: Path) -> None:
+def _keep(present: OpenFolder, name: str, found: os.stat_result, copy: Path) -> None:
+    path = copy / name
     if stat.S_ISDIR(found.st_mode):
         path.mkdir()
         _copy_access(path, found)
         return
     if stat.S_ISLNK(found.st_mode):
         with present.place_of(name) as (folder, last):
-            path.symlink_to(os.readlink(last, dir_fd=folder))
+            target = Path(os.readlink(last, dir_fd=folder))
+        if target.is_relative_to(present.path):  # the check must not see the old file there
+            target = copy / target.relative_to(present.path)
+        path.symlink_to(target)
         return
     if stat.S_ISREG(found.st_mode) and found.st_size <= COPIED_BYTES_MAX:
         with suppress(PermissionError), present.open_file(name, "rb") as file:
