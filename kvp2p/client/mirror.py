@@ -21,6 +21,7 @@ import json
 import logging
 import math
 import os
+import stat
 import tempfile
 import threading
 import time
@@ -430,7 +431,7 @@ class MirrorSource:
         if self.file is None:
             return
         try:
-            saved = json.loads(self.file.read_bytes())
+            saved = json.loads(_read_unless_planted(self.file))
             if saved["format"] != FILE_FORMAT:
                 found = f"it has format {saved['format']}"
                 raise ValueError(f"{found}, and this client reads format {FILE_FORMAT}")
@@ -487,6 +488,14 @@ class MirrorSource:
             Path(name).replace(file)
         finally:
             Path(name).unlink(missing_ok=True)
+
+
+def _read_unless_planted(file: Path) -> bytes:
+    """Raise ValueError for a file of another user in a folder such as /tmp."""
+    is_shared = file.parent.stat().st_mode & stat.S_ISVTX
+    if is_shared and file.lstat().st_uid != os.geteuid():
+        raise ValueError("another user has put it into a shared folder")
+    return file.read_bytes()
 
 
 def _event_data(put: Change) -> dict[str, Any]:

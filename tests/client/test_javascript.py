@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client
+from kvp2p.client import Unavailable
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
 from tests.client.later_node import later_node
@@ -113,6 +114,31 @@ def test_documented_mirrors_start_from_each_others_file_without_a_node(
         assert run(*starter, folder=project, KVP2P_URL=NOWHERE).splitlines() == printed_alone
         assert (project / "flags.json").stat().st_mode & 0o777 == 0o600
         (project / "flags.json").unlink()
+
+
+AS_ANOTHER_USER = """
+const { Client } = await import(process.argv[1]);
+const [space, file, url] = process.argv.slice(2);
+process.geteuid = () => process.getuid() + 1;
+const client = new Client({ url, token: "any", retrySeconds: 0 });
+await client.mirror(space, { file }).then((mirror) => mirror.close(), () => console.log("ignored"));
+"""
+
+
+@pytest.mark.long
+def test_mirrors_ignore_the_file_of_another_user_in_a_shared_folder(
+    admin: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin.mirror(space, file=(file := tmp_path / "copy")).close()
+    node = ("node", "--input-type=module", "-e", AS_ANOTHER_USER, (PACKAGE / "kvp2p.js").as_uri())
+    monkeypatch.setattr("os.geteuid", lambda: file.stat().st_uid + 1)
+    with Client(NOWHERE, retry_s=0) as offline:
+        offline.mirror(space, file=file)
+        assert not run(*node, space, str(file), NOWHERE, folder=tmp_path)
+        tmp_path.chmod(0o1777)
+        with pytest.raises(Unavailable):
+            offline.mirror(space, file=file)
+        assert "ignored" in run(*node, space, str(file), NOWHERE, folder=tmp_path)
 
 
 WATCHER = """

@@ -1213,6 +1213,11 @@ class MirrorFile {
 
   async load() {
     try {
+      const folder = process.getBuiltinModule("node:path").dirname(this.path);
+      const isShared = (await this.#fs.stat(folder)).mode & 0o1000; // sticky, as /tmp is
+      if (isShared && (await this.#fs.lstat(this.path)).uid !== process.geteuid()) {
+        throw new Error("another user has put it into a shared folder");
+      }
       const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
       if (saved.format !== FILE_FORMAT) {
         const found = `it has format ${saved.format}`;
