@@ -258,5 +258,5 @@ def _sync_once(
             raise Failure(REFUSED, "keys_unavailable", f"gave up after {timeout_s} s: {why}")
         say(f"Warning: the files are the last whole state, and may be out of date: {why}")
     if report.refused:
-        advice = "Correct the keys or the command, and run it again."
+        advice = "Remove the cause that is named above, and run it again."
         raise Failure(NOT_WELL, "keys_refused", "the state of the keys was refused", advice)

@@ -200,7 +200,7 @@ class Syncer:
             with directory.switching(new, state.versions):
                 self._check(directory.files_path())
         except _CheckFailed:
-            say("Switched back, because the check has failed with the new files in their place.")
+            say("Took the new files back, because the check has failed with them in their place.")
             if not self._run(check, directory.files_path()):
                 self._interval_s = math.inf  # the old state passes, so the new one is at fault
             raise

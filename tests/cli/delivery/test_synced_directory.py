@@ -4,9 +4,11 @@ tests/system/delivery has the real command.
 """
 
 import errno
+import fcntl
 import itertools
 import os
 import shutil
+import struct
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +17,7 @@ import pytest
 
 from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace
 from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
+from kvp2p.cli.delivery.directory.open_folder import OpenFolder
 from kvp2p.cli.delivery.directory.synced_directory import FileModes, NewState, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import StateRefused
 from tests.system.delivery.rig import Files, files_in, write_files
@@ -250,3 +253,28 @@ def test_absolute_link_in_the_copy_leads_to_the_new_file(tmp_path: Path) -> None
         fill(new, {"available/site": b"repaired"})
         with directory.copy_of(new) as copy:
             assert (copy / "enabled").read_bytes() == b"repaired"
+
+
+def test_adopted_file_keeps_its_access_control_list(tmp_path: Path) -> None:
+    # Version 2; then the owner, user 4242, the group, the mask and the others, with their rights.
+    entries = ((1, 6, -1), (2, 6, 4242), (4, 0, -1), (16, 6, -1), (32, 0, -1))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    write_files(top := tmp_path / "top", {"a": b"by hand"})
+    os.setxattr(top / "a", "system.posix_acl_access", acl)
+    with pytest.raises(StateRefused, match="bad"):
+        switch(top, {"a": b"refused"}, is_in_place=True, check=refuse)
+    switch(top, {"a": b"new"}, is_in_place=True)
+    assert os.getxattr(top / "a", "system.posix_acl_access") == acl
+    directory = directory_at(top, is_in_place=True)
+    for value in (b"new", b"newer"):
+        with directory.locked(), directory.building() as new:
+            fill(new, {"a": value})
+            with directory.copy_of(new) as copy:
+                assert (copy / "a").stat().st_mode & 0o777 == 0o600
+
+
+def test_reader_that_locks_the_directory_stops_nothing(tmp_path: Path) -> None:
+    with OpenFolder.at(top := tmp_path / "top") as folder:
+        fcntl.flock(folder.descriptor, fcntl.LOCK_EX)
+        switch(top, OLD, is_in_place=True)
+    assert files_in(top) == OLD

@@ -101,8 +101,11 @@ def test_files_stay_with_a_revoked_token_and_without_a_node(fleet: Fleet) -> Non
 
 
 @pytest.mark.long
-def test_other_keys_or_a_missing_file_are_no_state_to_start_from(fleet: Fleet) -> None:
-    command = ("sync", fleet.namespace({"a": b"1", "b": b"2"}), "--to", "till", "--in-place")
+@pytest.mark.parametrize("layout", [(), ("--in-place",)], ids=["links", "in-place"])
+def test_other_keys_or_a_missing_file_are_no_state_to_start_from(
+    fleet: Fleet, layout: tuple[str, ...]
+) -> None:
+    command = ("sync", fleet.namespace({"a": b"1", "b": b"2"}), "--to", "till", *layout)
     fleet.run(*command, "--once")
     offline = (*command, "--once", "--timeout", 1, "--url", NO_NODE)
     fleet.run(*offline)

@@ -27,6 +27,7 @@ from kvp2p.cli.delivery.directory.layout import (
 from kvp2p.cli.delivery.directory.open_folder import OpenFolder, unless_replaced
 from kvp2p.cli.delivery.followed_keys import StateRefused
 from kvp2p.cli.delivery.safe_names import CURRENT_FOLDER, DATA_LINK, OWN_PREFIX
+from kvp2p.cli.output import say
 
 
 def default_state_folder() -> Path:
@@ -56,7 +57,6 @@ class FilesInPlace:
                 "its files are links into a hidden folder. For --in-place, replace it with a "
                 f"plain copy, which `cp -a {top.path}/{CURRENT_FOLDER}/current/. COPY` makes"
             )
-        lock(top.descriptor)  # another `sync` may have another state folder
         try:
             with OpenFolder.at(self._state_folder) as outer:
                 name = f"{path.name[:50]}-{_short_hash(str(path))}"
@@ -67,6 +67,12 @@ class FilesInPlace:
                 "lasting folder with --state"
             ) from error
         lock(stack.enter_context(self.own.open_file("lock", "ab")).fileno())
+        try:
+            lock(top.descriptor)
+        except StateRefused:  # each reader can take this lock, so it must not stop the command
+            say(
+                f"Warning: {top.path} is locked. If a `sync` with another --state uses it, end one."
+            )
 
     def present(self) -> OpenFolder:
         return self._top.inner("")

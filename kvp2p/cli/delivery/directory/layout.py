@@ -12,11 +12,13 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Protocol
+from typing import IO, Final, Protocol
 
 from kvp2p.cli.delivery.directory.open_folder import OpenFolder, unless_replaced
 from kvp2p.cli.delivery.directory.records import StoredContent
 from kvp2p.cli.delivery.followed_keys import StateRefused
+
+_ACL: Final = "system.posix_acl_access"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,9 +106,18 @@ def set_access(file: IO[bytes], content: StoredContent) -> None:
     for user, group in ((-1, content.group), (content.user, -1)):
         with suppress(PermissionError):  # only root can give a file away
             os.fchown(file.fileno(), user, group)
+    if content.acl:
+        os.setxattr(file.fileno(), _ACL, content.acl)
     os.fchmod(file.fileno(), content.mode)
     file.flush()
     os.fsync(file.fileno())
+
+
+def acl_of(descriptor: int) -> bytes:
+    """Return the access control list, or b"". With one, the group bits are only its mask."""
+    with suppress(OSError, AttributeError):  # only Linux has this call
+        return os.getxattr(descriptor, _ACL)
+    return b""
 
 
 def folder_of(name: str) -> str:

@@ -33,12 +33,16 @@ class StateManifest(MapStruct, frozen=True):
 
 
 class StoredContent(MapStruct, frozen=True):
-    """The file `name` in the own folder, and what it gets when it is shown. -1 sets no owner."""
+    """The file `name` in the own folder, and what it gets when it is shown.
+
+    -1 sets no owner. `acl` is a POSIX access control list, as Linux stores it.
+    """
 
     name: str = field(name="name")
     mode: int = field(name="mode")
     user: int = field(name="user", default=-1)
     group: int = field(name="group", default=-1)
+    acl: bytes = field(name="acl", default=b"")
 
 
 class SavedFile(MapStruct, frozen=True):

@@ -40,6 +40,7 @@ from kvp2p.cli.delivery.directory.earlier_layout import convert_earlier_layout
 from kvp2p.cli.delivery.directory.layout import (
     FileChange,
     Layout,
+    acl_of,
     folder_of,
     folders_above,
     in_the_way,
@@ -134,6 +135,9 @@ class NewState:
         content = StoredContent(stored, self._modes.of_file(name, found))
         if found and self._layout.adopts:
             content = replace(content, user=found.st_uid, group=found.st_gid)
+            if self._modes.keeps_present:
+                with self.present.open_file(name, "rb") as file:
+                    content = replace(content, acl=acl_of(file.fileno()))
         self.written[name] = content
         self.files[name] = replace(_UNKNOWN_FILE, source=source, digest=digest)
 
@@ -222,8 +226,7 @@ class SyncedDirectory:
         has_prefix = manifest.prefix in (None, self._prefix)
         if not has_prefix or list(manifest.versions) != list(dict.fromkeys(namespaces)):
             return False
-        with self._layout.present() as present:
-            return dict(_regular_files(present, manifest.files)).keys() == manifest.files.keys()
+        return all((self.path / name).is_file() for name in manifest.files)
 
     @property
     def is_reload_due(self) -> bool:
@@ -314,10 +317,10 @@ class SyncedDirectory:
         for name, _ in _regular_files(new.present, names):
             stored = f"old-{len(saved)}"
             with new.present.open_file(name, "rb") as file, own.open_file(stored, "xb") as copy:
-                found = os.fstat(file.fileno())
+                found, acl = os.fstat(file.fileno()), acl_of(file.fileno())
                 shutil.copyfileobj(file, copy)
                 _write_to_disk(copy)
-            content = StoredContent(stored, found.st_mode & 0o777, found.st_uid, found.st_gid)
+            content = StoredContent(stored, found.st_mode & 0o777, found.st_uid, found.st_gid, acl)
             saved[name] = SavedFile(content, _identity_of(found))
         before = self.manifest and replace(
             new.old, files=dict.fromkeys(new.old.files, _UNKNOWN_FILE) | new.intact

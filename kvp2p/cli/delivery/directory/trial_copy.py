@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
-from kvp2p.cli.delivery.directory.layout import FileChange, folders_above
+from kvp2p.cli.delivery.directory.layout import FileChange, acl_of, folders_above
 from kvp2p.cli.delivery.directory.open_folder import OpenFolder, unless_replaced
 from kvp2p.cli.delivery.followed_keys import StateRefused
 
@@ -42,7 +42,8 @@ def trial_copy(
             raise StateRefused(f"the copy for the check has failed: {error}; {advice}") from error
         # The check may run as the user of the program.
         if all(above.stat().st_mode & stat.S_IXOTH for above in directory.resolve().parents):
-            _copy_access(Path(outer), directory.stat())
+            with OpenFolder.at(directory) as top:
+                _copy_access(Path(outer), top.descriptor)
         yield copy
 
 
@@ -62,14 +63,16 @@ def _fill(copy: Path, present: OpenFolder, own: OpenFolder, change: FileChange) 
                 _set_access(copy / folder, change.folder_mode, top.st_gid)
         with own.open_file(content.name, "rb") as file:
             _copy_file(file, copy / name)
-        _set_access(copy / name, content.mode, top.st_gid if content.group < 0 else content.group)
+        mode = content.mode & ~stat.S_IRWXG if content.acl else content.mode
+        _set_access(copy / name, mode, top.st_gid if content.group < 0 else content.group)
 
 
 def _keep(present: OpenFolder, name: str, found: os.stat_result, copy: Path) -> None:
     path = copy / name
     if stat.S_ISDIR(found.st_mode):
-        path.mkdir()
-        _copy_access(path, found)
+        path.mkdir(0o700)
+        with suppress(PermissionError), present.inner(name) as inner:
+            _copy_access(path, inner.descriptor)
         return
     if stat.S_ISLNK(found.st_mode):
         with present.place_of(name) as (folder, last):
@@ -81,7 +84,7 @@ def _keep(present: OpenFolder, name: str, found: os.stat_result, copy: Path) -> 
     if stat.S_ISREG(found.st_mode) and found.st_size <= COPIED_BYTES_MAX:
         with suppress(PermissionError), present.open_file(name, "rb") as file:
             _copy_file(file, path)
-            _copy_access(path, found)
+            _copy_access(path, file.fileno())
             return
     path.symlink_to(present.path / name)
 
@@ -91,9 +94,11 @@ def _copy_file(file: IO[bytes], path: Path) -> None:
         shutil.copyfileobj(file, copy)
 
 
-def _copy_access(path: Path, original: os.stat_result) -> None:
+def _copy_access(path: Path, descriptor: int) -> None:
+    original = os.fstat(descriptor)
     needed = 0o700 if stat.S_ISDIR(original.st_mode) else 0
-    _set_access(path, original.st_mode & 0o755 | needed, original.st_gid)
+    allowed = 0o705 if acl_of(descriptor) else 0o755
+    _set_access(path, original.st_mode & allowed | needed, original.st_gid)
 
 
 def _set_access(path: Path, mode: int, group: int) -> None:
