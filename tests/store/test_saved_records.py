@@ -23,7 +23,7 @@ from kvp2p.cli.delivery.directory.records import (
     WayBack,
 )
 from kvp2p.cli.delivery.reports import SyncReport
-from kvp2p.cli.delivery.rollout_records import (
+from kvp2p.cli.delivery.rollout.records import (
     KeyContent,
     PlannedChange,
     RollCall,

@@ -1,7 +1,7 @@
 """`kvp2p rollout`: bring a directory to one namespace after the other, and undo it on a failure.
 
-Decides: which rollout a command begins or takes over, and its exit code. `delivery/rollout.py` has
-the steps, and `delivery/takeover.py` finds an unfinished rollout.
+Decides: which rollout a command begins or takes over, and its exit code. In `delivery/rollout/`,
+`steps.py` has the steps, and `takeover.py` finds an unfinished rollout.
 Keeps true: after the exit codes 0, 3 and 8, this command holds no stage.
 """
 
@@ -22,16 +22,21 @@ from msgspec.structs import replace
 from kvp2p.cli.bulk_writes import RETRY_S
 from kvp2p.cli.commands.import_directory import read_directory
 from kvp2p.cli.delivery.hooks import require_unix
-from kvp2p.cli.delivery.rollout import (
+from kvp2p.cli.delivery.rollout.records import STAGES_MAX, StagePhase, StageRecord
+from kvp2p.cli.delivery.rollout.stage import Stage, StageLost
+from kvp2p.cli.delivery.rollout.stage_health import StageFailed, StageHealth
+from kvp2p.cli.delivery.rollout.steps import (
     Rollout,
     RolloutFiles,
     RolloutOptions,
     say_lines,
 )
-from kvp2p.cli.delivery.rollout_records import STAGES_MAX, StagePhase, StageRecord
-from kvp2p.cli.delivery.stage import Stage, StageLost
-from kvp2p.cli.delivery.stage_health import StageFailed, StageHealth
-from kvp2p.cli.delivery.takeover import agreed_record, find_hidden_stage, take_over, undo_scope
+from kvp2p.cli.delivery.rollout.takeover import (
+    agreed_record,
+    find_hidden_stage,
+    take_over,
+    undo_scope,
+)
 from kvp2p.cli.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say, text_progress

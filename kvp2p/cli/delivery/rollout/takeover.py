@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from kvp2p.cli.delivery.rollout_records import StagePhase, StageRecord
-from kvp2p.cli.delivery.stage import Stage
+from kvp2p.cli.delivery.rollout.records import StagePhase, StageRecord
+from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNFINISHED, Failure
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY
 from kvp2p.client import Namespace, RequestFailed, Unavailable

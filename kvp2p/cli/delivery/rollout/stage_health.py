@@ -17,8 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport, parse_report
-from kvp2p.cli.delivery.rollout_records import RollCall
-from kvp2p.cli.delivery.stage import Stage
+from kvp2p.cli.delivery.rollout.records import RollCall
+from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.output import shown
 from kvp2p.client import MissingNode, NotArrived
 from kvp2p.client.status.arrival import describe_missing

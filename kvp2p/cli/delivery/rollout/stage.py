@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from kvp2p.cli.bulk_reads import copy_value, read_versions
 from kvp2p.cli.bulk_writes import KeyWrite, batches_of, expires_too_soon, operation_of
-from kvp2p.cli.delivery.rollout_records import (
+from kvp2p.cli.delivery.rollout.records import (
     KeyContent,
     PlannedChange,
     StagePhase,

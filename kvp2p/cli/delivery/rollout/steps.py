@@ -21,9 +21,9 @@ from msgspec import Struct
 
 from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.delivery.hooks import run_hook
-from kvp2p.cli.delivery.rollout_records import KeyContent, PlannedChange, StagePhase, StagePlan
-from kvp2p.cli.delivery.stage import Stage
-from kvp2p.cli.delivery.stage_health import POLL_S, StageFailed, StageHealth
+from kvp2p.cli.delivery.rollout.records import KeyContent, PlannedChange, StagePhase, StagePlan
+from kvp2p.cli.delivery.rollout.stage import Stage
+from kvp2p.cli.delivery.rollout.stage_health import POLL_S, StageFailed, StageHealth
 from kvp2p.cli.failures import NOT_FOUND, Failure
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.spool import SpooledValue
