@@ -135,6 +135,7 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
     "site": ListedGroup(
         "Manage sites: groups of edges that hold and write the same namespaces.",
         {
+            "grant": ListedCommand("sites.grant"),
             "set": ListedCommand("sites.change"),
             "list": ListedCommand("sites.list_sites", only_reads=True),
             "remove": ListedCommand("sites.remove"),

@@ -135,7 +135,7 @@ class FinalizeRequest(AdminRequest, frozen=True):
 
 
 class SiteRequest(AdminRequest, frozen=True):
-    """All rights of a site. A pattern is an id, or a title in which * matches any text.
+    """Rights of a site. A pattern is an id, or a title in which * matches any text.
 
     Its edges hold the namespaces of `read`, `write` and `queue`, but none that matches
     `write_only`. Without `queue`, a site keeps that right as it is.

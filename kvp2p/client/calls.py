@@ -621,11 +621,22 @@ class Calls:
 
         Without `queue`, a site keeps that right, and can lose no other. `queue=[]` withdraws it.
         """
-        if any(isinstance(patterns, str) for patterns in (read, write, write_only, queue)):
-            raise TypeError("each right must be a list of patterns, not one text")
-        queued = UNSET if queue is None else tuple(queue)
-        rights = SiteRequest(tuple(read), tuple(write), tuple(write_only), queued)
+        rights = _site_request(read, write, write_only, queue)
         return _typed((yield from self.admin("PUT", _path("sites", name), rights)), SiteSettings)
+
+    def grant_rights(
+        self,
+        site: str,
+        *,
+        read: Iterable[str] = (),
+        write: Iterable[str] = (),
+        write_only: Iterable[str] = (),
+        queue: Iterable[str] = (),
+    ) -> Plan[SiteSettings]:
+        """Add rights to a site, or create it with them. This needs an admin token."""
+        rights = _site_request(read, write, write_only, queue)
+        path = f"{_path('sites', site)}/grant"
+        return _typed((yield from self.admin("POST", path, rights)), SiteSettings)
 
     def remove_site(self, name: str) -> Plan[None]:
         """Remove a site without edges, and revoke its join tokens. This needs an admin token."""
@@ -689,6 +700,18 @@ class Calls:
         self, method: str, target: str, headers: Headers = (), body: bytes | FileBody = b""
     ) -> Plan[Response]:
         return self._nodes.write(method, target, headers + self._write_headers, body)
+
+
+def _site_request(
+    read: Iterable[str],
+    write: Iterable[str],
+    write_only: Iterable[str],
+    queue: Iterable[str] | None,
+) -> SiteRequest:
+    if any(isinstance(patterns, str) for patterns in (read, write, write_only, queue)):
+        raise TypeError("each right must be a list of patterns, not one text")
+    queued = UNSET if queue is None else tuple(queue)
+    return SiteRequest(tuple(read), tuple(write), tuple(write_only), queued)
 
 
 def _path(kind: str, name: str) -> str:

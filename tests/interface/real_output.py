@@ -238,6 +238,7 @@ def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     run("outbox export", at_edge)
     run("edge set", "till --forget-after 3600")
     run("edge list")
+    run("site grant", "shop --read other")
     run("site list")
     wait_until(lambda: b"kvp2p_cluster_edges{" in cluster.member.ask("GET", "/metrics").body)
     recorder.add_labels(cluster.member)

@@ -244,7 +244,7 @@ def create_join_token(
     """Print a join token, with which new machines can join the cluster.
 
     A member gets all data and keys of the cluster. An edge gets only the rights of its site: see
-    `kvp2p site set`. On the new machine, pass the token to `init`:
+    `kvp2p site grant`. On the new machine, pass the token to `init`:
       kvp2p init --dir ./n2 --join TOKEN
 
     The join token ends early if your token expires or is revoked, and with `cluster rotate-ca`. If

@@ -61,7 +61,7 @@ def list_edges(
         return
     print_table(LIST_COLUMNS, map(edge_row, found.edges), folds="PROBLEM")
     if not found.summary.edges:
-        say("The cluster has no edges. To add some: kvp2p site set --help")
+        say("The cluster has no edges. To add some: kvp2p site grant --help")
     elif not found.edges:
         say(f"No edge has the site {site!r}.")
     elif site is None:
@@ -130,7 +130,7 @@ def change(
       kvp2p edge set till-1 --site paris
     """
     if site is None and forget_after is None:
-        usage("nothing to change; use --site or --forget-after. For rights, see `kvp2p site set`")
+        usage("nothing to change; use --site or --forget-after. For rights, see `kvp2p site grant`")
     with session.client() as client:
         edge = client.set_edge(name, site=site, forget_after_s=forget_after)
     silence = shown_duration(1_000 * edge.forget_after_s)

@@ -1,5 +1,6 @@
-"""`kvp2p site`: set, list, remove and import sites.
+"""`kvp2p site`: grant rights; set, list, remove and import sites.
 
+Decides: a command that withdraws a right asks at a terminal, and otherwise warns.
 Keeps true: `import` checks its whole file before it changes anything. It writes only the sites that
 differ, so it can be repeated. If it stops early, it says which of them it has written.
 """
@@ -7,11 +8,12 @@ differ, so it can be repeated. If it stops early, it says which of them it has w
 from __future__ import annotations
 
 import re
+import sys
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
@@ -22,6 +24,7 @@ from kvp2p.cli.file_arguments import file_or_dash, open_input
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.client import Namespace
 from kvp2p.client.admin_documents import EdgeList, SiteSettings
 from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
 from kvp2p.client.status.edges import patterns_by_right, shown_rights, some_of
@@ -31,12 +34,25 @@ from kvp2p.core.data.sites import NO_RIGHTS, Rights
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
 
-if TYPE_CHECKING:
-    from kvp2p.client.client import Client
-
 _FILE_BYTES_MAX: Final = 1_024 * SITES_MAX  # guess
 _BATCH_BYTES_MAX: Final = API_BODY_BYTES_MAX // 2  # the rows also have their provenance
+_WARNINGS_MAX: Final = 10  # the table of an import has all sites
 _Name = Annotated[str, Argument(metavar="SITE", help="Name of the site.")]
+_Read = Annotated[
+    list[str] | None, Option(metavar="PATTERN", help="Hold these namespaces. Repeatable.")
+]
+_Write = Annotated[
+    list[str] | None,
+    Option(metavar="PATTERN", help="Hold these, and pass on writes to them. Repeatable."),
+]
+_WriteOnly = Annotated[
+    list[str] | None,
+    Option(metavar="PATTERN", help="Pass on writes to these, but never hold them. Repeatable."),
+]
+_Queue = Annotated[
+    list[str] | None,
+    Option(metavar="PATTERN", help="Like --write, and also queue writes to these. Repeatable."),
+]
 
 
 class _Change(NamedTuple):
@@ -57,47 +73,70 @@ class _Change(NamedTuple):
 
 
 @with_session
-def change(
+def grant(
     session: Session,
     name: _Name,
-    read: Annotated[
-        list[str] | None, Option(metavar="PATTERN", help="Hold these namespaces. Repeatable.")
-    ] = None,
-    write: Annotated[
-        list[str] | None,
-        Option(metavar="PATTERN", help="Hold these, and pass on writes to them. Repeatable."),
-    ] = None,
-    write_only: Annotated[
-        list[str] | None,
-        Option(metavar="PATTERN", help="Pass on writes to these, but never hold them. Repeatable."),
-    ] = None,
-    queue: Annotated[
-        list[str] | None,
-        Option(metavar="PATTERN", help="Like --write, and also queue writes to these. Repeatable."),
-    ] = None,
+    read: _Read = None,
+    write: _Write = None,
+    write_only: _WriteOnly = None,
+    queue: _Queue = None,
+    yes: Yes = False,
 ) -> None:
-    """Create a site, or replace all its rights. They apply to each of its edges.
+    """Add rights to a site, or create it with them. They apply to each of its edges.
 
     A pattern is the id of a namespace, or a title in which * matches any text. Namespaces that are
     created later match, too. One that matches --write-only is never held, whatever else it matches.
+    If the site holds such a namespace now, the command asks at a terminal, and otherwise warns.
 
-    The edges fetch their new namespaces, and delete the others. An edge that is away does this when
-    it returns. A write through an edge also needs a token that permits it.
+    The edges fetch their new namespaces. An edge that is away does this when it returns. A write
+    through an edge also needs a token that permits it.
 
     With --queue, only the edge checks that token. So a stolen edge can write these namespaces
-    until you remove it. If you withdraw the right, the writes that still wait are rejected.
+    until you remove it.
 
     Examples:
-      kvp2p site set berlin --read common --read prices --write shop-berlin
-      kvp2p site set paris --read 'menu-*' --write-only sales
-      kvp2p site set oslo --read prices --queue orders-oslo
+      kvp2p site grant berlin --read common --read prices --write shop-berlin
+      kvp2p site grant paris --read 'menu-*' --write-only sales
+      kvp2p site grant oslo --queue orders-oslo
     """
-    given = (tuple(patterns or ()) for patterns in (read, write, write_only, queue))
-    rights = Rights(*given).normalized()
-    _require_valid(name, rights)
+    added = _given_rights(name, read, write, write_only, queue)
+    before, namespaces = _read_site(session, name)
+    _require_valid(name, after := before.joined(added))
+    withdrawn = _withdrawn(before, after, namespaces)
+    _ask_or_warn({name: withdrawn}, yes=yes)
     with _naming_the_upgrade(), session.client() as client:
-        before = _rights_by_name(client.sites(linearizable=True)).get(name, NO_RIGHTS)
-        unmatched = _unmatched(client, [rights])
+        site = client.grant_rights(
+            name, read=added.read, write=added.write, write_only=added.write_only, queue=added.queue
+        )
+    _print_site(session, site, _unmatched(namespaces, [added]), withdrawn)
+
+
+@with_session
+def change(
+    session: Session,
+    name: _Name,
+    read: _Read = None,
+    write: _Write = None,
+    write_only: _WriteOnly = None,
+    queue: _Queue = None,
+    yes: Yes = False,
+) -> None:
+    """Replace all rights of a site, or create it. `kvp2p site grant` explains the rights.
+
+    Each right that you do not name is withdrawn. The command then asks at a terminal, and
+    otherwise warns. The edges delete the namespaces that they no longer hold. Without the right to
+    queue, the writes that still wait are rejected.
+
+    Example:
+      kvp2p site set berlin --read common --read prices --write shop-berlin
+    """
+    rights = _given_rights(name, read, write, write_only, queue)
+    before, namespaces = _read_site(session, name)
+    while _ask_or_warn({name: (withdrawn := _withdrawn(before, rights, namespaces))}, yes=yes):
+        shown, (before, namespaces) = before, _read_site(session, name)
+        if before == shown:  # otherwise the site has changed while the question was open
+            break
+    with _naming_the_upgrade(), session.client() as client:
         site = client.set_site(
             name,
             read=rights.read,
@@ -105,15 +144,87 @@ def change(
             write_only=rights.write_only,
             queue=rights.queue if _Change(name, before, rights).concerns_queue else None,
         )
-    if session.as_json:
-        print_json({**msgspec.to_builtins(site), "unmatched": unmatched})
-        return
-    say(f"The site {name} has the rights {shown_rights(rights)}.")
-    if before not in (NO_RIGHTS, rights):
+    _print_site(session, site, _unmatched(namespaces, [rights]), withdrawn)
+    if not session.as_json and before not in (NO_RIGHTS, rights):
         say(f"Before, it had {shown_rights(before)}.")
+
+
+def _given_rights(name: str, *options: list[str] | None) -> Rights:
+    rights = Rights(*(tuple(patterns or ()) for patterns in options)).normalized()
+    _require_valid(name, rights)
+    return rights
+
+
+def _read_site(session: Session, name: str) -> tuple[Rights, list[Namespace]]:
+    """Return the present rights of a site, and all namespaces."""
+    with session.client() as client:
+        rights = _rights_by_name(client.sites(linearizable=True)).get(name, NO_RIGHTS)
+        return rights, list(client.namespaces())
+
+
+def _print_site(
+    session: Session, site: SiteSettings, unmatched: list[str], withdrawn: list[str]
+) -> None:
+    if session.as_json:
+        print_json({**msgspec.to_builtins(site), "unmatched": unmatched, "withdrawn": withdrawn})
+        return
+    say(f"The site {site.name} has the rights {shown_rights(_rights_by_name([site])[site.name])}.")
     _warn_of_unmatched(unmatched)
     if not site.edges:
-        say(f"To add edges: kvp2p join-token create --site {name}")
+        say(f"To add edges: kvp2p join-token create --site {site.name}")
+
+
+def _withdrawn(before: Rights, after: Rights, namespaces: Sequence[Namespace]) -> list[str]:
+    """Return the rights that a site loses, such as "read prices". A wider right replaces one."""
+
+    def covers(patterns: Iterable[str], old: str) -> bool:
+        if LOOKS_LIKE_ID.fullmatch(old):
+            return old in patterns
+        return any(matches_title(pattern, old) for pattern in patterns)
+
+    def names(patterns: Iterable[str], namespace: Namespace) -> bool:
+        return covers(patterns, namespace.id) or covers(patterns, namespace.title)
+
+    writers = (*after.write, *after.queue)
+    wider = {
+        "read": after.held,
+        "write": [pattern for pattern in writers if pattern in after.held],
+        "write-only": (*writers, *after.write_only),
+        "queue": after.queue,
+    }
+    lost = [
+        f"{right} {pattern}"
+        for right, patterns in patterns_by_right(before).items()
+        for pattern in patterns
+        if not covers(wider[right], pattern)
+    ]
+    hiding = set(after.write_only) - set(before.write_only)
+    hidden = [
+        f"read {namespace.title}"
+        for namespace in (namespaces if hiding else ())
+        if names(hiding, namespace)
+        if names(before.held, namespace) and not names(before.write_only, namespace)
+    ]
+    return list(dict.fromkeys([*lost, *hidden]))
+
+
+def _ask_or_warn(withdrawn: Mapping[str, Sequence[str]], *, yes: bool) -> bool:
+    """Name the rights that sites would lose. Return whether the user was asked, and has agreed."""
+    losers = [name for name, rights in withdrawn.items() if rights]
+    for name in losers[:_WARNINGS_MAX]:
+        say(f"Warning: this withdraws from the site {name}: {', '.join(withdrawn[name])}.")
+    if rest := losers[_WARNINGS_MAX:]:
+        say(f"Warning: this also withdraws rights from {some_of(rest, len(rest))}.")
+    if not losers:
+        return False
+    say(
+        "Edges delete what they may no longer read, and writes without a right are rejected, also "
+        "queued ones. `kvp2p site grant` adds a right, and keeps the others."
+    )
+    if yes or not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    confirm("Withdraw these rights?", "nothing was changed")
+    return True
 
 
 @with_session
@@ -147,7 +258,7 @@ def list_sites(session: Session) -> None:
     )
     print_table(("SITE", "EDGES", "READ", "WRITE", "WRITE-ONLY", "QUEUE"), rows, folds="READ")
     if not sites:
-        say("The cluster has no sites. To create one: kvp2p site set --help")
+        say("The cluster has no sites. To create one: kvp2p site grant --help")
 
 
 @with_session
@@ -192,10 +303,11 @@ def import_sites(
     prune: Annotated[
         bool, Option("--prune", help="Also remove the sites that the file does not have.")
     ] = False,
+    yes: Yes = False,
 ) -> None:
     """Create and change sites so that they have the rights in a file, and show what differed.
 
-    The file has a table for each site, with the lists of `kvp2p site set`:
+    The file has a table for each site, with the lists of `kvp2p site grant`:
       [sites.berlin]
       read = ["common", "prices"]
       write = ["shop-berlin"]
@@ -204,6 +316,7 @@ def import_sites(
 
     An invalid file changes nothing. Up to 128 sites change in one atomic write. If a later write
     fails, the command says how far it got; run it again. --prune removes only sites without edges.
+    If a site would lose a right, the command asks at a terminal, and otherwise warns.
 
     Examples:
       kvp2p site import sites.toml --dry-run
@@ -212,7 +325,8 @@ def import_sites(
     wanted = _read_file(file)
     with session.client() as client:
         sites = client.sites(linearizable=True)
-        unmatched = _unmatched(client, wanted.values())
+        namespaces = list(client.namespaces())
+    unmatched = _unmatched(namespaces, wanted.values())
     present = _rights_by_name(sites)
     absent = [site for site in sites if site.name not in wanted]
     if prune and (used := [site.name for site in absent if site.edges]):
@@ -226,6 +340,12 @@ def import_sites(
         rows = ((step.action, step.name, _difference(step)) for step in changes)
         print_table(("ACTION", "SITE", "RIGHTS"), rows, folds="RIGHTS")
     if not dry_run:
+        withdrawn = {
+            step.name: _withdrawn(step.before, step.after, namespaces)
+            for step in changes
+            if step.before and step.after
+        }
+        _ask_or_warn(withdrawn, yes=yes)
         with _naming_the_upgrade():
             _apply(session, changes)
     kept = [] if prune else [site.name for site in absent]
@@ -252,13 +372,15 @@ def import_sites(
 
 @contextmanager
 def _naming_the_upgrade() -> Iterator[None]:
-    """Explain why a member of 0.1.0 refuses the right to queue."""
+    """Explain why a member of 0.1.0 refuses the right to queue, and one of 0.2 `grant`."""
     try:
         yield
     except Failure as failure:
         # The commands have checked all other fields.
         if failure.message.startswith(("unknown field 'queue", "sites must be")):
             failure.advice = "For this right, upgrade all members and run `kvp2p cluster finalize`."
+        elif failure.code == "route_not_found":
+            failure.advice = "Ask a member of 0.3.0 or later, or name all rights with `site set`."
         raise
 
 
@@ -360,9 +482,9 @@ def _rights_by_name(sites: Iterable[SiteSettings]) -> dict[str, Rights]:
     }
 
 
-def _unmatched(client: Client, all_rights: Iterable[Rights]) -> list[str]:
+def _unmatched(namespaces: Iterable[Namespace], all_rights: Iterable[Rights]) -> list[str]:
     """Return the patterns that match no title now. An id may be of another account."""
-    titles = {namespace.title for namespace in client.namespaces()}
+    titles = {namespace.title for namespace in namespaces}
     patterns = {pattern for rights in all_rights for pattern in rights.patterns}
 
     def is_matched(pattern: str) -> bool:

@@ -49,7 +49,7 @@ export function sitesPage(root, signal) {
     const isChosen = (name) => (name ?? "").toLowerCase().includes(text);
     const sites = loaded.sites.filter(({ name }) => isChosen(name));
     const joinTokens = loaded.joinTokens.filter(({ site }) => isChosen(site));
-    const none = empty("No sites", "To create one, see `kvp2p site set --help`.");
+    const none = empty("No sites", "To create one, see `kvp2p site grant --help`.");
     patch(found, loaded.sites.length > 0 && counted(sites, "site", "Those behind come first."));
     patch(list, loaded.sites.length === 0 ? none : sites.length > 0 && siteTable(sites, refresh));
     patch(

@@ -116,6 +116,16 @@ class Rights(Record, frozen=True, omit_defaults=True):
             queue=tuple(sorted(queue)),
         )
 
+    def joined(self, other: Rights) -> Rights:
+        """Return these rights with the patterns of `other` added, normalized."""
+        return structs.replace(
+            self,
+            read=(*self.read, *other.read),
+            write=(*self.write, *other.write),
+            write_only=(*self.write_only, *other.write_only),
+            queue=(*self.queue, *other.queue),
+        ).normalized()
+
     def certified(self) -> Rights:
         """Return the same rights as a certificate lists them: `write` has what `queue` implies.
 

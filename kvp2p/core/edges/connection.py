@@ -39,7 +39,7 @@ REPEATED_REQUEST: Final = 100
 UNKNOWN_MESSAGE: Final = 10  # so a later release may send a few in a second
 PASSED_REPORT: Final = 2  # a relay uses at most half of its allowance for the reports of others
 NOT_WRITABLE: Final = (
-    "the site of this edge may write nothing; write through a member, or see `kvp2p site set`"
+    "the site of this edge may write nothing; write through a member, or see `kvp2p site grant`"
 )
 
 

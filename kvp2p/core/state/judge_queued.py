@@ -51,7 +51,7 @@ _NO_EDGE: Final = not_applied("edge_not_found", "the edge was removed or replace
 _NOT_GRANTED: Final = not_applied(
     "forbidden",
     "the site of this edge may not queue writes for this namespace, or the namespace was renamed "
-    "or deleted; see `kvp2p site set --queue`",
+    "or deleted; see `kvp2p site grant --queue`",
 )
 _WOULD_REVEAL: Final = not_applied("forbidden", WOULD_REVEAL)
 # The options of a queued put without expiry, condition and increment.

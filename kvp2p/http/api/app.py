@@ -170,6 +170,7 @@ class Api:
                 PUT=(sites.set_one, audit_log.SET_SITE),
                 DELETE=(sites.remove, audit_log.REMOVE_SITE),
             ),
+            route("/admin/v1/sites/{site}/grant", POST=(sites.grant, audit_log.SET_SITE)),
             route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
             route(
                 "/admin/v1/edges/{edge}",

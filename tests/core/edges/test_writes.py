@@ -163,7 +163,7 @@ def test_edge_that_is_not_writable_cannot_write_even_if_it_lies() -> None:
     world.run(1)
     world.member.submitted.clear()
     refusal = edge.outcome(edge.write(PUT))
-    assert (refusal.code, "site set" in refusal.message) == ("member_required", True)
+    assert (refusal.code, "site grant" in refusal.message) == ("member_required", True)
     state = edge.machine.state
     assert state.certificate is not None
     state.certificate = structs.replace(state.certificate, rights=Rights(write=("*",)))

@@ -43,7 +43,7 @@ _OVERLOADED: Final = not_applied("overloaded", "too many queued writes wait at t
 _NOT_FINALIZED: Final = not_applied(
     "upgrade_required",
     "queued writes need cluster version 2. Stop this edge until you have run `kvp2p cluster "
-    "finalize` and `kvp2p site set --queue`; between the two, they would be rejected",
+    "finalize` and `kvp2p site grant --queue`; between the two, they would be rejected",
 )
 _BEHIND: Final = Outcome(Ending.UNKNOWN, "not_caught_up", "it does not show the writes yet")
 

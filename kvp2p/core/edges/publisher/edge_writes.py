@@ -66,7 +66,7 @@ from kvp2p.version import __version__
 
 _NOT_GRANTED: Final = (
     "the site of this edge may not write this namespace; write through a member, or see "
-    "`kvp2p site set`"
+    "`kvp2p site grant`"
 )
 
 

@@ -120,7 +120,7 @@ class AdminJoinTokens:
 
 def site_not_found(name: str) -> RequestError:
     """Return the error for an unknown site."""
-    advice = "`kvp2p site list` shows all, and `kvp2p site set` creates one"
+    advice = "`kvp2p site list` shows all, and `kvp2p site grant` creates one"
     return RequestError("site_not_found", f"no site has the name {name[:80]!r}; {advice}")
 
 

@@ -1,9 +1,10 @@
-"""The sites: list, set and remove them.
+"""The sites: list, set and remove them, and add rights.
 
 Decides: which rights a site may get, and when it may be removed.
 Keeps true:
 * A request changes all its sites in one atomic write, or none. It fails if one of their rows has
   changed since it was read. A site that has the wanted rights already is not written.
+* Rights are added to the row that the write replaces, so concurrent additions all take effect.
 * A site with edges is not removed. Its join tokens end with it, so they admit no edge to a later
   site of the same name.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 import msgspec
 from msgspec import UNSET, structs
@@ -42,6 +44,8 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 
+_GRANT_ATTEMPTS_MAX: Final = 32  # each failure means that another request has succeeded; guess
+
 
 class AdminSites:
     """The routes under /admin/v1/sites."""
@@ -66,13 +70,28 @@ class AdminSites:
 
     async def set_one(self, request: Request) -> Response:
         """Create the site whose name is in the path, or replace its rights."""
+        (site,) = await self._set(request, await self._read_one(request))
+        return json_response(site)
+
+    async def grant(self, request: Request) -> Response:
+        """Add rights to the site whose name is in the path, or create it with them."""
+        asked = await self._read_one(request)
+        attempts = 1
+        while True:
+            try:
+                (site,) = await self._set(request, asked, adds=True)
+                return json_response(site)
+            except RequestError as error:
+                if error.code != "precondition_failed" or attempts == _GRANT_ATTEMPTS_MAX:
+                    raise
+            attempts += 1
+
+    async def _read_one(self, request: Request) -> dict[str, SiteRequest]:
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         name = request.path_params["site"]
         if not re.match(NAME_PATTERN, name):
             raise RequestError("bad_request", f"invalid site name {name[:80]!r}; use {NAME_RULE}")
-        asked = await read_request(request, SiteRequest)
-        (site,) = await self._set(request, {name: asked})
-        return json_response(site)
+        return {name: await read_request(request, SiteRequest)}
 
     async def set_many(self, request: Request) -> Response:
         """Create several sites, or replace their rights. Other sites stay."""
@@ -84,7 +103,7 @@ class AdminSites:
         return json_response(SiteList(sites=[*await self._set(request, wanted)]))
 
     async def _set(
-        self, request: Request, asked: Mapping[str, SiteRequest]
+        self, request: Request, asked: Mapping[str, SiteRequest], *, adds: bool = False
     ) -> Sequence[SiteSettings]:
         named = {name: _named_rights(site.rights()) for name, site in asked.items()}
         guarded(request).subject = json.dumps(named)
@@ -92,6 +111,10 @@ class AdminSites:
         lineage = self._permissions.require(request, Permission.ADMIN).lineage
         directory = self._survey.directory()
         wanted = {name: site.rights(directory.rights_of(name)) for name, site in asked.items()}
+        if adds:
+            wanted = {name: new.joined(directory.rights_of(name)) for name, new in wanted.items()}
+            named = {name: _named_rights(rights) for name, rights in wanted.items()}
+            guarded(request).subject = json.dumps(named)  # `site.set` names all rights
         for name, rights in wanted.items():
             self._require_valid(name, rights)
             if asked[name].queue is UNSET:

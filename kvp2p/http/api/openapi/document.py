@@ -146,6 +146,7 @@ _ADMIN: Final = {
     "GET sites": RequestForm("List sites", admin.SiteList, None, "KV-Consistency"),
     "POST sites": RequestForm("Set sites", admin.SiteList, bodies.SitesRequest),
     "PUT sites/{site}": RequestForm("Set site", admin.SiteSettings, bodies.SiteRequest),
+    "POST sites/{site}/grant": RequestForm("Grant rights", admin.SiteSettings, bodies.SiteRequest),
     "DELETE sites/{site}": RequestForm("Remove site"),
     "GET edges": RequestForm("List edges", admin.EdgeList, None, "site search limit.edges"),
     "PUT edges/{edge}": RequestForm("Set edge", admin.EdgeSettings, bodies.EdgeChangeRequest),

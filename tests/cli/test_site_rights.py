@@ -1,0 +1,84 @@
+"""`kvp2p site grant` adds rights, and no command withdraws one without a word."""
+
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.cli.test_real_cluster import Cli, cli, cluster
+from tests.programs import KVP2P, running_program
+from tests.waiting import WAIT_S
+
+__all__ = ["cli", "cluster"]
+
+pytestmark = pytest.mark.slow
+
+
+def test_grant_creates_a_site_and_keeps_its_other_rights(cli: Cli) -> None:
+    cli("site", "grant", "berlin", "--read", "prices", "--queue", "sales")
+    added = cli("site", "grant", "berlin", "--read", "config", "--write-only", "health", "--json")
+    rights = [added.document[right] for right in ("read", "write_only", "queue", "withdrawn")]
+    assert (rights, added.err) == ([["config", "prices"], ["health"], ["sales"], []], "")
+    assert "choose one" in cli("site", "grant", "berlin", "--read", "health").err
+
+
+def test_concurrent_grants_at_two_members_all_take_effect(cli: Cli) -> None:
+    titles = [f"menu-{number:02}" for number in range(12)]
+
+    def grant(title: str, member: str) -> None:
+        with cli.cluster.client(member) as admin:
+            admin.grant_rights("paris", read=[title])
+
+    with ThreadPoolExecutor(len(titles)) as pool:
+        list(pool.map(grant, titles, ["n1", "n2"] * 6))
+    with cli.cluster.client("n2") as admin:
+        assert {site.name: site.read for site in admin.sites(linearizable=True)}["paris"] == titles
+
+
+def test_withdrawal_warns_without_a_terminal_and_a_wider_right_does_not(
+    cli: Cli, tmp_path: Path
+) -> None:
+    assert cli("namespace", "create", "price-list").status == 0
+    for command, withdrawn in (
+        ("set --read price-list --write orders --write-only logs", []),
+        ("set --write price-* --queue orders --write logs", []),
+        ("set --read price-* --write orders", ["write logs", "write price-*", "queue orders"]),
+        ("grant --write-only *-list", ["read price-list"]),
+    ):
+        result = cli("site", *command.split(), "oslo", "--json")
+        assert result.document["withdrawn"] == withdrawn
+        assert (f"site oslo: {', '.join(withdrawn)}." in result.err) == bool(withdrawn)
+    (file := tmp_path / "sites.toml").write_text('[sites.oslo]\nread = ["price-*"]')
+    assert "withdraws from the site oslo: write orders" in cli("site", "import", str(file)).err
+
+
+@pytest.mark.long
+def test_withdrawal_asks_at_a_terminal_and_again_if_the_site_has_changed(cli: Cli) -> None:
+    cli("site", "grant", "riga", "--read", "prices")
+    ours, theirs = os.openpty()
+    variables = {"KVP2P_URL": cli.cluster.node("n1").url, "KVP2P_TOKEN": cli.cluster.token}
+
+    def question() -> bytes:
+        said = b""
+        while b"[y/N]:" not in said:
+            said += os.read(ours, 1024)
+        return said
+
+    with running_program(
+        [*KVP2P, "site", "set", "riga", "--read", "config"],
+        stdin=theirs,
+        stdout=subprocess.DEVNULL,
+        stderr=theirs,
+        env=os.environ | variables,
+    ) as process:
+        os.close(theirs)
+        assert b"riga: read prices." in question()
+        cli("site", "grant", "riga", "--queue", "sales")
+        os.write(ours, b"y\n")
+        assert b"riga: read prices, queue sales." in question()
+        os.write(ours, b"n\n")
+        assert process.wait(WAIT_S) == 3
+    os.close(ours)
+    assert b"riga\tnone\tprices\t-\t-\tsales\n" in cli("site", "list").out
