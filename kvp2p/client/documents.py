@@ -334,6 +334,7 @@ class MissingNode(Struct, kw_only=True):
 
     `reason` is a code, and `message` its sentence. `silent_ms` is the age of the last contact, or
     None without one. `percent` is the progress of an edge that copies data or large values.
+    `is_shut_down` says that an edge has announced its clean end in its last report.
     """
 
     name: str
@@ -343,6 +344,7 @@ class MissingNode(Struct, kw_only=True):
     message: str
     silent_ms: int | None
     percent: int | None = None
+    is_shut_down: bool = False
 
 
 class Arrival(Struct, kw_only=True):

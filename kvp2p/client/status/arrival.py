@@ -54,4 +54,5 @@ def describe_missing(node: MissingNode) -> str:
     """Return a line about a node: where it is, why it is missing, and its last contact."""
     contact = "none" if node.silent_ms is None else f"{shown_duration(node.silent_ms)} ago"
     place = f"site {node.site}" if node.site else node.role
-    return f"{node.name} ({place}): {node.message}. Last contact: {contact}."
+    why = "it was shut down" if node.is_shut_down else node.message
+    return f"{node.name} ({place}): {why}. Last contact: {contact}."

@@ -62,6 +62,7 @@ class LastReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     newest_cluster_version: int = 1
     edge_protocol: int = 1
     outbox: OutboxReport = OutboxReport()
+    is_shut_down: bool = False
 
     def silent_ms(self, clock_ms: int) -> int:
         """Return its age. A relay can delay a report, and the edge can sign a future time."""
@@ -165,6 +166,7 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
         newest_cluster_version=report.newest_cluster_version,
         edge_protocol=report.edge_protocol,
         outbox=report.outbox,
+        is_shut_down=report.is_shut_down,
     )
 
 

@@ -132,6 +132,11 @@ class Resync:
 
 
 @fast_dataclass
+class ShutDown:
+    """The process was asked to end, and will soon. A crash has no such event."""
+
+
+@fast_dataclass
 class FetchValue:
     """Fetch the value of a row for the cache. The answers are `Fetched`."""
 
@@ -259,7 +264,7 @@ class Submit:
 _LinkEvent = Wake | LinkOpened | LinkEnded | Arrived | Progress
 _LinkEffect = Transmit | CloseLink | Notice
 _CallerEvent = CallerWrite | StageChunk | EndUpload | Await | Resync | FetchValue | EndFetch
-ReplicaEvent = _LinkEvent | Stored | PersistFailed | _CallerEvent
+ReplicaEvent = _LinkEvent | Stored | PersistFailed | ShutDown | _CallerEvent
 EdgeEvent = ReplicaEvent | QueueWrite | DropWrite
 EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched | StillFetching
 # The publisher is a client of the replica. So some events of an edge are effects of the publisher,

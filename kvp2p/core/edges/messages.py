@@ -200,6 +200,7 @@ class EdgeReport(_Growing, frozen=True):
     newest_cluster_version: _ClusterVersion = 1
     edge_protocol: _Protocol = 1
     outbox: OutboxReport = OutboxReport()
+    is_shut_down: bool = False  # its process ends on request
 
 
 SignedDocument = Delta | RangeDelta | EdgeCertificate | EdgeReport

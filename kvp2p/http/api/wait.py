@@ -186,6 +186,7 @@ class Waits:
                     message=describe_reason(reason, percent),
                     silent_ms=None if report is None else report.silent_ms(clock_ms),
                     percent=percent,
+                    is_shut_down=report is not None and report.is_shut_down,
                 )
             )
         return Arrival(

@@ -37,6 +37,7 @@ from kvp2p.core.edges.events import (
     QueueWrite,
     ServeFromCache,
     ServeSlice,
+    ShutDown,
     StillFetching,
     StoreBatch,
     Stored,
@@ -194,7 +195,7 @@ class EdgeDriver:
     async def stop(self, patience_s: float) -> None:
         """Refuse new writes, and wait for at most `patience_s` until the others are answered."""
         self.is_stopping = True
-        self.handle(Wake())
+        self.handle(ShutDown())
         with trio.move_on_after(patience_s):
             is_busy = True
             while is_busy:

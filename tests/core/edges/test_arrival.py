@@ -11,7 +11,7 @@ from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import encode_value, removed_key
 from kvp2p.core.edges.arrival import ArrivalJudge, Reason, Verdict, require_committed
 from kvp2p.core.edges.contacts import ContactBook, MemberContacts, page_of
-from kvp2p.core.edges.events import Awaited, Resync
+from kvp2p.core.edges.events import Awaited, Resync, ShutDown
 from kvp2p.core.edges.messages import EdgeMessage, PassReport, Slice
 from kvp2p.core.edges.shown import ALL_NAMESPACES, Fetching, Shown, shown_by_member
 from kvp2p.core.errors import RequestError
@@ -361,6 +361,24 @@ def test_only_a_version_of_the_log_can_be_awaited() -> None:
             require_committed(txn, version)
         txn.set_log_start(last)
         require_committed(txn, first)
+
+
+def test_last_report_tells_a_shutdown_from_a_crash() -> None:
+    world, till, waiter = with_till()
+
+    def is_shut_down() -> bool:
+        world.run(0.1)
+        return waiter.judge.reports_in(waiter.answers())["till"].is_shut_down
+
+    assert waiter.wait(world.put(b"a")) == {}
+    till.handle(ShutDown())
+    assert is_shut_down()
+    till.stop()
+    assert is_shut_down()
+    till.start()
+    assert waiter.wait(world.put(b"b"), seconds=10) == {}
+    till.stop()
+    assert not is_shut_down()
 
 
 def test_full_disk_and_repair_are_named() -> None:

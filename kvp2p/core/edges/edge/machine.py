@@ -41,6 +41,7 @@ from kvp2p.core.edges.events import (
     ReplicaEvent,
     Resync,
     ServeSlice,
+    ShutDown,
     Stored,
     Wake,
 )
@@ -108,6 +109,7 @@ class EdgeMachine:
         self._is_converting = False  # a CachingBatch is on its way
         self._instance = random.randbytes(4)
         self._was_ready = False
+        self._is_shut_down = False
         self._is_resetting = False  # the disk was full, and batches from before are still waiting
         self._full_ms = 0  # the cluster's clock when the disk was last too full
         self._signer = (state.enrolment.key, state.stream, state.epoch.id)
@@ -165,6 +167,9 @@ class EdgeMachine:
                 self.values.end(event.fetch)
             case Resync():
                 self.repair.begin("a scrub has found damage")
+            case ShutDown():
+                self._is_shut_down = True
+                self._report_times.forget()
             case _:
                 assert_never(event)
 
@@ -491,6 +496,7 @@ class EdgeMachine:
             newest_cluster_version=CLUSTER_VERSIONS.newest,
             edge_protocol=self.links.protocols.newest,
             outbox=self.outbox.report(),
+            is_shut_down=self._is_shut_down,
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode_body(report))))

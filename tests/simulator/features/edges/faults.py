@@ -231,8 +231,10 @@ def _has_twin(nemesis: EdgeNemesis, edge: EdgeHost) -> bool:
 
 
 def crash_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
-    """Kill an edge, and start it later."""
+    """Kill an edge or shut it down, and start it later."""
     if not _has_twin(nemesis, edge):
+        if edge.is_alive and edge.life % 2 == 0:
+            edge.deliver(events.ShutDown())
         nemesis.crash(edge)
         nemesis.repair_later(edge.start)
 
