@@ -155,8 +155,11 @@ def _use_keys(recorder: Recorder, folder: Path) -> None:
         run("undo", f"menu --to {first} {option}")
     (folder / "config").mkdir()
     (folder / "config/app.conf").touch()
-    for check, status in (("false", 8), ("true", 0)):
-        run("rollout", f"{folder}/config --stage secrets --bake 0 --check {check}", status=status)
+    rollout = f"{folder}/config --stage secrets --bake 0 --check"
+    for options, status in (("", 8), ("--repair", 9)):
+        run("rollout", f"{rollout} 'test $KVP2P_PHASE = waiting' {options}", status=status)
+    run("rollout", "--status --stage secrets")
+    run("rollout", f"{rollout} true --continue")
 
 
 def _watch(recorder: Recorder, events: int) -> None:

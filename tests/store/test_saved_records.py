@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from kvp2p.cli.delivery.directory.records import (
     DirectoryRecord,
@@ -24,12 +25,14 @@ from kvp2p.cli.delivery.directory.records import (
 )
 from kvp2p.cli.delivery.reports import SyncReport
 from kvp2p.cli.delivery.rollout.records import (
+    BakeTimes,
     KeyContent,
     PlannedChange,
     RollCall,
     StagePhase,
     StagePlan,
     StageRecord,
+    StageRules,
 )
 from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoreOrigin
 from kvp2p.core.data import admission, edges, sites, system_rows
@@ -380,11 +383,32 @@ COPIES = {
 }
 _CONTENT = KeyContent("d1", 2, [3], {"content-type": "text/css"}, 4)
 _MANIFEST = StateManifest({"d/a": SyncedFile("v1", "d1", 2, 3)}, ["", "d"], ["d"], {"eu": "v1"})
+_REPORT = SyncReport({"eu": "v1"}, "refused", {"eu": "v2"}, "waiting", "e1")
+_PLAN = StagePlan([PlannedChange("a", "v1", _CONTENT, None)], RollCall(["till"], ["e1"]))
+_STAGE = StageRecord(
+    format=1,
+    rollout="r1",
+    owner="o1",
+    started_ms=1,
+    files="d1",
+    stages=["n1"],
+    reports="n2",
+    bake_s=2,
+    has_check=True,
+    phase=StagePhase.BAKING,
+    plan="d2",
+)
+
+
+def _json_example(record: object) -> Example:
+    return Example(record, msgspec.json.encode, msgspec.json.Decoder(type(record)).decode)
+
+
 # What `sync` and `rollout` store, as JSON.
 OF_COMMANDS = {
-    name: Example(record, msgspec.json.encode, msgspec.json.Decoder(type(record)).decode)
+    name: _json_example(record)
     for name, record in {
-        "sync_report": SyncReport({"eu": "v1"}, "refused", {"eu": "v2"}, "waiting", "e1"),
+        "sync_report_0_3": replace(_REPORT, ended={"eu": "v3"}),
         "sync_manifest": _MANIFEST,
         "sync_directory": DirectoryRecord(
             manifest=_MANIFEST,
@@ -398,25 +422,27 @@ OF_COMMANDS = {
             is_reload_due=True,
             has_loaded=True,
         ),
-        "rollout_plan": StagePlan(
-            [PlannedChange("a", "v1", _CONTENT, None)], RollCall(["till"], ["e1"])
+        "rollout_plan_0_3": replace(
+            _PLAN, roll_call=RollCall(["till"], ["e1"], ["kiosk"]), check_failed=True
         ),
-        "rollout_stage": StageRecord(
-            format=1,
-            rollout="r1",
-            owner="o1",
-            started_ms=1,
-            files="d1",
-            stages=["n1"],
-            reports="n2",
-            bake_s=2,
-            has_check=True,
-            phase=StagePhase.BAKING,
-            plan="d2",
+        "rollout_stage_0_3": replace(
+            _STAGE,
+            rules=StageRules(
+                warm_up_s=3, closed_max="5%", failed_checks_max="4", is_repair=True, timeout_s=6
+            ),
+            changed="v1",
+            bake=BakeTimes(7, 8),
         ),
     }.items()
 }
-EXAMPLES = SYSTEM_ROWS | META_VALUES | COPIES | OF_COMMANDS
+# The same records without the fields that 0.3.0 has added.
+OF_COMMANDS_0_2 = {
+    "sync_report": _json_example(_REPORT),
+    "rollout_plan": _json_example(_PLAN),
+    "rollout_stage": _json_example(_STAGE),
+}
+_PRESENT = SYSTEM_ROWS | META_VALUES | COPIES | OF_COMMANDS
+EXAMPLES = _PRESENT | OF_COMMANDS_0_2
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
@@ -444,4 +470,4 @@ def faults_in(value: object) -> Iterator[str]:
 
 
 def test_examples_are_declared_structs_and_use_each_field() -> None:
-    assert list(faults_in([example.record for example in EXAMPLES.values()])) == []
+    assert list(faults_in([example.record for example in _PRESENT.values()])) == []

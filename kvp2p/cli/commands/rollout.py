@@ -2,14 +2,17 @@
 
 Decides: which rollout a command begins or takes over, and its exit code. In `delivery/rollout/`,
 `steps.py` has the steps, and `takeover.py` finds an unfinished rollout.
-Keeps true: after the exit codes 0, 3 and 8, this command holds no stage.
+Keeps true:
+* After the exit codes 0, 3 and 8, this command holds no stage.
+* A failure undoes the rollout, unless the old files may be the faulty ones: in a repair, and after
+  a check that has failed before the change. The rollout then stops, and stays unfinished.
 """
 
 from __future__ import annotations
 
 import secrets
-import shlex
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,10 +25,18 @@ from msgspec.structs import replace
 from kvp2p.cli.bulk_writes import RETRY_S
 from kvp2p.cli.commands.import_directory import read_directory
 from kvp2p.cli.delivery.hooks import require_unix
-from kvp2p.cli.delivery.rollout.records import STAGES_MAX, StagePhase, StageRecord
-from kvp2p.cli.delivery.rollout.stage import Stage, StageLost
+from kvp2p.cli.delivery.rollout.records import (
+    STAGES_MAX,
+    TIMEOUT_S_DEFAULT,
+    StagePhase,
+    StageRecord,
+    is_tolerance,
+)
+from kvp2p.cli.delivery.rollout.stage import RulesChange, Stage, StageLost
 from kvp2p.cli.delivery.rollout.stage_health import StageFailed, StageHealth
+from kvp2p.cli.delivery.rollout.status import StatusReader, describe_status, undo_command
 from kvp2p.cli.delivery.rollout.steps import (
+    CheckFailedBefore,
     Rollout,
     RolloutFiles,
     RolloutOptions,
@@ -39,12 +50,12 @@ from kvp2p.cli.delivery.rollout.takeover import (
 )
 from kvp2p.cli.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
-from kvp2p.cli.output import say, text_progress
+from kvp2p.cli.output import say, shown, text_progress
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.reserved_keys import IMPORT_PREFIX
-from kvp2p.cli.session import Session, failure_for, report, with_session
+from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
 from kvp2p.cli.spool import open_spool
-from kvp2p.cli.times import parse_duration_s
+from kvp2p.cli.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.status.wording import shown_duration
 
@@ -52,16 +63,19 @@ if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
 _REDRAW_S: Final = 0.1
+_WARM_UP_S_MAX: Final = 86_400
+_REPAIR_ADVICE: Final = "If these files repair what the check finds, add --repair."
 
 
 @with_session
 def rollout(
     session: Session,
     titles: Annotated[
-        list[str], Option("--stage", metavar="NAMESPACE", help="A stage. Repeat it, in order.")
-    ],
+        list[str] | None,
+        Option("--stage", metavar="NAMESPACE", help="A stage. Repeat it, in order."),
+    ] = None,
     directory: Annotated[
-        Path | None, Argument(parser=path_only, help="The files; not with --undo.")
+        Path | None, Argument(parser=path_only, help="The files; not with --undo or --status.")
     ] = None,
     reports: Annotated[
         str | None, Option(metavar="NAMESPACE", help="Where `kvp2p sync --reports` writes.")
@@ -73,10 +87,25 @@ def rollout(
         str | None,
         Option(metavar="COMMAND", help="Shell command that fails if $KVP2P_STAGE is not well."),
     ] = None,
+    warm_up: Annotated[
+        str | None,
+        Option(metavar="DURATION", help="A time without checks before each bake. Default: 0."),
+    ] = None,
+    failed_checks_max: Annotated[
+        str | None,
+        Option(metavar="COUNT", help="How many checks of a bake may fail: 2, or 10%. Default: 0."),
+    ] = None,
     closed_max: Annotated[
-        int,
-        Option(metavar="COUNT", help="How many sites of a stage may be closed before.", min=0),
-    ] = 0,
+        str | None,
+        Option(
+            metavar="COUNT",
+            help="How much of a stage may be closed: 3 sites, or 5% of the machines. Default: 0.",
+        ),
+    ] = None,
+    is_repair: Annotated[
+        bool,
+        Option("--repair", help="The present files are faulty, so never go back to them unasked."),
+    ] = False,
     timeout: Annotated[
         int,
         Option(
@@ -85,25 +114,34 @@ def rollout(
             min=1,
             max=86_400,
         ),
-    ] = 60,
+    ] = TIMEOUT_S_DEFAULT,
     continues: Annotated[
         bool, Option("--continue", help="Take over an unfinished rollout of the same files.")
     ] = False,
     undoes: Annotated[
         bool, Option("--undo", help="Take over an unfinished rollout, and undo all its stages.")
     ] = False,
+    shows_status: Annotated[
+        bool, Option("--status", help="Only show unfinished rollouts, and which machine runs what.")
+    ] = False,
 ) -> None:
     """Bring a directory to one namespace after the other, and undo it if one is not well.
 
     Each stage becomes equal to the directory, so keys that it lacks are deleted. The command
     waits until the change has arrived, and then watches the stage for the time of --bake.
-    --check runs every 10 seconds of that time, and at its end for each stage so far.
+    --check runs before the change, every 10 seconds of the bake, and at its end for each stage so
+    far. If it fails before the change, the stage stays as it is. $KVP2P_PHASE is then `waiting`.
 
     All stages so far are undone if a machine refuses the change or falls silent, if the check
-    fails, or if another writer changes a key. That key is left alone.
+    fails, or if another writer changes a key. That key is left alone. A machine that runs the
+    change and is then shut down counts for --closed-max. One machine must finish the bake.
+
+    With --repair, a check that fails before the change cannot fail that stage. Any other failure
+    stops the rollout, and undoes nothing.
 
     The state and the old values are in the stages, below .kvp2p/. So a second rollout is refused,
-    and any machine can take over with --continue or --undo.
+    and any machine can take over with --continue or --undo. --continue keeps --repair, --warm-up
+    and the tolerances, unless you give new ones.
 
     Ask a member, with a token that may read and write the stages, and read the reports.
 
@@ -111,12 +149,19 @@ def rollout(
 
     Examples:
       kvp2p rollout ./config --stage config-canary --stage config-rest --reports health --bake 5m
-      kvp2p rollout ./config --stage eu --stage us --check ./error-rate-is-low --closed-max 3
+      kvp2p rollout ./config --stage eu --stage us --check ./error-rate-is-low --closed-max 5%
+      kvp2p rollout ./earlier --stage eu --stage us --check ./error-rate-is-low --repair
+      kvp2p rollout --status
       kvp2p rollout --undo --stage config-canary --stage config-rest
     """
+    if undoes + continues + shows_status > 1:
+        usage("give only one of --continue, --undo and --status")
+    if shows_status:
+        _show_status(session, titles or [], reports)
+        return
     require_unix("kvp2p rollout")
-    if undoes and continues:
-        usage("give only one of --continue and --undo")
+    if not titles:
+        usage("name each stage with --stage")
     if not undoes and directory is None:
         usage("name the directory with the files")
     if not undoes and reports is None and check is None:
@@ -124,7 +169,13 @@ def rollout(
     if len(titles) > STAGES_MAX:
         usage(f"there are {len(titles)} stages; the limit is {STAGES_MAX}")
     options = RolloutOptions(
-        bake_s=parse_duration_s(bake), check=check, closed_max=closed_max, timeout_s=timeout
+        bake_s=parse_duration_s(bake),
+        check=check,
+        timeout_s=timeout,
+        warm_up_s=parse_bounded_duration_s("--warm-up", warm_up, 0, _WARM_UP_S_MAX),
+        closed_max=_valid_tolerance("--closed-max", closed_max),
+        failed_checks_max=_valid_tolerance("--failed-checks-max", failed_checks_max),
+        is_repair=is_repair,
     )
     stages: list[Stage] = []
     with open_spool() as spool, session.client(RETRY_S) as client:
@@ -150,7 +201,8 @@ def rollout(
             claim = take_over if undoes or continues else _claim
             own = replace(record.shared_part, owner=secrets.token_hex(8))
             with _unfinished_on_errors(titles):
-                outcome = claim(stages, own) or _run(steps, files, unreachable)
+                rules = None if undoes else options.rules_after
+                outcome = claim(stages, own, rules) or _run(steps, files, unreachable)
                 if undoes and not isinstance(outcome, Failure):
                     outcome = find_hidden_stage(client, stages, open_stage) or outcome
     document: dict[str, object] = {"stages": list(steps.results.values())}
@@ -158,6 +210,23 @@ def rollout(
         outcome.document |= document
         raise outcome
     report(session, document, outcome)
+
+
+def _valid_tolerance(option: str, text: str | None) -> str | None:
+    if text is not None and not is_tolerance(text):
+        usage(f"invalid {option} {text!r}; write a count such as 3, or 0% to 100%")
+    return text
+
+
+def _show_status(session: Session, titles: Sequence[str], reports: str | None) -> None:
+    with open_spool() as spool, session.client() as client:
+        named = [client.namespace_id(title, linearizable=True) for title in titles]
+        open_stage = partial(Stage, client, spool=spool, show=lambda _: None)
+        status = StatusReader(client, open_stage, reports).read(named)
+    if session.as_json:
+        print_json(status)
+    else:
+        sys.stdout.writelines(f"{shown(line)}\n" for line in describe_status(status))
 
 
 @contextmanager
@@ -226,7 +295,10 @@ def _require_free(client: Client, stages: Sequence[Stage]) -> None:
             message = (
                 f"another rollout has held {stage.title} for {age}; its phase is {other.phase}"
             )
-            advice = f"Wait for it, unless it was killed. {_take_over_advice([stage.title])}"
+            advice = (
+                "Wait for it, unless it was killed: see `kvp2p rollout --status`. "
+                + _take_over_advice([stage.title])
+            )
             raise Failure(REFUSED, "rollout_in_progress", message, advice)
         for mark in client.list_page(stage.id, IMPORT_PREFIX, linearizable=True).keys:
             advice = f"Complete that import, or delete its key {mark.name}."
@@ -250,8 +322,7 @@ def _matching_record(stages: Sequence[Stage], wanted: StageRecord) -> StageRecor
 
 
 def _take_over_advice(titles: Sequence[str]) -> str:
-    named = " ".join(f"--stage {shlex.quote(title)}" for title in titles)
-    return f"Repeat its command with --continue, or run: kvp2p rollout --undo {named}"
+    return f"Repeat its command with --continue, or run: {undo_command(titles)}"
 
 
 @contextmanager
@@ -271,11 +342,13 @@ def _unfinished_on_errors(titles: Sequence[str]) -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def _claim(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
+def _claim(
+    stages: Sequence[Stage], record: StageRecord, rules: RulesChange | None
+) -> Failure | None:
     """Claim the stages of a new rollout. If one is refused, free the others, and return why."""
     try:
         for stage in stages:
-            stage.claim(record)
+            stage.claim(record, rules)
     except (StageLost, RequestFailed) as error:
         if isinstance(error, Unavailable):
             raise
@@ -311,15 +384,25 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
         details = error.details if isinstance(error, StageFailed) else []
         say(f"Failed: {error}")
         say_lines(details)
-        outcome = steps.undo()
         document: dict[str, object] = {"details": details}
+        advice = _REPAIR_ADVICE if isinstance(error, CheckFailedBefore) else ""
+        if (advice or steps.is_repair) and steps.has_begun:
+            titles = [result.namespace for result in steps.results.values()]
+            message = f"the rollout has stopped, and nothing is undone. {error}"
+            advice = f"{advice} {_take_over_advice(titles)}".strip()
+            return Failure(UNFINISHED, "rollout_unfinished", message, advice, document)
+        outcome = steps.undo()
         if all(result.state == "untouched" for result in steps.results.values()):
             return Failure(
-                REFUSED, "rollout_not_begun", f"no stage has changed. {error}", "", document
+                REFUSED, "rollout_not_begun", f"no stage has changed. {error}", advice, document
             )
         first = "".join(details[:1]) + (f" (and {len(details) - 1} more)" if details[1:] else "")
         return Failure(
             UNDONE, "rollout_undone", f"the rollout is {outcome}. {error}", first, document
         )
     steps.finish()
+    if failing := [
+        result.namespace for result in steps.results.values() if result.check_still_fails
+    ]:
+        return f"The rollout is complete, but the check still fails in {', '.join(failing)}."
     return "The rollout is complete."

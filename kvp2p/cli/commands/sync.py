@@ -231,10 +231,15 @@ def sync(
 
 
 def _sync_while(has_lock: Callable[[], bool], syncer: Syncer, reporter: Reporter | None) -> None:
-    while has_lock():
-        syncer.step()
+    try:
+        while has_lock():
+            syncer.step()
+            if reporter is not None:
+                reporter.update(syncer.report)
+    except (KeyboardInterrupt, SystemExit):  # only a signal is a clean end
         if reporter is not None:
-            reporter.update(syncer.report)
+            reporter.end()
+        raise
 
 
 def _sync_once(

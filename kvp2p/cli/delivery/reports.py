@@ -1,7 +1,7 @@
 """The report of a machine: `kvp2p sync --reports` writes it, and `kvp2p rollout` reads it.
 
 Decides: a report is a plain put with a lifetime, so it passes an edge that may only write.
-Keeps true: a report that cannot be written never delays the files.
+Keeps true: a report that cannot be written never delays the files, and delays the end only briefly.
 In and out: `Reporter` gets each new report, and its thread sends the newest one.
 """
 
@@ -11,7 +11,7 @@ import threading
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec import field
+from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from kvp2p.cli.output import say
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 MESSAGE_CHARS_MAX: Final = 1_500  # a sentence, and the output of a hook
 _RENEWALS_PER_LIFETIME: Final = 3  # so one may be lost
 _RETRY_PAUSE_S: Final = 1.0  # guess
+_END_WAIT_S: Final = 5.0  # `docker stop` kills after 10 s
+# A rollout that is continued on the next morning must still find the clean end.
+_ENDED_LIFETIME_S: Final = 86_400
 
 
 class SyncReport(MapStruct, frozen=True):
@@ -33,6 +36,9 @@ class SyncReport(MapStruct, frozen=True):
     `refused` says why the files are not those of the last state that the machine has tried.
     `rollouts` has the version that the reserved key of each rollout had in that state.
     `waiting` says why the machine gets no newer state. `edge` is the edge that it uses.
+
+    After a clean end, `ended` replaces `running`. So no later roll call waits for the machine, not
+    even one of an earlier release.
     """
 
     running: dict[str, str | None] = field(name="running")
@@ -40,6 +46,16 @@ class SyncReport(MapStruct, frozen=True):
     rollouts: dict[str, str] = field(name="rollouts", default_factory=dict)
     waiting: str | None = field(name="waiting", default=None)
     edge: str | None = field(name="edge", default=None)
+    ended: dict[str, str | None] | UnsetType = field(name="ended", default=UNSET)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.ended is not UNSET
+
+    @property
+    def versions(self) -> dict[str, str | None]:
+        """The versions in the files, also after the end."""
+        return self.running if self.ended is UNSET else self.ended
 
 
 def parse_report(value: bytes) -> SyncReport | None:
@@ -61,6 +77,7 @@ class Reporter:
         self._report: SyncReport | None = None
         self._is_due = threading.Event()
         self._is_failing = False
+        self._is_end_sent = threading.Event()
 
     def update(self, report: SyncReport) -> None:
         """Let the thread send a report at once if it differs. The first call starts the thread."""
@@ -70,16 +87,27 @@ class Reporter:
         elif report != earlier:
             self._is_due.set()
 
+    def end(self) -> None:
+        """Let the thread send a last report, which says that this process ends cleanly."""
+        if (last := self._report) is not None:
+            self.update(replace(last, running={}, ended=last.running))
+            if not self._is_end_sent.wait(_END_WAIT_S):
+                say(f"Warning: the report {self._name} does not say that this machine has ended.")
+
     def _renew(self) -> None:
         while True:
             self._is_due.clear()
-            assert self._report is not None
-            is_sent = self.send(self._report)
+            report = self._report
+            assert report is not None
+            if (is_sent := self.send(report)) and report.has_ended:
+                self._is_end_sent.set()
+                return
             renewal_s = self._lifetime_s / _RENEWALS_PER_LIFETIME
             self._is_due.wait(renewal_s if is_sent else _RETRY_PAUSE_S)
 
     def send(self, report: SyncReport) -> bool:
         """Write a report now, and return whether it is stored."""
+        ends_in_rollout = report.has_ended and report.rollouts
         try:
             node = self._client.health()
             self._client.put(
@@ -87,7 +115,7 @@ class Reporter:
                 self._name,
                 msgspec.json.encode(replace(report, edge=node.name if node.is_edge else None)),
                 headers={"content-type": "application/json"},
-                expires_in_s=self._lifetime_s,
+                expires_in_s=_ENDED_LIFETIME_S if ends_in_rollout else self._lifetime_s,
             )
         except (RequestFailed, OutcomeUnknown) as error:
             if not self._is_failing:

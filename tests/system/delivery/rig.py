@@ -19,6 +19,8 @@ from tests.waiting import WAIT_S, wait_until
 Files = Mapping[str, bytes]
 # The check of a machine. It refuses each state that has the word.
 REFUSES_BAD = "if grep -rq bad {}; then echo 'bad word'; exit 1; fi"
+# The start of a check of a rollout, so that it passes before the change.
+AFTER_CHANGE = "test $KVP2P_PHASE = waiting && exit; "
 _DYING = str(Path(__file__).with_name("dying.py"))
 _numbers = itertools.count()
 
@@ -116,6 +118,21 @@ class Fleet:
         wait_until(lambda: running.process.poll() is not None or self.kv.get(self.health, name))
         assert running.process.poll() is None, running.output
         return running
+
+    def held_in_check(self, *arguments: object, then: str = "true") -> Running:
+        """Start a rollout. Its first check after a change lasts until `go`, and ends as `then`."""
+        held = "touch checking; timeout 200 sh -c 'until test -e go; do sleep 0.05; done'"
+        for name in ("checking", "go"):
+            (self.folder / name).unlink(missing_ok=True)
+        running = self.start(*arguments, "--check", f"{AFTER_CHANGE}{held}; {then}")
+        wait_until(
+            lambda: running.process.poll() is not None or (self.folder / "checking").exists()
+        )
+        assert running.process.poll() is None, running.output
+        return running
+
+    def go(self) -> None:
+        (self.folder / "go").touch()
 
     def report(self, name: str) -> SyncReport:
         report = parse_report(self.kv.get(self.health, name) or b"")

@@ -7,14 +7,14 @@ import signal
 
 import pytest
 
-from tests.system.delivery.rig import Fleet
+from tests.system.delivery.rig import AFTER_CHANGE, Fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 # Each direction takes an atomic write and an upload.
 OLD = {"a": b"old", "gone": bytes(200_000)}
 NEW = {"a": b"new", "added": b"n" * 200_000}
-RECORDS_STATE = "cd {} && echo $(cat a) $(wc -c *) >> ../../../states"
+RECORDS_STATE = "(cd {} && echo $(cat a) $(wc -c *)) >> states"
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_rollout_that_is_killed_at_each_step_ends_whole(
     stages = [fleet.namespace(OLD), fleet.namespace(OLD)]
     for stage in stages:
         fleet.machine(stage, stage, "--quiet-ms", 0, "--check", RECORDS_STATE)
-    check = f"test $KVP2P_STAGE != {stages[1]}" if fails else "true"
+    check = f"{AFTER_CHANGE}test $KVP2P_STAGE != {stages[1]}" if fails else "true"
     present, other = OLD, NEW
     kills = 0
     for step in itertools.count(2, every):  # before the first write, there is nothing to take over
@@ -58,7 +58,7 @@ def test_rollout_that_is_killed_at_each_step_ends_whole(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("check", "status"), [("true", 0), ("false", 8)])
+@pytest.mark.parametrize(("check", "status"), [("true", 0), (f"{AFTER_CHANGE}false", 8)])
 def test_rollout_outlasts_the_lost_answer_of_each_write(
     fleet: Fleet, check: str, status: int
 ) -> None:
@@ -77,9 +77,13 @@ def killed_in_second_stage(fleet: Fleet) -> tuple[str, str, list[object]]:
     canary, production = fleet.namespace({"a": b"good"}), fleet.namespace({"a": b"good"})
     command = ["rollout", fleet.source({"a": b"bad"}), "--stage", canary, "--stage", production]
     command += ["--bake", 0, "--check"]
-    fleet.run(*command, f"test $KVP2P_STAGE = {canary} || kill -9 $PPID", status=-signal.SIGKILL)
+    fleet.run(
+        *command,
+        f"{AFTER_CHANGE}test $KVP2P_STAGE = {canary} || kill -9 $PPID",
+        status=-signal.SIGKILL,
+    )
     assert fleet.kv.get(production, "a") == b"bad"
-    return canary, production, [*command, f"test $KVP2P_STAGE = {canary}"]
+    return canary, production, [*command, f"{AFTER_CHANGE}test $KVP2P_STAGE = {canary}"]
 
 
 def forge(fleet: Fleet, stage: str, **fields: object) -> None:

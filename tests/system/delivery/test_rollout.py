@@ -9,7 +9,7 @@ import pytest
 from kvp2p import Client
 from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import running_cluster
-from tests.system.delivery.rig import Fleet, Running
+from tests.system.delivery.rig import AFTER_CHANGE, Fleet
 from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
 
@@ -18,8 +18,6 @@ pytestmark = pytest.mark.slow
 OLD = {"a": b"old", "gone": b"old"}
 NEW = {"a": b"new", "d/added": b"new"}
 BAD = NEW | {"a": b"bad"}
-# A check that lasts until the test lets it end.
-HELD = "touch checking; timeout 100 sh -c 'until test -e go; do sleep 0.05; done'"
 
 
 def two_stages(fleet: Fleet) -> tuple[str, str]:
@@ -27,13 +25,6 @@ def two_stages(fleet: Fleet) -> tuple[str, str]:
     fleet.machine("first", first)
     fleet.machine("second", second)
     return first, second
-
-
-def held_in_check(fleet: Fleet, *arguments: object) -> Running:
-    running = fleet.start(*arguments, "--check", HELD)
-    wait_until(lambda: running.process.poll() is not None or (fleet.folder / "checking").exists())
-    assert running.process.poll() is None, running.output
-    return running
 
 
 def roll_out_bad_and_good(fleet: Fleet) -> None:
@@ -58,7 +49,7 @@ def test_failure_in_the_last_stage_brings_back_all_that_the_keys_had(fleet: Flee
     headers = {"cache-control": "max-age=1"}
     fleet.kv.put(first, "gone", bytes(300_000), metadata=[1], headers=headers, expires_in_s=3_600)
     before = fleet.run("export", first)
-    check = ("--check", f"test $KVP2P_STAGE != {second}")
+    check = ("--check", f"{AFTER_CHANGE}test $KVP2P_STAGE != {second}")
     assert "has passed" in fleet.run(*fleet.rollout(NEW, first, second), *check, status=8)
     assert fleet.run("export", first) == before
     assert fleet.files("first") == fleet.keys(first)
@@ -68,12 +59,12 @@ def test_failure_in_the_last_stage_brings_back_all_that_the_keys_had(fleet: Flee
 @pytest.mark.long
 def test_second_rollout_is_refused_and_another_writer_is_left_alone(fleet: Fleet) -> None:
     first, second = two_stages(fleet)
-    running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
+    running = fleet.held_in_check(*fleet.rollout(NEW, first, second))
     assert "another rollout" in fleet.run(*fleet.rollout(BAD, second), status=3)
     assert "other files" in fleet.run(*fleet.rollout(BAD, first, second), "--continue", status=3)
     assert "a --check" in fleet.run(*fleet.rollout(NEW, first, second), "--continue", status=3)
     fleet.kv.put(first, "a", "by hand")
-    (fleet.folder / "go").touch()
+    fleet.go()
     assert "a: changed meanwhile, and left alone" in running.ends_with(8)
     assert (fleet.keys(first), fleet.keys(second)) == (OLD | {"a": b"by hand"}, OLD)
 
@@ -99,7 +90,7 @@ def test_stage_without_a_sign_of_health_changes_nothing(fleet: Fleet) -> None:
 def test_machine_that_falls_silent_after_the_change_fails_it(fleet: Fleet, how: str) -> None:
     machine = fleet.machine("till", space := fleet.namespace(OLD), "--report-lifetime", 600)
     command = [*fleet.rollout(NEW, space), "--check", "true"]
-    running = held_in_check(fleet, *command)
+    running = fleet.held_in_check(*command)
     running.process.terminate()
     assert "--continue" in running.ends_with(9)
     machine.process.kill()
@@ -113,7 +104,7 @@ def test_machine_that_falls_silent_after_the_change_fails_it(fleet: Fleet, how: 
 @pytest.mark.long
 def test_machine_that_dies_during_the_bake_fails_it_with_a_live_report(fleet: Fleet) -> None:
     machine = fleet.machine("till", space := fleet.namespace(OLD), "--report-lifetime", 600)
-    options = ("--check", f"kill -9 {machine.process.pid}", "--timeout", 15)
+    options = ("--check", f"{AFTER_CHANGE}kill -9 {machine.process.pid}", "--timeout", 15)
     assert "till: it does not answer" in fleet.run(*fleet.rollout(NEW, space), *options, status=8)
 
 
@@ -156,9 +147,9 @@ def test_release_0_1_0_serves_rollouts_also_when_its_leader_dies(short_tmp_path:
         fleet = Fleet(",".join(cluster.urls), cluster.token, short_tmp_path, stack)
         roll_out_bad_and_good(fleet)
         fleet.machine("till", space := fleet.namespace(OLD))
-        running = held_in_check(fleet, *fleet.rollout(NEW, space))
+        running = fleet.held_in_check(*fleet.rollout(NEW, space))
         cluster.kill(cluster.leader())
-        (fleet.folder / "go").touch()
+        fleet.go()
         running.ends_with(0)
         assert fleet.keys(space) == fleet.files("till") == NEW
 
@@ -166,10 +157,10 @@ def test_release_0_1_0_serves_rollouts_also_when_its_leader_dies(short_tmp_path:
 @pytest.mark.long
 def test_undo_that_loses_the_race_with_the_end_does_not_claim_success(fleet: Fleet) -> None:
     stages = two_stages(fleet)
-    running = held_in_check(fleet, *fleet.rollout(NEW, *stages))
+    running = fleet.held_in_check(*fleet.rollout(NEW, *stages))
     undo = fleet.start("rollout", "--undo", "--stage", stages[1], dies_at="STOP:write:1")
     undo.wait_for("STOP now")
-    (fleet.folder / "go").touch()
+    fleet.go()
     running.ends_with(0)
     undo.process.send_signal(signal.SIGCONT)
     assert "no unfinished rollout" in undo.ends_with(1)
@@ -179,7 +170,7 @@ def test_undo_that_loses_the_race_with_the_end_does_not_claim_success(fleet: Fle
 @pytest.mark.long
 def test_undo_needs_all_stages_but_not_the_reports(fleet: Fleet) -> None:
     first, second = two_stages(fleet)
-    running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
+    running = fleet.held_in_check(*fleet.rollout(NEW, first, second))
     running.process.terminate()
     running.ends_with(9)
     undo = ("rollout", "--undo", "--stage", second, "--token")
@@ -192,7 +183,7 @@ def test_undo_needs_all_stages_but_not_the_reports(fleet: Fleet) -> None:
 @pytest.mark.long
 def test_check_fails_an_earlier_stage_that_has_passed(fleet: Fleet) -> None:
     first, second = two_stages(fleet)
-    once = "mkdir checked-$KVP2P_STAGE"
+    once = f"{AFTER_CHANGE}mkdir checked-$KVP2P_STAGE"
     printed = fleet.run(*fleet.rollout(NEW, first, second), "--check", once, status=8)
     assert f"Failed: {first}: the check" in printed.partition("Stage 2 of 2")[2]
 
@@ -205,7 +196,14 @@ def test_saved_values_do_not_take_the_quota_that_the_undo_needs(fleet: Fleet) ->
     with Client(fleet.kv.url, token) as kv:
         for stage in ("one", "two"):
             kv.put(kv.create_namespace(stage).id, "a", bytes(100_000))
-        options = ("--bake", 0, "--check", "test $KVP2P_STAGE = one", "--token", token)
+        options = (
+            "--bake",
+            0,
+            "--check",
+            f"{AFTER_CHANGE}test $KVP2P_STAGE = one",
+            "--token",
+            token,
+        )
         fleet.run("rollout", fleet.source(BAD), "--stage=one", "--stage=two", *options, status=8)
         assert kv.get("one", "a") == kv.get("two", "a") == bytes(100_000)
 
@@ -213,9 +211,9 @@ def test_saved_values_do_not_take_the_quota_that_the_undo_needs(fleet: Fleet) ->
 @pytest.mark.long
 def test_undo_names_a_stage_whose_reserved_key_was_deleted(fleet: Fleet) -> None:
     first, second = two_stages(fleet)
-    running = held_in_check(fleet, *fleet.rollout(NEW, first, second))
+    running = fleet.held_in_check(*fleet.rollout(NEW, first, second))
     fleet.kv.delete(first, ".kvp2p/rollout")
-    (fleet.folder / "go").touch()
+    fleet.go()
     running.ends_with(9)
     printed = fleet.run("rollout", "--undo", "--stage", second, status=9)
     assert f"{first} may have the change" in printed

@@ -7,16 +7,32 @@ continues the rollout. A later release may add fields; any other change raises `
 from __future__ import annotations
 
 import hashlib
+import re
 from enum import StrEnum
-from typing import Any, Final, Literal
+from fractions import Fraction
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import field
+from msgspec import UNSET, Meta, UnsetType, field
 from msgspec.structs import replace
 
-from kvp2p.core.formats import MapStruct
+from kvp2p.core.formats import INT64_MAX, Count, MapStruct, between
 
 STAGES_MAX: Final = 64  # their ids must fit beside each batch of writes
+TIMEOUT_S_DEFAULT: Final = 60
+# A count such as 3, or a percentage such as 2.5%.
+_TOLERANCE: Final = r"^([0-9]{1,18}|(100|[0-9]{1,2}(\.[0-9]{1,3})?)%)\Z"
+_Tolerance = Annotated[str, Meta(pattern=_TOLERANCE)]
+
+
+def is_tolerance(text: str) -> bool:
+    """Return whether a text is a count or a percentage."""
+    return re.match(_TOLERANCE, text) is not None
+
+
+def tolerated_of(tolerance: str, total: int) -> int:
+    """Return how many of `total` a tolerance allows. A percentage is rounded down."""
+    return Fraction(tolerance[:-1]) * total // 100 if tolerance.endswith("%") else int(tolerance)
 
 
 class StagePhase(StrEnum):
@@ -31,12 +47,33 @@ class StagePhase(StrEnum):
     UNDONE = "undone"
 
 
+class StageRules(MapStruct, frozen=True, kw_only=True):
+    """The options by which a stage is judged. `--continue` keeps those that it does not name.
+
+    `timeout_s` is only for the command that `--status` prints.
+    """
+
+    warm_up_s: Annotated[int, between(0, INT64_MAX)] = field(name="warm_up_s", default=0)
+    closed_max: _Tolerance = field(name="closed_max", default="0")
+    failed_checks_max: _Tolerance = field(name="failed_checks_max", default="0")
+    is_repair: bool = field(name="is_repair", default=False)
+    timeout_s: int = field(name="timeout_s", default=TIMEOUT_S_DEFAULT)
+
+
+class BakeTimes(MapStruct, frozen=True):
+    """When a bake begins, after its warm-up, and when it ends. Unix times of the command."""
+
+    from_ms: Count = field(name="from_ms")
+    until_ms: Count = field(name="until_ms")
+
+
 class StageRecord(MapStruct, frozen=True, kw_only=True):
     """The reserved key of a stage.
 
     `rollout` and `owner` are random: one for the whole rollout, and one for each of its processes.
     `files` is the digest of the directory, and `plan` that of the saved plan, or "". `stages` and
-    `reports` are ids of namespaces.
+    `reports` are ids of namespaces. `changed` is a version of this key from which on the
+    change was whole. Releases before 0.3.0 lack the last three fields, and drop them.
     """
 
     format: Literal[1] = field(name="format")
@@ -50,6 +87,14 @@ class StageRecord(MapStruct, frozen=True, kw_only=True):
     has_check: bool = field(name="has_check")
     phase: StagePhase = field(name="phase", default=StagePhase.WAITING)
     plan: str = field(name="plan", default="")
+    rules: StageRules | UnsetType = field(name="rules", default=UNSET)
+    changed: str | UnsetType = field(name="changed", default=UNSET)
+    bake: BakeTimes | UnsetType = field(name="bake", default=UNSET)
+
+    @property
+    def has_change(self) -> bool:
+        """Whether the stage has the whole change."""
+        return self.phase in (StagePhase.BAKING, StagePhase.PASSED, StagePhase.DONE)
 
     @property
     def is_incomplete(self) -> bool:
@@ -58,7 +103,15 @@ class StageRecord(MapStruct, frozen=True, kw_only=True):
     @property
     def shared_part(self) -> StageRecord:
         """The record without the fields in which the stages of one rollout may differ."""
-        return replace(self, owner="", phase=StagePhase.WAITING, plan="")
+        return replace(
+            self,
+            owner="",
+            phase=StagePhase.WAITING,
+            plan="",
+            rules=UNSET,
+            changed=UNSET,
+            bake=UNSET,
+        )
 
     def encode(self) -> bytes:
         """Return the JSON. It has one size in all phases, so a full quota cannot refuse an undo."""
@@ -96,14 +149,19 @@ class PlannedChange(MapStruct, frozen=True):
 
 
 class RollCall(MapStruct, frozen=True):
-    """The machines that answered before the change, and the edges that did not."""
+    """The machines that answered before the change, and the edges and machines that did not."""
 
     machines: list[str] = field(name="machines")
     closed_edges: list[str] = field(name="closed_edges")
+    closed_machines: list[str] | UnsetType = field(name="closed_machines", default=UNSET)
 
 
 class StagePlan(MapStruct, frozen=True):
-    """All that another process needs to continue or to undo a stage."""
+    """All that another process needs to continue or to undo a stage.
+
+    `check_failed` says that the check of a repair had failed before the change.
+    """
 
     changes: list[PlannedChange] = field(name="changes")
     roll_call: RollCall = field(name="roll_call")
+    check_failed: bool | UnsetType = field(name="check_failed", default=UNSET)

@@ -22,16 +22,20 @@ from io import BytesIO
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgspec
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from kvp2p.cli.bulk_reads import copy_value, read_versions
 from kvp2p.cli.bulk_writes import KeyWrite, batches_of, expires_too_soon, operation_of
+from kvp2p.cli.delivery.reports import SyncReport
 from kvp2p.cli.delivery.rollout.records import (
+    BakeTimes,
     KeyContent,
     PlannedChange,
     StagePhase,
     StagePlan,
     StageRecord,
+    StageRules,
 )
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY, SAVED_PREFIX, change_mark, is_reserved
@@ -50,6 +54,7 @@ if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
 _T = TypeVar("_T")
+RulesChange = Callable[[StageRules], StageRules]
 
 _BATCH_BYTES_MAX: Final = ATOMIC_BYTES_MAX - 8 * 1024  # the rest is for the reserved key
 _ATTEMPTS_MAX: Final = 6  # the client retries within each, so they outlast a minute; guess
@@ -112,14 +117,45 @@ class Stage:
             raise StageLost(f"another command has changed {ROLLOUT_KEY} in {self.title}")
         return self.record
 
+    @property
+    def rules(self) -> StageRules:
+        return StageRules() if self.record is None or not self.record.rules else self.record.rules
+
+    @property
+    def _changed(self) -> str | UnsetType:
+        """The oldest version of the reserved key that is known to have the whole change."""
+        if self.record is None or self.version is None:
+            return UNSET
+        return self.record.changed or (self.version if self.record.has_change else UNSET)
+
+    def entry_in(self, by_namespace: Mapping[str, _T]) -> _T | None:
+        """Return what a part of a report has for this stage."""
+        return by_namespace.get(self.id, by_namespace.get(self.title))
+
+    def is_in(self, report: SyncReport) -> bool:
+        """Return whether the machine of a report uses this stage, or did until its end."""
+        return self.id in report.versions or self.title in report.versions
+
+    def runs_change(self, report: SyncReport) -> bool:
+        """Return whether a report proves that its machine has loaded the change."""
+        if report.refused or not (changed := self._changed):
+            return False
+        is_answer = not self.changed_versions.isdisjoint(report.rollouts.values())
+        return is_answer or (self.entry_in(report.rollouts) or "") >= changed
+
     def require_owned(self) -> StageRecord:
         """Raise StageLost if another process has taken over. A failed read leaves that open."""
         with suppress(RequestFailed):
             self.read()
         return self.own_record
 
-    def claim(self, fresh: StageRecord, *, only_if_held: bool = False) -> None:
-        """Take the stage from an earlier process of the same rollout, or if it is free."""
+    def claim(
+        self, fresh: StageRecord, rules: RulesChange | None, *, only_if_held: bool = False
+    ) -> None:
+        """Take the stage from an earlier process of the same rollout, or if it is free.
+
+        Without `rules`, the record keeps its size, so a full quota cannot refuse an undo.
+        """
 
         def attempt() -> None:
             if self.read() is None and only_if_held:
@@ -127,6 +163,8 @@ class Stage:
             record = self.record or fresh
             if record.rollout != fresh.rollout:
                 raise StageLost(f"another rollout holds {self.title}")
+            if rules is not None:
+                record = replace(record, rules=rules(self.rules), changed=self._changed, bake=UNSET)
             self._commit(replace(record, owner=fresh.owner))
 
         self._owner = fresh.owner
@@ -135,6 +173,12 @@ class Stage:
     def enter(self, phase: StagePhase) -> None:
         """Record a phase."""
         self.retrying(lambda: self._commit(replace(self.own_record, phase=phase)))
+
+    def begin_bake(self, times: BakeTimes) -> None:
+        """Record the times of the bake, for `--status`."""
+        self.retrying(
+            lambda: self._commit(replace(self.own_record, changed=self._changed, bake=times))
+        )
 
     def touch(self) -> None:
         """Give the reserved key a new version. Each `sync` answers that with a report."""
@@ -189,7 +233,7 @@ class Stage:
 
     def plan(self) -> StagePlan:
         """Read the plan that was saved."""
-        if not (digest := self.own_record.plan):
+        if not (digest := (self.record or self.own_record).plan):
             raise self._unusable(f"{self.title} may have the change: its {ROLLOUT_KEY} was deleted")
         saved = self.retrying(lambda: self._load_saved({digest}))
         try:

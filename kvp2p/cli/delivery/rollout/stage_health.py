@@ -2,6 +2,8 @@
 
 Decides: who must confirm a change. These are the machines and edges that answered a roll call just
 before it. A member that is down does not count; the machines that depend on it fall silent.
+After the change, a machine is *closed* if it has reported the change as running, and then it or its
+edge has announced a clean end. Each other silence is a failure, except in a repair.
 Keeps true:
 * An *answer* is a report with the present version of the stage's reserved key. So no old report,
   and no clock, can let a stage pass.
@@ -13,14 +15,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport, parse_report
-from kvp2p.cli.delivery.rollout.records import RollCall
+from kvp2p.cli.delivery.rollout.records import RollCall, tolerated_of
 from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.output import shown
-from kvp2p.client import MissingNode, NotArrived
+from kvp2p.client import Arrival, MissingNode, NotArrived
 from kvp2p.client.status.arrival import describe_missing
 from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import WAIT_LISTED_MAX
@@ -46,6 +49,17 @@ class StageFailed(Exception):
         self.details = sorted(details)
 
 
+@dataclass(slots=True)
+class _WatchedStage:
+    """A stage that has the change. `machines` must stay well, unless they close."""
+
+    machines: set[str]
+    closed_edges: set[str]  # before the change, like `closed_machines`
+    closed_machines: set[str]
+    shut_down_edges: set[str] = field(default_factory=set)
+    closed_lines: dict[str, str] = field(default_factory=dict)  # since the change
+
+
 class StageHealth:
     """The health of all stages of one rollout. `timeout_s` limits each wait."""
 
@@ -54,11 +68,14 @@ class StageHealth:
         self._timeout_s = timeout_s
         self._show = show
         self._mirror: Mirror | None = None
-        # The thread of the mirror writes these two, so this thread reads only copies.
+        # The thread of the mirror writes these three, so this thread reads only copies.
         self._reports: dict[str, SyncReport] = {}
+        self._last_reports: dict[str, SyncReport] = {}  # also those that have expired
         self._refusals: dict[str, SyncReport] = {}
-        self.machines: dict[Stage, set[str]] = {}  # those that must stay well
-        self._closed_edges: dict[Stage, set[str]] = {}
+        self._watched: dict[Stage, _WatchedStage] = {}
+        self._edge_counts: dict[Stage, int] = {}
+        # The last report of each machine at the time when its edge was found to be shut down.
+        self._cut_off: dict[str, SyncReport] = {}
         self._given_up: set[str] = set()  # the machines that have let a wait time out
 
     def follow_reports(self, namespace: str) -> None:
@@ -68,6 +85,7 @@ class StageHealth:
         self._mirror = mirror
         for name, value in mirror.items():
             if report := parse_report(value):
+                self._last_reports.setdefault(name, report)
                 self._reports.setdefault(name, report)
 
     def _note_reports(self, changes: Mapping[str, bytes | None]) -> None:
@@ -77,12 +95,15 @@ class StageHealth:
                 continue
             if report.refused:
                 self._refusals[name] = report  # first, so that no answer is seen without it
+            self._last_reports[name] = report
             self._reports[name] = report
 
     def _reports_of(self, stage: Stage) -> dict[str, SyncReport]:
+        """Return the reports of the machines that use a stage, and have not ended."""
         reports = self._reports.copy().items()
-        names = {stage.id, stage.title}
-        return {name: report for name, report in reports if not names.isdisjoint(report.running)}
+        return {
+            name: report for name, report in reports if stage.is_in(report) and not report.has_ended
+        }
 
     def _answers(self, stage: Stage) -> set[str]:
         reports = self._reports.copy().items()
@@ -92,13 +113,43 @@ class StageHealth:
         """Wait a moment for the reserved key to arrive, and return the nodes that lack it."""
         wait = partial(self._client.wait, stage.id, stage.version, timeout_s=_WAIT_STEP_S)
         try:
-            stage.retrying(wait)
+            arrival: Arrival = stage.retrying(wait)
         except NotArrived as error:
             arrival = error.arrival
-            if arrival.missing_members + arrival.missing_edges > len(arrival.missing):
-                return [*arrival.missing, _UNLISTED]
-            return [node for node in arrival.missing if node.reason != "no_answer"]
-        return []
+        self._edge_counts[stage] = arrival.edges
+        if watched := self._watched.get(stage):
+            shut_down = {node.name for node in arrival.missing if node.is_shut_down}
+            watched.shut_down_edges |= shut_down
+            reports = self._last_reports.copy().items()
+            self._cut_off |= {name: report for name, report in reports if report.edge in shut_down}
+        if arrival.missing_members + arrival.missing_edges > len(arrival.missing):
+            return [*arrival.missing, _UNLISTED]
+        return [node for node in arrival.missing if node.reason != "no_answer"]
+
+    def _edges_of(self, machines: Collection[str]) -> set[str]:
+        reports = map(self._last_reports.get, machines)
+        return {report.edge for report in reports if report and report.edge}
+
+    def _excess(
+        self, stage: Stage, machines: set[str], closed: set[str], edges: list[MissingNode]
+    ) -> str:
+        """Return why the `closed` ones of all `machines`, and closed `edges`, are too many, or "".
+
+        In a count, a site is one, with all its edges and machines. In a percentage, each machine is
+        one, and so is each edge without a known machine.
+        """
+        tolerance, names = stage.rules.closed_max, {edge.name for edge in edges}
+        used = self._edges_of(machines)
+        total = len(machines) + max(0, self._edge_counts.get(stage, 0) - len(used))
+        if tolerance.endswith("%"):
+            count = len(closed) + len(names - self._edges_of(closed))
+            what = f"closed machines: {count} of {total}"
+        else:
+            count = len({edge.site for edge in edges})
+            count += sum(names.isdisjoint(self._edges_of([name])) for name in closed)
+            what = f"closed sites and machines: {count}"
+        is_tolerated = count <= tolerated_of(tolerance, total)
+        return "" if is_tolerated else f"{what}; --closed-max allows {tolerance}"
 
     def _rounds(self) -> Iterator[bool]:
         """Yield whether the time of a wait is over, until it is."""
@@ -110,51 +161,75 @@ class StageHealth:
 
     # --- before the change
 
-    def call_roll(self, stage: Stage, closed_max: int) -> tuple[RollCall, list[str]]:
-        """Find out who can confirm a change. Also return a line for each one that cannot.
-
-        A closed site counts once, with all its edges and machines.
-        """
+    def call_roll(self, stage: Stage) -> tuple[RollCall, list[str]]:
+        """Find out who can confirm a change. Also return a line for each one that cannot."""
         stage.touch()
-        known: dict[str, SyncReport] = {}
+        known: set[str] = set()
         answers: set[str] = set()
         edges: list[MissingNode] = []
         for is_last in self._rounds():
             self.require_health()
-            known |= (reporting := self._reports_of(stage))
+            known |= (reporting := self._reports_of(stage).keys())
             answers = self._answers(stage)
             self._show(f"{stage.title}: roll call; {len(answers)} of {len(known)} machines answer")
-            has_all = reporting.keys() <= answers and (bool(answers) or self._mirror is None)
+            has_all = reporting <= answers and (bool(answers) or self._mirror is None)
             if has_all or is_last:
                 edges = [node for node in self._missing_nodes(stage) if node.role == "edge"]
                 if all(edge.reason in _WITHOUT_CONTACT for edge in edges):
                     break
-        silent = {name: report for name, report in known.items() if name not in answers}
-        lines = [*map(describe_missing, edges), *map(_describe_silent, silent, silent.values())]
-        closed_edges = {edge.name for edge in edges}
-        closed = len({edge.site for edge in edges})
-        closed += sum(report.edge not in closed_edges for report in silent.values())
+        answers -= {name for name in answers if self._last_reports[name].has_ended}
+        silent = known - answers
+        lines = [*map(describe_missing, edges), *map(self._describe_silent, silent)]
         if _UNLISTED in edges:
             raise StageFailed(stage, f"over {WAIT_LISTED_MAX} edges are closed; split the stage")
-        if closed > closed_max:
-            message = f"closed sites and machines: {closed}; --closed-max allows {closed_max}"
-            raise StageFailed(stage, message, lines)
+        if excess := self._excess(stage, known | answers, silent, edges):
+            raise StageFailed(stage, excess, lines)
         if self._mirror is not None and not answers:
             message = "no machine reports on this namespace; start `kvp2p sync` with --reports"
             raise StageFailed(stage, message, lines)
-        return RollCall(sorted(answers), sorted(closed_edges)), lines
+        return RollCall(sorted(answers), sorted(edge.name for edge in edges), sorted(silent)), lines
 
     # --- after the change
 
+    @property
+    def stages(self) -> list[Stage]:
+        """The stages that must stay well."""
+        return list(self._watched)
+
     def observe(self, stage: Stage, roll_call: RollCall) -> None:
         """Require the health of a stage from now on, until the end of the rollout."""
-        self.machines[stage] = set(roll_call.machines)
-        self._closed_edges[stage] = set(roll_call.closed_edges)
+        self._watched[stage] = _WatchedStage(
+            set(roll_call.machines),
+            set(roll_call.closed_edges),
+            {*(roll_call.closed_machines or ())},
+        )
+
+    def open_machines(self, stage: Stage) -> int:
+        """Return how many machines have given the last confirmation."""
+        watched = self._watched[stage]
+        return len(watched.machines - watched.closed_lines.keys())
+
+    def closed_lines(self, stage: Stage) -> list[str]:
+        """Return a line for each machine or edge that has closed since the change."""
+        return sorted(self._watched[stage].closed_lines.values())
+
+    def _is_closed(self, stage: Stage, name: str) -> bool:
+        if stage.rules.is_repair and name not in self._reports:
+            return True
+        report = self._last_reports.get(name)
+        if report is None or not (report.has_ended or self._cut_off.get(name) is report):
+            return False
+        return stage.rules.is_repair or stage.runs_change(report)
+
+    def _may_be_cut_off(self, stage: Stage, name: str) -> bool:
+        """Return whether a machine would be closed if its edge had been shut down."""
+        report = self._last_reports.get(name)
+        return report is not None and report.edge is not None and stage.runs_change(report)
 
     def require_health(self) -> None:
         """Fail if a machine of any changed stage has refused the change, or has fallen silent."""
         reports, refusals = self._reports.copy(), self._refusals.copy()
-        for stage, machines in self.machines.items():
+        for stage, watched in self._watched.items():
             if lines := [
                 _describe_refusal(name, report)
                 for name, report in refusals.items()
@@ -162,60 +237,128 @@ class StageHealth:
             ]:
                 message = f"{counted(len(lines), 'machine')} refused the change"
                 raise StageFailed(stage, message, lines)
-            if silent := machines - reports.keys():
-                if self._mirror is not None and (error := self._mirror.error):
-                    raise StageFailed(stage, f"the reports cannot be read: {error}")
-                lines = [_describe_silent(name, None) for name in silent]
-                raise StageFailed(stage, f"{counted(len(lines), 'machine')} fell silent", lines)
-            machines.update(self._answers(stage))  # a closed shop has opened
+            if expired := watched.machines - reports.keys():
+                self._require_closed(stage, expired)
+            watched.machines.update(self._answers(stage))  # a closed shop has opened
+
+    def _require_closed(self, stage: Stage, expired: set[str]) -> None:
+        silent = {name for name in expired if not self._is_closed(stage, name)}
+        if silent and self._mirror is not None and (error := self._mirror.error):
+            raise StageFailed(stage, f"the reports cannot be read: {error}")
+        if silent and all(self._may_be_cut_off(stage, name) for name in silent):
+            stage.touch()  # `wait` describes only the edges that lack a version
+            self._missing_nodes(stage)
+        if lines := [
+            self._describe_silent(name) for name in silent if not self._is_closed(stage, name)
+        ]:
+            raise StageFailed(stage, f"{counted(len(lines), 'machine')} fell silent", lines)
 
     def confirm(self, stage: Stage) -> None:
-        """Wait until all machines and nodes of a stage have the present version, and are well."""
-        lines = self._wait_for(stage, self.machines[stage], self.require_health)
-        self.require_health()
-        if lines:
-            raise StageFailed(stage, f"no confirmation within {self._timeout_s} s", lines)
+        """Wait until each machine and node of a stage has the present version, or is closed.
+
+        While too many are closed, wait for them too: they may only be restarting.
+        """
+        watched = self._watched[stage]
+        ask_at = 0.0
+        for is_last in self._rounds():
+            self.require_health()
+            lacking = watched.machines - self._answers(stage)
+            awaited = [name for name in lacking if not self._is_closed(stage, name)]
+            self._show_confirmed(stage, watched.machines, lacking)
+            may_end = all(self._may_be_cut_off(stage, name) for name in awaited)
+            if is_last or (may_end and time.monotonic() >= ask_at):
+                ask_at = time.monotonic() + _WAIT_STEP_S if lacking else 0.0
+                failure, is_final = self._judge(stage, self._missing_nodes(stage), is_last=is_last)
+                if is_final:
+                    self.require_health()
+                    if failure:
+                        raise failure
+                    return
+
+    def _judge(
+        self, stage: Stage, nodes: list[MissingNode], *, is_last: bool
+    ) -> tuple[StageFailed | None, bool]:
+        """Return why a stage is not confirmed, if so, and whether more waiting is useless."""
+        watched, answers = self._watched[stage], self._answers(stage)
+        lacking = watched.machines - answers
+        gives_up = is_last and stage.rules.is_repair
+        closed = {name for name in lacking if gives_up or self._is_closed(stage, name)}
+        excused = watched.closed_edges | watched.shut_down_edges | self._edges_of(closed)
+        edges = [
+            node
+            for node in nodes
+            if node.role == "edge" and node is not _UNLISTED and (gives_up or node.name in excused)
+        ]
+        names = {edge.name for edge in edges}
+        others = [node for node in nodes if node.name not in names]
+        if lines := [*map(self._describe_silent, lacking - closed), *map(describe_missing, others)]:
+            if others:
+                self._show(f"{stage.title}: {describe_missing(others[0])}")
+            self._given_up |= lacking if is_last else set()
+            is_hopeless = lacking == closed and all(node.reason == "silent" for node in others)
+            failure = StageFailed(stage, f"no confirmation within {self._timeout_s} s", lines)
+            return failure, is_last or (is_hopeless and not stage.rules.is_repair)
+        watched.closed_lines = {name: self._describe_silent(name) for name in closed} | {
+            f"edge {edge.name}": describe_missing(edge)
+            for edge in edges
+            if edge.name not in watched.closed_edges
+        }
+        closed |= watched.closed_machines - answers
+        machines = watched.machines | watched.closed_machines
+        if watched.closed_lines and (excess := self._excess(stage, machines, closed, edges)):
+            return StageFailed(stage, excess, watched.closed_lines.values()), is_last
+        return None, True
+
+    def require_open_machine(self, stage: Stage) -> None:
+        """Fail if all machines of a stage were closed at its last confirmation."""
+        if self._mirror is not None and not self.open_machines(stage):
+            raise StageFailed(stage, "no machine has finished the bake", self.closed_lines(stage))
 
     def confirm_undo(self, stage: Stage) -> list[str]:
         """Wait until an undo has arrived. Return a line for each machine or node that lacks it."""
         reporting = self._reports_of(stage).keys()
-        machines = self.machines.get(stage, set(reporting))
-        awaited = (machines & reporting) - self._given_up
-        lines = self._wait_for(stage, awaited, lambda: None)
-        reports, answers = self._reports.copy(), self._answers(stage)
-        lines += [
-            _describe_silent(name, reports.get(name)) for name in machines - awaited - answers
-        ]
-        return lines + [
-            _describe_refusal(name, report)
-            for name, report in self._reports_of(stage).items()
-            if name in answers and report.refused
+        watched = self._watched.get(stage) or _WatchedStage(set(reporting), set(), set())
+        closed = {name for name in watched.machines if self._is_closed(stage, name)}
+        awaited = (watched.machines & reporting) - self._given_up - closed
+        nodes: list[MissingNode] = []
+        for is_last in self._rounds():
+            lacking = (awaited & self._reports_of(stage).keys()) - self._answers(stage)
+            self._show_confirmed(stage, awaited, lacking)
+            if lacking and not is_last:
+                continue
+            nodes = [
+                node for node in self._missing_nodes(stage) if node.name not in watched.closed_edges
+            ]
+            if all(node.reason == "silent" or node.is_shut_down for node in nodes):
+                break
+            self._show(f"{stage.title}: {describe_missing(nodes[0])}")
+        answers = self._answers(stage)
+        return [
+            *map(self._describe_silent, watched.machines - answers),
+            *map(describe_missing, nodes),
+            *(
+                _describe_refusal(name, report)
+                for name, report in self._reports_of(stage).items()
+                if name in answers and report.refused
+            ),
         ]
 
-    def _wait_for(self, stage: Stage, machines: set[str], check: Callable[[], None]) -> list[str]:
-        """Wait for machines and nodes. Return a line for each that has not confirmed."""
-        silent: set[str] = set()
-        nodes: list[MissingNode] = []
-        closed_edges = self._closed_edges.get(stage, ())
-        for is_last in self._rounds():
-            check()
-            silent = machines - self._answers(stage)
-            progress = f"{len(machines) - len(silent)} of {len(machines)} machines have confirmed"
-            self._show(f"{stage.title}: {describe_missing(nodes[0]) if nodes else progress}")
-            if silent and not is_last:
-                continue
-            nodes = [node for node in self._missing_nodes(stage) if node.name not in closed_edges]
-            if all(node.reason == "silent" for node in nodes):
-                break
-        self._given_up |= silent
-        lines = [_describe_silent(name, self._reports.get(name)) for name in silent]
-        return [*lines, *map(describe_missing, nodes)]
+    def _show_confirmed(self, stage: Stage, machines: set[str], lacking: set[str]) -> None:
+        count = len(machines) - len(lacking)
+        self._show(f"{stage.title}: {count} of {len(machines)} machines have confirmed")
+
+    def _describe_silent(self, name: str) -> str:
+        report = self._last_reports.get(name)
+        if report is not None and report.has_ended:
+            why = "it has ended"
+        elif report is not None and self._cut_off.get(name) is report:
+            why = "its edge was shut down"
+        elif report is None or name not in self._reports:
+            why = "its report has expired"
+        else:
+            why = report.waiting or "it does not answer"
+        return shown(f"{name}: {why}")[:MESSAGE_CHARS_MAX]
 
 
 def _describe_refusal(name: str, report: SyncReport) -> str:
     return shown(f"{name}: {report.refused}")[:MESSAGE_CHARS_MAX]
-
-
-def _describe_silent(name: str, report: SyncReport | None) -> str:
-    why = "its report has expired" if report is None else report.waiting or "it does not answer"
-    return shown(f"{name}: {why}")[:MESSAGE_CHARS_MAX]

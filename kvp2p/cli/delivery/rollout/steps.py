@@ -1,7 +1,10 @@
 """The course of a rollout: claim all stages, change one after the other, and finish or undo.
 
-Decides: each failure undoes the rollout, also one of an earlier stage, or of the cluster.
+Decides: when the check runs, and which of its failures count.
 Keeps true:
+* A check that has failed before a change never fails that change. The stage stays as it is, unless
+  the rollout is a repair.
+* Otherwise a stage passes only with a check that passes, whatever the tolerance is.
 * A stage changes only after all earlier ones have passed, and while they are well.
 * The first stage is claimed first, and released last. Its phase `done` commits the rollout.
 * Once any stage is `undoing` or `undone`, no process continues the rollout.
@@ -11,17 +14,27 @@ In and out: files and options in; writes, and lines on stderr, out.
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
 from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.delivery.hooks import run_hook
-from kvp2p.cli.delivery.rollout.records import KeyContent, PlannedChange, StagePhase, StagePlan
+from kvp2p.cli.delivery.rollout.records import (
+    BakeTimes,
+    KeyContent,
+    PlannedChange,
+    StagePhase,
+    StagePlan,
+    StageRules,
+    tolerated_of,
+)
 from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.delivery.rollout.stage_health import POLL_S, StageFailed, StageHealth
 from kvp2p.cli.failures import NOT_FOUND, Failure
@@ -31,7 +44,11 @@ from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted
 
 CHECK_INTERVAL_S: Final = 10.0  # about as often as Prometheus has new samples
-_LINES_SHOWN_MAX: Final = 50  # --json has all
+LINES_SHOWN_MAX: Final = 50  # --json has all
+
+
+class CheckFailedBefore(StageFailed):
+    """The check fails in a stage that does not have the change yet."""
 
 
 class RolloutFiles:
@@ -52,18 +69,33 @@ class RolloutFiles:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutOptions:
-    """The options of the command."""
+    """The options of the command. None is an option that was not given."""
 
     bake_s: int
     check: str | None
-    closed_max: int
     timeout_s: int
+    warm_up_s: int | None
+    closed_max: str | None
+    failed_checks_max: str | None
+    is_repair: bool
+
+    def rules_after(self, earlier: StageRules) -> StageRules:
+        """Return the rules of a stage: these options, and otherwise those of its record."""
+        return replace(
+            earlier,
+            warm_up_s=earlier.warm_up_s if self.warm_up_s is None else self.warm_up_s,
+            closed_max=self.closed_max or earlier.closed_max,
+            failed_checks_max=self.failed_checks_max or earlier.failed_checks_max,
+            is_repair=self.is_repair or earlier.is_repair,
+            timeout_s=self.timeout_s,
+        )
 
 
 class StageResult(Struct, kw_only=True):
     """A stage for --json. `state` is untouched, changed, passed or undone.
 
-    `closed` describes who was missing before the change, and `unconfirmed` who lacks the undo.
+    `closed` describes who was missing before the change, `closed_since` who has closed after it,
+    and `unconfirmed` who lacks the undo. `check_still_fails` is only for a repair.
     """
 
     namespace: str
@@ -73,6 +105,9 @@ class StageResult(Struct, kw_only=True):
     delete: int = 0
     machines: int = 0
     closed: list[str] = []
+    closed_since: list[str] = []
+    failed_checks: int = 0
+    check_still_fails: bool = False
     left_alone: list[str] = []
     unconfirmed: list[str] = []
 
@@ -91,11 +126,22 @@ class Rollout:
         self._health = health
         self._options = options
         self._show = show
+        self._failing_before: set[Stage] = set()
+        self._failed_checks: Counter[Stage] = Counter()  # since the tolerance last began anew
         self.results = {stage: StageResult(namespace=stage.title) for stage in stages}
 
     def has_phase(self, *phases: StagePhase) -> bool:
         """Return whether any stage is in one of these phases."""
         return any(stage.own_record.phase in phases for stage in self._stages)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether a stage may have a part of the change. A write may have an unknown outcome."""
+        return any(stage.own_record.plan for stage in self._stages)
+
+    @property
+    def is_repair(self) -> bool:
+        return any(stage.rules.is_repair for stage in self._stages)
 
     def require_owned(self) -> None:
         """Raise StageLost after a takeover, which begins with the first stage."""
@@ -108,7 +154,9 @@ class Rollout:
                 say("No stage differs from the directory, so nothing is written or checked.")
                 return
             for stage in self._stages[1:]:  # fail now, and not after all earlier stages
-                self._health.call_roll(stage, self._options.closed_max)
+                if not stage.rules.is_repair:
+                    self._check_before(stage)
+                self._health.call_roll(stage)
         for number, stage in enumerate(self._stages, start=1):
             say(f"Stage {number} of {len(self._stages)}: {shown(stage.title)}")
             self._advance(stage, files)
@@ -124,6 +172,8 @@ class Rollout:
             f"  creates {counted(result.create, 'key')}, overwrites {result.overwrite}, and "
             f"deletes {result.delete}"
         )
+        if plan.check_failed:
+            self._failing_before.add(stage)
         health.observe(stage, plan.roll_call)
         if phase in (StagePhase.WAITING, StagePhase.WRITING):
             health.require_health()
@@ -132,38 +182,46 @@ class Rollout:
         result.state = "changed"
         health.confirm(stage)
         if phase is not StagePhase.PASSED:
-            say(f"  has arrived; watching it for {self._options.bake_s} s")
             self._bake(stage, files)
             stage.enter(StagePhase.PASSED)
         result.state = "passed"
-        result.machines = len(health.machines[stage])
+        for earlier in health.stages:
+            self._note_closed(earlier)
         machines = f" on {counted(result.machines, 'machine')}" if result.machines else ""
         say(f"  has passed{machines}")
 
+    def _note_closed(self, stage: Stage) -> None:
+        result, lines = self.results[stage], self._health.closed_lines(stage)
+        say_lines(f"closed after the change: {line}" for line in {*lines} - {*result.closed_since})
+        result.closed_since = lines
+        result.machines = self._health.open_machines(stage)
+
     def _prepare(self, stage: Stage, files: RolloutFiles) -> StagePlan:
-        roll_call, closed = self._health.call_roll(stage, self._options.closed_max)
+        check_failed = self._check_before(stage)
+        roll_call, closed = self._health.call_roll(stage)
         self.results[stage].closed = closed
         say_lines(f"closed before the change: {line}" for line in closed)
-        plan = StagePlan(stage.differences(files.contents), roll_call)
+        plan = StagePlan(stage.differences(files.contents), roll_call, check_failed or UNSET)
         stage.save(plan)
         return plan
 
     def _bake(self, stage: Stage, files: RolloutFiles) -> None:
         """Watch a stage. At the end, it and all earlier ones must prove their health once more."""
-        end = time.monotonic() + self._options.bake_s
-        while True:
-            check_at = min(time.monotonic() + CHECK_INTERVAL_S, end)
-            while time.monotonic() < check_at:
-                self._health.require_health()
-                self._show(f"{stage.title}: {end - time.monotonic():.0f} s left")
-                time.sleep(POLL_S)
-            self.require_owned()
-            if check_at == end:
-                break
+        warm_up_s, bake_s = stage.rules.warm_up_s, self._options.bake_s
+        warm_up = f", after a warm-up of {warm_up_s} s" if warm_up_s else ""
+        from_ms = time.time_ns() // 1_000_000 + 1_000 * warm_up_s
+        stage.begin_bake(BakeTimes(from_ms, from_ms + 1_000 * bake_s))
+        say(f"  has arrived; watching it for {bake_s} s{warm_up}")
+        self._watch(f"{stage.title}: warm-up", time.monotonic() + warm_up_s)
+        self._failed_checks.clear()
+        end = time.monotonic() + bake_s
+        while (check_at := time.monotonic() + CHECK_INTERVAL_S) < end:
+            self._watch(stage.title, check_at, end)
             self._check(stage)
-        changed = list(self._health.machines)
+        self._watch(stage.title, end)
+        changed = self._health.stages
         for earlier in changed:
-            self._check(earlier)
+            self._require_passing_check(earlier)
         for earlier in changed:
             earlier.touch()
         for earlier in changed:
@@ -171,18 +229,67 @@ class Rollout:
             # Otherwise a repair by hand would let the faulty files pass.
             differences = earlier.differences(files.contents)
             _require_no_other_writer(earlier, list(_with_other_values(differences)))
+        self._health.require_open_machine(stage)
 
-    def _check(self, stage: Stage) -> None:
+    def _watch(self, subject: str, until: float, end: float | None = None) -> None:
+        """Require health until a monotonic time, and show how long it is until `end`."""
+        while time.monotonic() < until:
+            self._health.require_health()
+            self._show(f"{subject}: {(end or until) - time.monotonic():.0f} s left")
+            time.sleep(POLL_S)
+        self.require_owned()
+
+    # --- the check
+
+    def _check_before(self, stage: Stage) -> bool:
+        """Return whether the check fails before a repair. Otherwise raise CheckFailedBefore."""
+        if stage.rules.is_repair:
+            if problem := self._run_check(stage):
+                say(f"  before the change, the check {problem}")
+                say("  so it cannot fail this stage")
+            return bool(problem)
+        self._failed_checks.clear()
+        self._require_passing_check(stage)
+        return False
+
+    def _require_passing_check(self, stage: Stage) -> None:
+        while not self._check(stage):
+            self._watch(f"{stage.title}: next check", time.monotonic() + CHECK_INTERVAL_S)
+
+    def _check(self, stage: Stage) -> bool:
+        """Run the check. Return False if it has used up some tolerance, and raise without any."""
+        problem, result = self._run_check(stage), self.results[stage]
+        result.failed_checks += bool(problem)
+        if stage in self._failing_before:
+            if problem and not result.check_still_fails:
+                say(f"  in {shown(stage.title)}, the check still {problem}")
+            result.check_still_fails = bool(problem)
+            return True
+        if not problem:
+            return True
+        self._failed_checks[stage] += 1
+        count = self._failed_checks[stage]
+        checks = max(1, math.ceil(self._options.bake_s / CHECK_INTERVAL_S))
+        if count <= (count_max := tolerated_of(stage.rules.failed_checks_max, checks)):
+            tolerated = f"tolerated ({count} of {count_max})"
+            say(f"  {tolerated}: in {shown(stage.title)}, the check {problem}")
+            return False
+        if stage.own_record.phase is StagePhase.WAITING:
+            raise CheckFailedBefore(stage, f"before the change, the check {problem}")
+        raise StageFailed(stage, f"the check {problem}")
+
+    def _run_check(self, stage: Stage) -> str:
         if self._options.check is None:
-            return
+            return ""
         self._show(f"{stage.title}: running the check")
-        if problem := run_hook(
+        return run_hook(
             self._options.check,
             self._options.timeout_s,
-            variables={"KVP2P_STAGE": stage.title},
+            variables={"KVP2P_STAGE": stage.title, "KVP2P_PHASE": stage.own_record.phase},
             meanwhile=self._health.require_health,
-        ):
-            raise StageFailed(stage, f"the check {problem}")
+        )
+
+    # --- the end
 
     def finish(self) -> None:
         """Commit the rollout, and free its stages."""
@@ -244,10 +351,10 @@ class Rollout:
 def say_lines(lines: Iterable[str]) -> None:
     """Print the first of some details, indented."""
     ordered = sorted(lines)
-    for line in ordered[:_LINES_SHOWN_MAX]:
+    for line in ordered[:LINES_SHOWN_MAX]:
         say(f"  {shown(line)}")
-    if len(ordered) > _LINES_SHOWN_MAX:
-        say(f"  and {len(ordered) - _LINES_SHOWN_MAX} more")
+    if len(ordered) > LINES_SHOWN_MAX:
+        say(f"  and {len(ordered) - LINES_SHOWN_MAX} more")
 
 
 def _unreachable(namespace: str) -> Failure:

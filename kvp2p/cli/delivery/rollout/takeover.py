@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from kvp2p.cli.delivery.rollout.records import StagePhase, StageRecord
-from kvp2p.cli.delivery.rollout.stage import Stage
+from kvp2p.cli.delivery.rollout.stage import RulesChange, Stage
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNFINISHED, Failure
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY
 from kvp2p.client import Namespace, RequestFailed, Unavailable
@@ -41,7 +41,7 @@ def agreed_record(stages: Sequence[Stage]) -> StageRecord:
     """Read the records of some stages, and return what they agree on."""
     for stage in stages:
         stage.read()
-    return _require_agreement(stages)
+    return require_agreement(stages)
 
 
 def undo_scope(
@@ -51,7 +51,7 @@ def undo_scope(
     records = [stage.read() for stage in named]
     if not any(records):
         raise find_hidden_stage(client, named, open_stage) or _no_rollout()
-    record = _require_agreement(named)
+    record = require_agreement(named)
     visible = {found.id: open_stage(found) for found in client.namespaces(linearizable=True)}
     listed = [visible[stage] for stage in dict.fromkeys(record.stages) if stage in visible]
     unreachable = sorted(set(record.stages) - {stage.id for stage in listed})
@@ -63,7 +63,7 @@ def undo_scope(
         else:  # another rollout may have taken a stage that this one had not claimed, or freed
             is_stage = own.rollout == record.rollout or not held.isdisjoint(own.stages)
         stages += [stage] if is_stage else []
-    _require_agreement([*named, *stages])
+    require_agreement([*named, *stages])
     return UndoScope(record, stages, unreachable)
 
 
@@ -90,20 +90,22 @@ def find_hidden_stage(
     return None
 
 
-def take_over(stages: Sequence[Stage], record: StageRecord) -> Failure | None:
+def take_over(
+    stages: Sequence[Stage], record: StageRecord, rules: RulesChange | None
+) -> Failure | None:
     """Claim the stages of an unfinished rollout. Return a failure if it has ended meanwhile."""
     for stage in stages:
-        stage.claim(record, only_if_held=True)
+        stage.claim(record, rules, only_if_held=True)
     if not any(stage.is_owned for stage in stages):
         return _no_rollout()
-    _require_agreement(stages)  # a claim has read each record again
+    require_agreement(stages)  # a claim has read each record again
     is_done = any(stage.record and stage.record.phase is StagePhase.DONE for stage in stages)
     phase_if_free = StagePhase.PASSED if is_done else StagePhase.WAITING
     for stage in stages:
         if not stage.is_owned:
             # If saved values exist, the reserved key was deleted after the change began.
             phase = StagePhase.BAKING if stage.has_saved_values() else phase_if_free
-            stage.claim(replace(record, phase=phase))
+            stage.claim(replace(record, phase=phase), rules)
     return None
 
 
@@ -117,7 +119,8 @@ def _stages_named_in(other: Stage) -> list[str]:
     return record.stages if record else []
 
 
-def _require_agreement(stages: Sequence[Stage]) -> StageRecord:
+def require_agreement(stages: Sequence[Stage]) -> StageRecord:
+    """Return what the last known records of some stages agree on."""
     records = {stage: stage.record for stage in stages if stage.record is not None}
     if not records:
         raise _no_rollout()
