@@ -121,7 +121,7 @@ const { Client } = await import(process.argv[1]);
 const [space, file, url] = process.argv.slice(2);
 process.geteuid = () => process.getuid() + 1;
 const client = new Client({ url, token: "any", retrySeconds: 0 });
-await client.mirror(space, { file }).then((mirror) => mirror.close(), () => console.log("ignored"));
+await client.mirror(space, "", { file }).then((mirror) => mirror.close(), console.log);
 """
 
 
@@ -138,7 +138,7 @@ def test_mirrors_ignore_the_file_of_another_user_in_a_shared_folder(
         tmp_path.chmod(0o1777)
         with pytest.raises(Unavailable):
             offline.mirror(space, file=file)
-        assert "ignored" in run(*node, space, str(file), NOWHERE, folder=tmp_path)
+        assert "cannot reach" in run(*node, space, str(file), NOWHERE, folder=tmp_path)
 
 
 WATCHER = """

@@ -383,6 +383,7 @@ COPIES = {
 }
 _CONTENT = KeyContent("d1", 2, [3], {"content-type": "text/css"}, 4)
 _MANIFEST = StateManifest({"d/a": SyncedFile("v1", "d1", 2, 3)}, ["", "d"], ["d"], {"eu": "v1"})
+_MANIFEST_0_3 = replace(_MANIFEST, prefix=b"app/")
 _REPORT = SyncReport({"eu": "v1"}, "refused", {"eu": "v2"}, "waiting", "e1")
 _PLAN = StagePlan([PlannedChange("a", "v1", _CONTENT, None)], RollCall(["till"], ["e1"]))
 _STAGE = StageRecord(
@@ -409,12 +410,11 @@ OF_COMMANDS = {
     name: _json_example(record)
     for name, record in {
         "sync_report_0_3": replace(_REPORT, ended={"eu": "v3"}),
-        "sync_manifest": _MANIFEST,
         "sync_directory": DirectoryRecord(
-            manifest=_MANIFEST,
+            manifest=_MANIFEST_0_3,
             way_back=WayBack(
-                manifest=_MANIFEST,
-                saved={"d/a": SavedFile(StoredContent("old-0", 0o640, 1, 2), "3 4 5")},
+                manifest=_MANIFEST_0_3,
+                saved={"d/a": SavedFile(StoredContent("old-0", 0o640, 1, 2, b"acl"), "3 4 5")},
                 added=["b"],
                 folders=["d"],
                 is_due=True,
@@ -438,6 +438,7 @@ OF_COMMANDS = {
 # The same records without the fields that 0.3.0 has added.
 OF_COMMANDS_0_2 = {
     "sync_report": _json_example(_REPORT),
+    "sync_manifest": _json_example(_MANIFEST),
     "rollout_plan": _json_example(_PLAN),
     "rollout_stage": _json_example(_STAGE),
 }

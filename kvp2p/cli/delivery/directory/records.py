@@ -19,7 +19,7 @@ class SyncedFile(MapStruct, frozen=True):
     modified_ns: int = field(name="modified_ns")
 
 
-class StateManifest(MapStruct, frozen=True):
+class StateManifest(MapStruct, frozen=True, omit_defaults=True):
     """The files and folders that `sync` has made, `KeyState.versions`, and the prefix of the keys.
 
     Only releases before 0.3.0 use `links`, and they store no prefix.
