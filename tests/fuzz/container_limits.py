@@ -305,6 +305,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Shown.held_back": HELD_BACK_MAX,
     "SigningRow.keys": SIGNING_KEYS_MAX,
     "Snapshots._after": 2,
+    "Snapshots._failed_upto": 2,
     "Snapshots._kept": EDGE_PARTS_BYTES_MAX // 1_000,
     "Snapshots._kept[].after": 2,
     "Snapshots._kept[].equal": RUNS_MAX,

@@ -50,6 +50,7 @@ from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
     FIRST_EPOCH,
+    LAST_POSITION,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
@@ -373,6 +374,12 @@ def _examples() -> list[EdgeMessage]:
         messages.Goodbye(messages.NOT_ADMITTED, "go"),
         messages.Announce(VERSION_ZERO, "thief", 0),
         messages.PartRequest((_MENU, b"a"), VERSION_ZERO, (((_SECRETS, b"z"), bytes(16)),)),
+        messages.PartRequest(
+            after=(_MENU, b"a"),
+            least=VERSION_ZERO,
+            runs=(((_MENU, b"z"), bytes(16)), ((_SECRETS, b"z"), bytes(16))),
+            known=messages.KnownRows(LAST_POSITION, bytes(8)),
+        ),
         messages.SliceRequest((_SECRETS, b"large"), chunk_id(_SECRET_CHUNK), 0),
         messages.WriteRequest(1, 2, operations, Acknowledge.DEFAULT, b"t"),
         messages.UploadChunk(1, 2, _CHUNK),

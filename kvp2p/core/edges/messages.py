@@ -16,6 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import cache
+from hashlib import blake2b
 from typing import Annotated, ClassVar, Final, TypeVar, cast, get_args
 
 import msgspec
@@ -76,6 +77,7 @@ from kvp2p.version import EDGE_PROTOCOLS, __version__
 
 HOLDING_BYTES: Final = 8  # only members choose what is hashed, so collisions are accidents
 NONCE_BYTES: Final = 16
+KEYS_DIGEST_BYTES: Final = 4
 _CONTENT_AT: Final = SIGNATURE_BYTES + 1
 _MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
 _T = TypeVar("_T")
@@ -142,11 +144,27 @@ class Delta(_Growing, frozen=True):
         return self.upto if self.start is None else self.start
 
 
+class Patch(ArrayStruct, frozen=True):
+    """Where an edge finds the rows that a part leaves out: in some of its runs, and at some keys.
+
+    asked   the `digest` of the request. Only for that one do the numbers of the runs hold
+    runs    the runs of the request that have the right keys
+    keys    those of the rows that are left out of the other runs
+    """
+
+    asked: _Digest
+    runs: Annotated[tuple[Count, ...], length(0, RUNS_MAX)]
+    keys: tuple[_RowKey, ...]
+
+
 class RangeDelta(_Growing, frozen=True):
     """A part of a snapshot: the rows of a stream with keys in (after, upto], at a position.
 
     None is the start or the end of all keys. The range has `rows`, and the rows of the runs whose
     hashes are in `equal`. It has no others. At `clock_ms` or later, the member had all writes.
+
+    With a `patch`, all rows that are left out count as one run. So the part is also true for an
+    edge that ignores this field.
     """
 
     epoch: EpochField
@@ -157,6 +175,7 @@ class RangeDelta(_Growing, frozen=True):
     upto: _RowKey | None
     rows: tuple[tuple[NamespaceField, KeyField, bytes], ...]
     equal: Annotated[tuple[_Digest, ...], length(0, RUNS_MAX)] = ()
+    patch: Patch | None = None
 
 
 class EdgeCertificate(Record, frozen=True):
@@ -342,11 +361,23 @@ def counted_part_bytes(signed: bytes) -> int:
     return max(len(signed), EDGE_ANSWER_BYTES_MAX // EDGE_ANSWER_PARTS_MAX)
 
 
+class KnownRows(ArrayStruct, frozen=True):
+    """An edge probably has the rows up to a version. `keys` has a `keys_digest` for each run."""
+
+    upto: VersionField
+    keys: Annotated[bytes, length(0, RUNS_MAX * KEYS_DIGEST_BYTES)]
+
+    def keys_of(self, run: int) -> bytes:
+        """Return the hash of the keys of a run."""
+        return self.keys[run * KEYS_DIGEST_BYTES : (run + 1) * KEYS_DIGEST_BYTES]
+
+
 class PartRequest(_Growing, frozen=True, tag=13):
     """Ask for the RangeDelta after a key, at the position `least` or a later one.
 
     The next parts may follow it, until all together have `wanted_bytes`. With `is_fast`, the
     processors limit the copy more than the line does: parts may be larger, and less compressed.
+    With `known`, the part may be a patch.
     """
 
     after: _RowKey | None
@@ -354,6 +385,11 @@ class PartRequest(_Growing, frozen=True, tag=13):
     runs: Annotated[tuple[tuple[_RowKey, _Digest], ...], length(0, RUNS_MAX)] = ()
     wanted_bytes: Count = 0
     is_fast: bool = False
+    known: KnownRows | None = None
+
+    def digest(self) -> bytes:
+        """Return the hash of all that the sender says about its rows."""
+        return blake2b(encode((self.runs, self.known)), digest_size=RUN_DIGEST_BYTES).digest()
 
     def is_same_as(self, other: PartRequest | None) -> bool:
         """Return whether two requests ask for the same part, at whatever pace."""
@@ -369,12 +405,15 @@ class PartRequest(_Growing, frozen=True, tag=13):
             return False
         return not self.runs or upto < self.runs[0][0]
 
-    def rest(self, signed: bytes, upto: RowKey | None) -> PartRequest | None:
-        """Return what remains of this request after a part that ends at `upto`."""
+    def rest(self, signed: bytes, upto: RowKey | None, *, is_patch: bool) -> PartRequest | None:
+        """Return what remains of this request after a part that ends at `upto`.
+
+        Nothing follows a patch, because the edge must check it first.
+        """
         left_bytes = min(self.wanted_bytes, EDGE_ANSWER_BYTES_MAX) - counted_part_bytes(signed)
-        if left_bytes <= 0 or not self.holds_after(upto):
+        if left_bytes <= 0 or is_patch or not self.holds_after(upto):
             return None
-        return PartRequest(upto, self.least, self.runs, left_bytes, self.is_fast)
+        return PartRequest(upto, self.least, self.runs, left_bytes, self.is_fast, self.known)
 
     def answer(self, signed: bytes, *, has_next: bool = False) -> Part:
         """Return the message with the part for this request."""

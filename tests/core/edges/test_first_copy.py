@@ -8,8 +8,7 @@ import pytest
 from msgspec import msgpack, structs
 
 from kvp2p.core.data.operations import Delete, Put, RenameNamespace
-from kvp2p.core.edges import events
-from kvp2p.core.edges.edge import store
+from kvp2p.core.edges import events, patches
 from kvp2p.core.edges.edge.store import PartBatch, apply_edge_batch
 from kvp2p.core.edges.messages import (
     EdgeMessage,
@@ -69,7 +68,7 @@ def test_new_edge_hashes_only_at_first_and_gets_many_large_parts_for_a_request(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     hashed = Mock(wraps=hash_runs)
-    monkeypatch.setattr(store, "hash_runs", hashed)
+    monkeypatch.setattr(patches, "hash_runs", hashed)
     world = filled_world(1_000)
     edge = world.add_edge("till")
     world.run_until(has_finished(edge))

@@ -74,7 +74,7 @@ class SnapshotKeepsRows(EdgeHost):
     def apply(self, batch: AnyBatch) -> AnyResult:
         if isinstance(batch, PartBatch):
             equal = tuple(run.digest for run in batch.runs)
-            batch = replace(batch, part=structs.replace(batch.part, equal=equal))
+            batch = replace(batch, part=structs.replace(batch.part, equal=equal, patch=None))
         return super().apply(batch)
 
 

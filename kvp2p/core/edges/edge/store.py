@@ -28,7 +28,7 @@ from kvp2p.core.data.messages import Run
 from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks, row_version
 from kvp2p.core.data.system_rows import namespace_of_key
 from kvp2p.core.edges.edge.cached_namespaces import chunks_to_pull, convert_rows, follow_patterns
-from kvp2p.core.edges.messages import Delta, RangeDelta
+from kvp2p.core.edges.messages import Delta, KnownRows, RangeDelta
 from kvp2p.core.edges.outbox.store import (
     OutboxBatch,
     OutboxResult,
@@ -36,6 +36,7 @@ from kvp2p.core.edges.outbox.store import (
     apply_outbox_batch,
     outbox_state,
 )
+from kvp2p.core.edges.patches import describe_rows, has_left_out_rows
 from kvp2p.core.edges.publisher.streams import rows_after, state_digest
 from kvp2p.core.edges.shown import Fetching, HeldBack, fetching_in, held_back_in
 from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, Version, version_ms
@@ -50,7 +51,6 @@ from kvp2p.core.state.apply_purge import apply_purge, trim_log
 from kvp2p.core.state.batches import ChunkBatch, HashBatch, LogTrim, RecountBatch
 from kvp2p.core.state.catch_up import NOTHING_KNOWN, Known, note_writes, target_of
 from kvp2p.core.state.chunk_rows import PendingSummary, pending_of
-from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.lost_ranges import mark_refilled
 from kvp2p.core.state.repair_rows import recount
@@ -189,6 +189,7 @@ class EdgeResult(NamedTuple):
 
     `damaged` has the chunks that a RecountBatch has found damaged, each with a row that lists it.
     `changed_rows` counts the rows that a PartBatch has replaced, added or removed.
+    `known` belongs to the runs. With `has_failed_patch`, the range of a part may still differ.
     """
 
     state: EdgeStoreState
@@ -196,6 +197,8 @@ class EdgeResult(NamedTuple):
     rest: EdgeBatch | None = None
     damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
     changed_rows: int = 0
+    known: KnownRows | None = None
+    has_failed_patch: bool = False
 
 
 class EdgeSummary(NamedTuple):
@@ -243,6 +246,8 @@ def apply_edge_batch(
     rest: EdgeBatch | None = None
     damaged: tuple[tuple[RowKey, ChunkId], ...] = ()
     changed_rows = 0
+    known: KnownRows | None = None
+    has_failed_patch = False
     match batch:
         case DeltaBatch():
             if _continues(txn, batch.delta):  # unless the disk was too full for an earlier batch
@@ -254,9 +259,11 @@ def apply_edge_batch(
                 follow_patterns(txn, txn.edge_progress.caching.patterns)
         case HashBatch():
             filled = (namespace for namespace, totals in txn.all_totals() if totals.rows)
-            runs = hash_runs(rows_after(txn, filled, batch.after))
+            runs, known = describe_rows(rows_after(txn, filled, batch.after), txn.position)
         case PartBatch():
             rest, changed_rows = _apply_part(txn, rows, batch)
+            if batch.part.patch is not None and rest is None:
+                has_failed_patch = not has_left_out_rows(txn, batch.part, _head(txn))
             if batch.part.after is None or batch.part.after[0] == SYSTEM_NAMESPACE:
                 follow_patterns(txn, txn.edge_progress.caching.patterns)
         case SnapshotEnd():
@@ -281,7 +288,7 @@ def apply_edge_batch(
     rows.chunks.show_rows_with_all_chunks()
     rows.finish()
     _end_loading(txn)
-    return EdgeResult(_state(txn), runs, rest, damaged, changed_rows)
+    return EdgeResult(_state(txn), runs, rest, damaged, changed_rows, known, has_failed_patch)
 
 
 def _store_enrolment(txn: WriteTransaction, batch: EnrolmentBatch) -> None:
@@ -440,13 +447,15 @@ def _apply_part(
     ends = [run.upto for run in batch.runs]
     head = _head(txn)
     equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
+    equal, listed = (set(part.patch.runs), set(part.patch.keys)) if part.patch else (equal, set())
     changed = 0
     if is_first_slice:
         unchanged = sum(txn.row(*row_key) == row for row_key, row in sent.items())
         changed = len(part.rows) - unchanged
     for namespace, key, row in stored:
         new = sent.get((namespace, key))
-        is_equal = new == row if new else bisect_left(ends, (namespace, key)) in equal
+        is_left_out = bisect_left(ends, (namespace, key)) in equal or (namespace, key) in listed
+        is_equal = new == row if new else is_left_out
         is_from_later_delta = part.position < row_version(row) <= head
         if is_namespace_deleted(txn, namespace) or not (is_equal or is_from_later_delta or new):
             rows.remove(namespace, key, row)

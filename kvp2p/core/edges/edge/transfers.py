@@ -5,19 +5,22 @@ Decides: whom the edge asks, and which parts it can use for itself and for its n
   further part waits until the head has reached its position. So no row is ahead of a revocation.
 * One request is open at a time. It asks for the parts that the line carries in a second. They go
   to the disk while the next ones arrive, unless the edge must first hash rows of its own.
+* The store checks each patch. If it lacks rows that a patch leaves out, the edge asks for that
+  range again, and takes no patch for it.
 * A relay keeps the parts for a minute. So edges that start together fetch each part over the uplink
   once.
 * If the upstream brings no full part or chunk for PATIENCE_NS, and is not receiving either, the
   edge asks a member itself.
 * The slices of a chunk are kept when a link ends.
 Keeps true: E1. A part counts only with a valid signature, and only if each run that it leaves out
-is one of this edge's own. A chunk counts only if its hash is the id in a signed row.
+is one of this edge's own. A patch must be the answer to this very request. A chunk counts only if
+its hash is the id in a signed row.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from itertools import accumulate
+from itertools import accumulate, chain
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -33,6 +36,7 @@ from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS, EdgeLink, EdgeState
 from kvp2p.core.edges.edge.store import EdgeResult, PartBatch, SnapshotEnd
 from kvp2p.core.edges.messages import (
+    KnownRows,
     Part,
     PartRequest,
     RangeDelta,
@@ -167,14 +171,18 @@ class _KeptPart(NamedTuple):
     position: Version
     holding: bytes
     equal: frozenset[bytes]
+    asked: bytes | None  # of a patch
     arrived_ns: int
 
     def answers(self, request: PartRequest) -> bool:
-        return (
-            self.after == request.after
-            and self.position >= request.least
-            and self.equal <= {digest for _, digest in request.runs}
-        )
+        if self.after != request.after or self.position < request.least:
+            return False
+        if self.asked is not None:
+            return request.known is not None and self.asked == request.digest()
+        return self.equal <= {digest for _, digest in request.runs}
+
+    def rest_of(self, request: PartRequest) -> PartRequest | None:
+        return request.rest(self.signed, self.upto, is_patch=self.asked is not None)
 
 
 class Snapshots:
@@ -188,6 +196,8 @@ class Snapshots:
         self._after: RowKey | None = None
         self._least = VERSION_ZERO
         self._runs: tuple[Run, ...] | None = None  # None until the store has hashed the next rows
+        self._known: KnownRows | None = None  # it belongs to `_runs`
+        self._failed_upto: RowKey | None = None  # the end of the last patch that has failed
         self._asker = _Asker(state, tree.links)
         self._request: PartRequest | None = None  # the last one that was sent
         self._last_source: EdgeLink | None = None
@@ -207,7 +217,7 @@ class Snapshots:
         if self._is_running:
             self.tree.stop_following("the snapshot starts over")
         self._is_running = False
-        self._runs = None
+        self._runs = self._failed_upto = None
         self._attempt += 1
         self._kept.clear()
         self._decoded = None
@@ -258,7 +268,9 @@ class Snapshots:
 
         def on_hashed(result: EdgeResult) -> None:
             if attempt == self._attempt:
-                self._runs = result.runs
+                upto = self._failed_upto
+                is_repeated = upto and after and (upto == _END or after < upto)
+                self._runs, self._known = result.runs, None if is_repeated else result.known
 
         self.state.persist(HashBatch(after), on_hashed)
 
@@ -269,7 +281,7 @@ class Snapshots:
             is_first = self._after is None
             # A relay could restart the snapshot for ever with a first part of the old holding.
             least = max(state.head, self.tree.changed_at) if is_first else self._least
-            request = PartRequest(self._after, least, self._runs)
+            request = PartRequest(self._after, least, self._runs, known=self._known)
             usable = self._kept_for(request)
             reached = [
                 kept
@@ -307,18 +319,25 @@ class Snapshots:
         tree.links.on_signed_rows(part.clock_ms, () if tree.has_all_revocations else part.rows)
         tree.has_all_revocations = part.upto is None or part.upto[0] != SYSTEM_NAMESPACE
         self._after = part.upto or _END
-        self._runs = runs if request.holds_after(part.upto) else None
+        self._runs = runs if request.holds_after(part.upto) and part.patch is None else None
         # The member may be behind, so only the time of the last write is certain [E5].
         self._written_ms = min(part.clock_ms, version_ms(part.position))
         self._unstored += 1
         self._parts += 1
         state.counters.parts += 1
-        if _is_full(part, runs):
+        if part.patch is None and _is_full(part, runs):
             self._asker.on_progress(self._last_source)
 
-        def on_stored(_: EdgeResult) -> None:
-            if attempt == self._attempt and state.is_following:
-                self._on_part_stored()
+        def on_stored(result: EdgeResult) -> None:
+            if attempt != self._attempt or not state.is_following:
+                return
+            if result.has_failed_patch:
+                # An older part could bring back a key whose tombstone the patch has removed.
+                self._after, self._least = part.after, part.position
+                self._failed_upto = part.upto or _END
+            elif part.patch is not None and _is_full(part, runs):
+                self._asker.on_progress(self._last_source)
+            self._on_part_stored()
 
         state.persist(PartBatch(part, runs), on_stored)
 
@@ -366,7 +385,7 @@ class Snapshots:
                     if not usable and link is not state.upstream and request.least <= state.head:
                         unanswered.append(request)
                     break
-                link.wanted_part = rest = request.rest(part.signed, part.upto)
+                link.wanted_part = rest = part.rest_of(request)
                 state.send(link, request.answer(part.signed, has_next=rest is not None))
         return unanswered
 
@@ -379,7 +398,7 @@ class Snapshots:
         if signed and self._keep(link, self._request, signed):
             self._last_source = link
             self._pace.on_part(signed, state.now_ns)
-            if part.has_next and (rest := self._request.rest(signed, self._kept[-1].upto)):
+            if part.has_next and (rest := self._kept[-1].rest_of(self._request)):
                 self._request = rest
                 asker.expect(link)
         elif self._is_own:
@@ -407,6 +426,7 @@ class Snapshots:
             position=part.position,
             holding=part.holding,
             equal=frozenset(part.equal),
+            asked=part.patch.asked if part.patch else None,
             arrived_ns=state.now_ns,
         )
         # A part with an empty range would answer the next request too, and so on.
@@ -434,7 +454,8 @@ class Snapshots:
 def _is_full(part: RangeDelta, runs: tuple[Run, ...]) -> bool:
     """Return whether a part is as large as a member makes it. A relay can ask for tiny ones."""
     is_past_runs = part.upto is None or (bool(runs) and part.upto >= runs[-1].upto)
-    sizes = accumulate(sent_bytes(key, row) for _, key, row in part.rows)
+    listed = ((*row_key, b"") for row_key in (part.patch.keys if part.patch else ()))
+    sizes = accumulate(sent_bytes(key, row) for _, key, row in chain(part.rows, listed))
     return is_past_runs or any(size >= DELTA_BYTES for size in sizes)
 
 

@@ -549,10 +549,11 @@ class PublisherMachine:
                     upto=found.upto,
                     rows=found.rows,
                     equal=found.equal,
+                    patch=found.patch,
                 )
                 body = messages.encode_body(part, is_fast=request.is_fast)
                 signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
-                rest = request.rest(signed, found.upto)
+                rest = request.rest(signed, found.upto, is_patch=found.patch is not None)
         self._send(session, request.answer(signed, has_next=rest is not None))
         if rest is not None:  # it takes its turn like a new request
             self._queued[session.number, PartRequest] = rest

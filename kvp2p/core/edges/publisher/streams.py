@@ -42,7 +42,8 @@ from kvp2p.core.data.system_rows import (
     encode_token,
     namespace_of_key,
 )
-from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest
+from kvp2p.core.edges.messages import HOLDING_BYTES, PartRequest, Patch
+from kvp2p.core.edges.patches import PATCHED_RUN_LENGTHS, keys_digest
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
     LOOKS_LIKE_ID,
@@ -246,52 +247,111 @@ class StreamRange(NamedTuple):
     upto: RowKey | None
     rows: tuple[KeyedRow, ...]
     equal: tuple[bytes, ...]
+    patch: Patch | None = None
+
+
+class _GrowingPart:
+    """The answer to a request. `reached` is the key of its last row, sent or left out."""
+
+    def __init__(self, request: PartRequest) -> None:
+        self.reached = request.after
+        self._request = request
+        self._bytes_max = EDGE_FAST_PART_BYTES if request.is_fast else DELTA_BYTES
+        self._size = 0
+        self._sent: list[KeyedRow] = []
+        self._equal: list[bytes] = []
+        self._left_out: list[KeyedRow] = []
+        self._kept_runs: list[int] = []
+        self._kept_keys: list[RowKey] = []
+        self._is_patch = False
+        # A namespace in which no run ends may be new to the edge, although its rows are old.
+        self._known_namespaces = {end[0] for end, _ in request.runs}
+
+    def add_run(self, number: int, run: list[KeyedRow], *, is_whole: bool, may_patch: bool) -> bool:
+        """Add rows that lie in a run of the request. Return whether all have found room."""
+        request, known = self._request, self._request.known
+        if is_whole and run and run_digest(run) == request.runs[number][1]:
+            self._equal.append(request.runs[number][1])
+            self._kept_runs.append(number)
+            self._left_out += run
+            self.reached = run[-1][:2]
+            return True
+        is_tiny = request.after is None and len(request.runs) == 1  # not worth a second request
+        if known is None or is_tiny or not may_patch:
+            return self.send(run)
+        if not _is_past_system_rows(request.after):
+            # An edge relies on the revocations in a part at once, so they are never in a patch
+            # [E2]. This part ends soon after them, and the next one can be a patch.
+            return all(not _is_past_system_rows(self.reached) and self.send([row]) for row in run)
+        has_same_keys = is_whole and keys_digest(run) == known.keys_of(number)
+        if has_same_keys:
+            self._kept_runs.append(number)
+        return all(
+            self._leave_out(keyed_row, is_listed=not has_same_keys)
+            if keyed_row[0] in self._known_namespaces and row_version(keyed_row[2]) <= known.upto
+            else self.send([keyed_row])
+            for keyed_row in run
+        )
+
+    def send(self, rows: Iterable[KeyedRow]) -> bool:
+        """Add rows with their content. Return whether all have found room."""
+        for keyed_row in rows:
+            if not self._has_room(sent_bytes(keyed_row[1], keyed_row[2])):
+                return False
+            self._sent.append(keyed_row)
+            self.reached = keyed_row[:2]
+        return True
+
+    def _leave_out(self, keyed_row: KeyedRow, *, is_listed: bool) -> bool:
+        if is_listed:
+            if not self._has_room(sent_bytes(keyed_row[1], b"")):
+                return False
+            self._kept_keys.append(keyed_row[:2])
+        self._is_patch = True
+        self._left_out.append(keyed_row)
+        self.reached = keyed_row[:2]
+        return True
+
+    def _has_room(self, size: int) -> bool:
+        before, self._size = self._size, self._size + size
+        return self._size <= self._bytes_max or before < DELTA_BYTES
+
+    def end_at(self, upto: RowKey | None) -> StreamRange:
+        if not self._is_patch:
+            return StreamRange(upto, tuple(self._sent), tuple(self._equal))
+        patch = Patch(self._request.digest(), tuple(self._kept_runs), tuple(self._kept_keys))
+        return StreamRange(upto, tuple(self._sent), (run_digest(self._left_out),), patch)
+
+
+def _is_past_system_rows(row_key: RowKey | None) -> bool:
+    return row_key is not None and row_key[0] != SYSTEM_NAMESPACE
 
 
 def read_range(
     txn: ReadTransaction, holding: Holding, system_rows: Iterable[KeyedRow], request: PartRequest
 ) -> StreamRange:
-    """Return the next rows of a stream, without the runs that the edge has already.
+    """Return the next rows of a stream, without those that the edge has already.
 
     `system_rows` are those after the key of the request. Raises RowsLost. A part must not skip a
     lost row, because the edge would remove its own.
     """
     rows = chain(system_rows, rows_after(txn, holding.namespaces, request.after))
     ahead = list(islice(rows, 1))
-    sent: list[KeyedRow] = []
-    equal: list[bytes] = []
-    reached = request.after
-    bytes_max = EDGE_FAST_PART_BYTES if request.is_fast else DELTA_BYTES
-    size = 0
-    for end, digest in request.runs:
-        is_whole_run = True
-        while True:
+    part = _GrowingPart(request)
+    for number, (end, _) in enumerate(request.runs):
+        taken, has_ended = 0, False
+        while not has_ended:
             run = _take_run(ahead, rows, end)
+            taken += 1
             has_ended = not ahead or ahead[0][:2] > end
-            if is_whole_run and has_ended and run and run_digest(run) == digest:
-                equal.append(digest)
-                reached = run[-1][:2]
-                break
-            for keyed_row in run:
-                before, size = size, size + sent_bytes(keyed_row[1], keyed_row[2])
-                if size > bytes_max and before >= DELTA_BYTES:
-                    return StreamRange(reached, tuple(sent), tuple(equal))
-                sent.append(keyed_row)
-                reached = keyed_row[:2]
-            if has_ended:
-                break
-            is_whole_run = False
+            is_whole, may_patch = has_ended and taken == 1, taken <= PATCHED_RUN_LENGTHS
+            if not part.add_run(number, run, is_whole=is_whole, may_patch=may_patch):
+                return part.end_at(part.reached)
     if ahead and len(request.runs) == RUNS_MAX:
         # No row lies between the last one and `end`, so the part can reach that far.
-        return StreamRange(max(reached or end, end), tuple(sent), tuple(equal))
+        return part.end_at(max(part.reached or end, end))
     # After its last run the edge has no rows, because the request had room for more runs.
-    for keyed_row in chain(ahead, rows):
-        before, size = size, size + sent_bytes(keyed_row[1], keyed_row[2])
-        if size > bytes_max and before >= DELTA_BYTES:
-            return StreamRange(reached, tuple(sent), tuple(equal))
-        sent.append(keyed_row)
-        reached = keyed_row[:2]
-    return StreamRange(None, tuple(sent), tuple(equal))
+    return part.end_at(None if part.send(chain(ahead, rows)) else part.reached)
 
 
 def _take_run(ahead: list[KeyedRow], rows: Iterator[KeyedRow], end: RowKey) -> list[KeyedRow]:

@@ -32,7 +32,7 @@ from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
 from kvp2p.core.edges.events import Awaited
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
-from kvp2p.core.limits import CACHE_WAIT_SECONDS
+from kvp2p.core.limits import CACHE_WAIT_SECONDS, RUN_ROWS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.exemptions import Exemption
@@ -110,6 +110,7 @@ class Edges(Feature):
         self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
         self.waiters = Waiters(self.inspector, seeds.random("waiters"))
         self._random = seeds.random("sites")
+        self._run_lengths = seeds.random("runs")
         self._releases = seeds.random("releases")
         self._has_later_release = self._releases.random() < _LATER_RELEASE_CHANCE
         if self._has_later_release:
@@ -135,7 +136,9 @@ class Edges(Feature):
             if size > 2 and random.random() < 0.3:
                 self._take_uplink(mesh.edges[-1], mesh.edges[-size:-1])
         cluster.reach("boot", 30.0, lambda: cluster.are_equal(cluster.alive()))
+        run_rows_max = self._run_lengths.choice((2, 5, RUN_ROWS_MAX))
         for edge in mesh.edges:
+            edge.run_rows_max = run_rows_max
             edge.oscillator = Oscillator(random.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX))
             edge.clock_offset_ms = random.choice((0, 0, 0, -YEAR_MS, YEAR_MS))
             edge.sync_ms = random.choice((0.5, 5.0, 50.0))

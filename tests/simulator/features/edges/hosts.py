@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from typing import Any, Final
+from unittest.mock import patch
 
 from kvp2p.core.data.operations import Outcome, unknown
 from kvp2p.core.data.row import ChunkId
@@ -35,9 +36,10 @@ from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
-from kvp2p.core.limits import OUTBOX_BYTES_DEFAULT
+from kvp2p.core.limits import OUTBOX_BYTES_DEFAULT, RUN_ROWS_MAX
 from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
 from kvp2p.core.member.machine import MemberMachine
+from kvp2p.core.state import key_range_hashes
 from tests.simulator.features.edges.caches import SLICE_WAIT_MS, Cache
 from tests.simulator.features.edges.later_release import as_later_release
 from tests.simulator.features.edges.network import EdgeNetwork, Endpoint, Place
@@ -180,6 +182,7 @@ class EdgeHost(_Process):
     cache: Cache
     cached: tuple[str, ...] = ()  # its setting `cached_namespaces`
     outbox_bytes_max = OUTBOX_BYTES_DEFAULT
+    run_rows_max = RUN_ROWS_MAX  # with fewer, a small store gets patches, too
     sync_ms = 2.0
     is_later_release = False
 
@@ -332,7 +335,8 @@ class EdgeHost(_Process):
 
     def apply(self, batch: AnyBatch) -> AnyResult:
         """Apply a batch in one transaction."""
-        with self.store.write() as txn:
+        short_runs = patch.object(key_range_hashes, "RUN_ROWS_MAX", self.run_rows_max)
+        with self.store.write() as txn, short_runs:
             return apply_store_batch(txn, batch, is_full=self.is_full)
 
 
