@@ -666,6 +666,9 @@ EDGE_SLICE_BYTES_MAX: Final = 3 * CHUNK_BYTES
 EDGE_SLICES_MAX: Final = 32
 SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of one node; guess
 EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
+# The last large writes on a link, which an edge keeps for their echoes: all that can be on its way.
+EDGE_ECHO_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX
+EDGE_ECHOES_MAX: Final = 16  # of one delta, which has room for about 9 large writes
 EDGE_WAITING_DELTAS_MAX: Final = 64  # that change no row, and are not stored yet; guess
 EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
 # A part of a snapshot ends after DELTA_BYTES. On a fast line, it may grow up to this size.

@@ -369,6 +369,7 @@ def _examples() -> list[EdgeMessage]:
         messages.More(),
         messages.Lacks(),
         messages.Busy(1_000),
+        messages.Echo(b"\0", ((0, bytes(8)),)),
         messages.UnknownMessage(),
         messages.Graft(VERSION_ZERO),
         messages.Goodbye(messages.NOT_ADMITTED, "go"),

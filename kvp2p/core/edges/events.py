@@ -15,7 +15,8 @@ What the host promises
 * Each link ends with one `LinkEnded`, unless the machine has closed it. So does a failed dial, and
   a link with a message that cannot be decoded. The machine ignores events of closed links.
 * Each link has a `LinkFlow`. So the messages of one lane arrive in order, and pass those of later
-  lanes. The host may drop a `Push` if the link is congested. For any other message it closes it.
+  lanes. If a link is congested, the host may drop a `Push` or an `Echo`. For any other message it
+  closes the link.
 * While bytes arrive that complete no message, it sends `Progress`, also for a part of a TLS record.
 * It applies `StoreBatch`es in order with `apply_store_batch`. Each ends in one `Stored`
   or `PersistFailed`, in the same order.

@@ -48,6 +48,8 @@ def lane_of(message: EdgeMessage) -> EdgeLane:
     match message:
         case messages.Push() | messages.More() | messages.Lacks() | messages.Announce():
             return EdgeLane.DELTAS
+        case messages.Echo():
+            return EdgeLane.DELTAS
         case messages.Part():
             # System rows are useless if a newer delta has passed them [E2].
             return EdgeLane.DELTAS if message.has_system_rows else EdgeLane.BULK
@@ -100,7 +102,7 @@ class LinkFlow:
 
     def push(self, message: EdgeMessage, payload: bytes, now_ns: int) -> None:
         """Queue a message. `payload` is its encoding, which several links can share."""
-        queued = _Queued(payload, now_ns, isinstance(message, messages.Push))
+        queued = _Queued(payload, now_ns, isinstance(message, messages.Push | messages.Echo))
         self._lanes.setdefault(lane_of(message), deque()).append(queued)
         self.queued_bytes += len(payload) + MESSAGE_COST_BYTES
 

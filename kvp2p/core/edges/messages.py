@@ -78,6 +78,7 @@ from kvp2p.version import EDGE_PROTOCOLS, __version__
 HOLDING_BYTES: Final = 8  # only members choose what is hashed, so collisions are accidents
 NONCE_BYTES: Final = 16
 KEYS_DIGEST_BYTES: Final = 4
+PIECE_ID_BYTES: Final = 8  # a collision only makes a signature invalid
 _CONTENT_AT: Final = SIGNATURE_BYTES + 1
 _MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
 _T = TypeVar("_T")
@@ -539,6 +540,17 @@ class Busy(_Growing, frozen=True, tag=30):
     arriving_ms: _Milliseconds
 
 
+class Echo(_Growing, frozen=True, tag=33):
+    """From a member: a Push without the pieces of a write of its receiver. Edge protocol 3 adds it.
+
+    rest   packed: a zero, and the bytes of the signed Delta that are in no piece
+    holes  the offset of each piece among these bytes, and its id
+    """
+
+    rest: bytes
+    holes: tuple[tuple[Count, Annotated[bytes, exact_length(PIECE_ID_BYTES)]], ...]
+
+
 class Fragment(_Growing, frozen=True, tag=31):
     """The next bytes of a message in a lane. An empty last fragment withdraws the message."""
 
@@ -575,6 +587,7 @@ EdgeMessage = (
     | OutboxRequest
     | OutboxResponse
     | Busy
+    | Echo
     | UnknownMessage
 )
 EdgeFrame = EdgeMessage | Fragment | Confirm
@@ -633,6 +646,11 @@ def encode_body(document: SignedDocument, *, is_fast: bool = False) -> bytes:
     else:
         content = pack(encode(document), is_fast=is_fast)
     return bytes([EDGE_PROTOCOLS.oldest]) + content
+
+
+def encode_plain_body(delta: Delta) -> bytes:
+    """Return the body of a delta without compression, so that its rows can be cut out."""
+    return bytes([EDGE_PROTOCOLS.oldest]) + encode(delta)
 
 
 def decode_signed(signed: bytes, kind: type[_T]) -> _T:

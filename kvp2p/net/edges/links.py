@@ -44,7 +44,7 @@ from kvp2p.core.edges.events import (
     Transmit,
 )
 from kvp2p.core.edges.link_flow import MESSAGE_COST_BYTES, LinkFlow
-from kvp2p.core.edges.messages import Push, encode
+from kvp2p.core.edges.messages import Echo, Push, encode
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError, TlsFailed
 from kvp2p.core.limits import (
     EDGE_FIRST_BYTES_MAX,
@@ -175,7 +175,7 @@ class EdgeLinks:
 
     def _transmit(self, effect: Transmit) -> None:
         payload = encode(effect.message)
-        is_delta = isinstance(effect.message, Push)
+        is_delta = isinstance(effect.message, Push | Echo)
         frames: _Frames = {}
         now_ns = time.monotonic_ns()
         for number in effect.links:

@@ -7,6 +7,8 @@ Decides
    member. It waits longer while a message is arriving slowly.
 3. It tries another neighbour that has announced a position which the upstream does not bring, or a
    better route: a root with a smaller name, or fewer hops. So the trees of a site merge into one.
+4. A large delta that it gets beside the tree, such as an echo, also goes to its upstream. The root
+   then withdraws the copy that is on its way over the uplink.
 Keeps true
 * E1: only a delta with a valid signature for this stream changes anything.
 * An announcement alone never changes the upstream, because it can be a lie.
@@ -24,6 +26,7 @@ from msgspec import structs
 
 from kvp2p.core.data.row import check_row
 from kvp2p.core.edges.connection import HEARTBEAT_NS, MS, NEVER
+from kvp2p.core.edges.echoes import LARGE_BYTES
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import TURN_NS, Links
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS, EdgeLink, EdgeState, Route
@@ -32,6 +35,7 @@ from kvp2p.core.edges.events import Transmit
 from kvp2p.core.edges.messages import (
     Announce,
     Delta,
+    Echo,
     Graft,
     Lacks,
     More,
@@ -365,6 +369,18 @@ class Tree:
         self._accept(link, delta, signed)
         return delta if state.is_following else None
 
+    def on_echo(self, link: EdgeLink, echo: Echo) -> Delta | None:
+        """Handle a delta with a write of this edge. Return it if the edge has accepted it."""
+        state = self.state
+        signed = link.sent_pieces.fill(echo)
+        if signed is None:  # as if it was dropped. The member has later writes by now
+            return None
+        accepted = self.on_push(link, signed)
+        is_early = state.is_following and decode_signed(signed, Delta).after > state.head
+        if is_early and not link.is_grafted:  # it has passed a delta in the tree
+            state.send(link, Graft(state.head, is_once=True))
+        return accepted
+
     def _continues(self, link: EdgeLink, delta: Delta) -> bool:
         """Return whether a delta can be applied now. If not, ask for it again when it can."""
         state = self.state
@@ -426,10 +442,22 @@ class Tree:
             known = Known(self._known, state.clock_ms())
             self.kept.add(delta, signed, known, has_all_revocations=self.has_all_revocations)
             self._last_write = delta.upto if delta.writes else self._last_write
+            if source is not state.upstream and len(signed) > LARGE_BYTES:
+                self._pass_upstream(signed)
         is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
         if is_old and not state.storing:
             self.kept.store_waiting()
             state.persist(DeltaBatch(structs.replace(delta, writes=())))
+
+    def _pass_upstream(self, signed: bytes) -> None:
+        state, upstream = self.state, self.state.upstream
+        if upstream is None or upstream.number not in state.links:
+            return
+        if upstream.is_member:
+            state.send(upstream, Prune())  # unlike a Graft, it also ends a delta that has begun
+            self._graft(upstream)
+        elif self.has_all_revocations:  # [E3]
+            state.send(upstream, Push(signed))
 
     def _doubt_clock(self, delta: Delta) -> None:
         """Ask a member once if the cluster's clock may have been set back. Only it can tell."""

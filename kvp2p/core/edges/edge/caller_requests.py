@@ -264,6 +264,7 @@ class CallerRequests:
                 ),
             )
             passed.size = len(operations) + len(event.token)
+            link.sent_pieces.add([event.operations])
         passed.link, passed.arrived_ns = link, self.state.now_ns
         return passed.size
 

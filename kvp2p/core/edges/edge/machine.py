@@ -330,9 +330,9 @@ class EdgeMachine:
     def _on_open_link(self, link: EdgeLink, message: EdgeMessage) -> None:
         match message:
             case messages.Push():
-                if (delta := self.tree.on_push(link, message.signed)) is not None:
-                    self.repair.on_delta(delta)
-                    self.snapshots.on_delta()
+                self._on_delta(self.tree.on_push(link, message.signed))
+            case messages.Echo() if link.is_member:
+                self._on_delta(self.tree.on_echo(link, message))
             case messages.More():
                 self.tree.on_more(link, message.after)
             case messages.Lacks():
@@ -353,6 +353,11 @@ class EdgeMachine:
                 self._on_request(link, message)
             case _:
                 raise RemoteProtocolError(f"a member must not send a {type(message).__name__}")
+
+    def _on_delta(self, accepted: messages.Delta | None) -> None:
+        if accepted is not None:
+            self.repair.on_delta(accepted)
+            self.snapshots.on_delta()
 
     def _on_renewal(self, link: EdgeLink, renewal: messages.Renewal) -> None:
         state = self.state

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec import UNSET, structs
@@ -21,6 +21,7 @@ from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.sites import NO_RIGHTS
 from kvp2p.core.data.unknown_fields import needs_upgrade
 from kvp2p.core.edges.connection import MS, NEVER, Allowance
+from kvp2p.core.edges.echoes import SentPieces
 from kvp2p.core.edges.edge.clock import EdgeClock
 from kvp2p.core.edges.edge.store import (
     EdgeBatch,
@@ -73,6 +74,7 @@ class EdgeLink:
     clocks_ns: tuple[int, int] = (0, 0)
     reading_ms: int = 0  # the round trip of that reading
     renew_sent_ns: int = 0
+    sent_pieces: SentPieces = field(default_factory=SentPieces)
     # --- what this edge gets
     is_grafted: bool = False
     needs_graft: bool = False

@@ -219,6 +219,7 @@ class OutboxSender:
             sent = tuple((entry.token_id, entry.operations) for _, entry in writes)
             self._sent, self._sent_ns = OutboxRequest(session, first, sent), state.now_ns
             state.send(link, self._sent)
+            link.sent_pieces.add(operations for _, operations in sent)
             if len(writes) == result.state.waiting:
                 self._send_at_ns = state.now_ns + _GATHER_NS
 

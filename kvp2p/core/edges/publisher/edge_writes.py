@@ -15,7 +15,7 @@ Keeps true
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -116,12 +116,15 @@ class EdgeWrites:
         txn: ReadTransaction,
         clock_ms: int,
         now_ns: int,
-    ) -> None:
-        """Handle a message. `rights` are those of the edge's site. `rows` are those of both."""
+    ) -> Sequence[Operation]:
+        """Handle a message. `rights` are those of the edge's site. `rows` are those of both.
+
+        Return the operations if it submits a write.
+        """
         if isinstance(message, UploadEnd):
             if message.upload in writer.uploads:
                 self._end_upload(writer, message.upload)
-            return
+            return ()
         is_write_only = False
         try:
             if writer.load.requests >= EDGE_WRITES_MAX:
@@ -134,7 +137,7 @@ class EdgeWrites:
                     writer.load.requests += 1
                     self._next_readers.append((writer, message.request))
                     self._submit_read(now_ns)
-                    return
+                    return ()
                 for row in rows:
                     require_supported(row, "this edge or its site")
                 token = _token_of(txn, message.token, clock_ms)
@@ -151,12 +154,13 @@ class EdgeWrites:
                 )
         except RequestError as error:
             self._respond(writer, message.request, not_applied(error.code, error.message))
-            return
+            return ()
         writer.load.requests += 1
         self._submitted[effect.request] = [(writer, message.request)]
         if is_write_only:
             self._write_only.add(effect.request)
         self._emit(effect)
+        return effect.operations if isinstance(effect, Submit) else ()
 
     def _submit_read(self, now_ns: int) -> None:
         if self._next_readers and self._open_read not in self._submitted:

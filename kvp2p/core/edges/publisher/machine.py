@@ -6,19 +6,21 @@ Keeps true
 * E7: nothing that an edge sends changes the store, except its address, its callers' writes, and the
   progress of its outbox.
 * Each delta of a stream is signed once, however many edges get it. New deltas are sent before each
-  request that reads much, and such requests take turns.
+  request that reads much, and such requests take turns. Its echoes share one more signature.
 In and out: `handle(event, now, txn) -> effects`. It only reads the store, as a gateway does. So it
 can run in a process of its own, and edges cannot delay elections or writes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, assert_never
 
 from msgspec import structs
 
 from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, edge_put
+from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import (
@@ -32,6 +34,12 @@ from kvp2p.core.edges.connection import (
     dialler_context,
     listener_context,
     protocol_mismatch,
+)
+from kvp2p.core.edges.echoes import (
+    ECHO_EDGE_PROTOCOL,
+    cut_echo,
+    large_pieces,
+    pieces_by_writer,
 )
 from kvp2p.core.edges.events import (
     Arrived,
@@ -77,6 +85,7 @@ from kvp2p.version import EDGE_PROTOCOLS
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
 _URL_CHANGE_NS: Final = 60_000 * MS  # an edge can cause one write in this time; guess
+_ECHO_NS: Final = 30_000 * MS  # after a large write, its link gets echoes for this long; guess
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +100,8 @@ class _Session:
     url: str = ""
     edge: KnownEdge | None = None  # as it was at the handshake
     stream: Stream | None = None
+    protocol: int = 0
+    echoes_end_ns: int = 0
 
 
 class PublisherMachine:
@@ -205,7 +216,9 @@ class PublisherMachine:
             self._close_silent()
             self._outboxes.release(self._now_ns)
         for due in self.streams.take_turn(txn, self._now_ns):
-            self._emit(Transmit(tuple(due.stream.subscribers), self._sign_delta(*due)))
+            self._send_delta(
+                due.stream, self._delta_of(*due), due.stream.subscribers, due.stream.writers
+            )
 
     def _on_system_rows(self, changes: DirectoryChanges) -> None:
         directory = self.directory
@@ -231,9 +244,28 @@ class PublisherMachine:
             else:
                 session.edge = known
 
-    def _sign_delta(
+    def _send_delta(
+        self,
+        stream: Stream,
+        delta: messages.Delta,
+        links: Iterable[LinkId],
+        writers: Mapping[LinkId, frozenset[bytes]],
+    ) -> None:
+        """Send a delta on some links. Those of `writers` get an echo, if it has their write."""
+        covered = context(Purpose.DELTA, self._cluster, stream.id)
+        receivers = dict.fromkeys(links)
+        if echoed := pieces_by_writer(delta, writers):
+            signed = self._key.sign(covered, messages.encode_plain_body(delta))
+            for link, pieces in echoed.items():
+                self._emit(Transmit((link,), cut_echo(signed, pieces)))
+                receivers.pop(link, None)
+        if receivers:
+            self.deltas_signed += 1
+            self._emit(Transmit(tuple(receivers), messages.Push(self._sign(covered, delta))))
+
+    def _delta_of(
         self, stream: Stream, after: Version, changes: StreamChanges, digest: int | None = None
-    ) -> messages.Push:
+    ) -> messages.Delta:
         txn = self._txn
         upto = changes.upto
         clock_ms = self._clock_ms()
@@ -248,7 +280,7 @@ class PublisherMachine:
             lag_ms = max(lag_ms, clock_ms - written_ms if written_ms <= clock_ms else clock_ms)
         start = None if after == upto else after
         known = max(txn.position, target_of(txn))  # this member may be catching up itself
-        delta = messages.Delta(
+        return messages.Delta(
             epoch=txn.epoch.id,
             holding=stream.holding.digest,
             start=start,
@@ -261,8 +293,6 @@ class PublisherMachine:
             call=self._calls.call_for(stream.holding.namespaces),
             ahead=None if is_at_end and known == txn.position else known,
         )
-        self.deltas_signed += 1
-        return messages.Push(self._sign(context(Purpose.DELTA, self._cluster, stream.id), delta))
 
     # --- links
 
@@ -309,6 +339,8 @@ class PublisherMachine:
         for session in list(self.sessions.values()):
             if self._now_ns > session.heard_ns + (_SILENCE_NS if session.edge else HANDSHAKE_NS):
                 self._close(session, "the link was silent for too long")
+            elif session.stream is not None and self._now_ns > session.echoes_end_ns:
+                session.stream.writers.pop(session.number, None)
         self._url_changed_ns = {
             name: at
             for name, at in self._url_changed_ns.items()
@@ -390,6 +422,7 @@ class PublisherMachine:
         self._sessions_by_name[proof.name] = [*others, session]
         session.name = proof.name
         session.edge = known
+        session.protocol = min(self.protocols.newest, proof.protocols[1])
         session.heard_ns = self._now_ns
         session.writer.name = proof.name
         session.stream = self.streams.attach(known.stream, known.rights, self._txn, self._now_ns)
@@ -473,7 +506,7 @@ class PublisherMachine:
                 allowance.spend(REPEATED_REQUEST, now_ns)
                 self._renew(session, known)
             case messages.WriteRequest() | messages.UploadChunk() | messages.UploadEnd():
-                self._writes.on_request(
+                operations = self._writes.on_request(
                     session.writer,
                     message,
                     rights=known.rights,
@@ -482,12 +515,23 @@ class PublisherMachine:
                     clock_ms=self._clock_ms(),
                     now_ns=now_ns,
                 )
+                self._expect_echo(session, stream, [operations])
             case messages.OutboxRequest():
                 self._outboxes.on_request(session.writer, message, known, self._txn, now_ns)
+                self._expect_echo(session, stream, [write for _, write in message.writes])
             case messages.UnknownMessage():
                 allowance.spend(UNKNOWN_MESSAGE, now_ns)
             case _:
                 raise RemoteProtocolError(f"an edge must not send a {type(message).__name__}")
+
+    def _expect_echo(
+        self, session: _Session, stream: Stream, writes: Iterable[Sequence[Operation]]
+    ) -> None:
+        """Remember only the last large request of a link. Its edge is sure to keep that one."""
+        if session.protocol >= ECHO_EDGE_PROTOCOL and (pieces := large_pieces(writes)):
+            stream.writers.pop(session.number, None)  # the latest writer comes last
+            stream.writers[session.number] = frozenset(pieces)
+            session.echoes_end_ns = self._now_ns + _ECHO_NS
 
     def _serve_next(self) -> None:
         if not self._queued:
@@ -515,7 +559,9 @@ class PublisherMachine:
         if changes is None:
             self._send(session, messages.Lacks())
             return
-        self._send(session, self._sign_delta(stream, after, changes))
+        link = session.number
+        writers = {link: stream.writers[link]} if link in stream.writers else {}
+        self._send_delta(stream, self._delta_of(stream, after, changes), [link], writers)
         if graft.is_once:
             return
         if changes.upto < stream.published:

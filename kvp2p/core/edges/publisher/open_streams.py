@@ -63,7 +63,8 @@ class Stream:
     `unsent` has the topics whose writes after `scanned` wait for a turn. With `is_due`, the stream
     sends a delta in its turn even if it has no writes. A delta to a new position begins at
     `quiet_since`, after the last write. So it covers the heartbeats before it, and edges need not
-    keep those.
+    keep those. `writers` has the links that have lately sent a large write, with the ids of its
+    pieces. They get its echo, also if they are no subscribers.
     """
 
     id: StreamId
@@ -76,6 +77,7 @@ class Stream:
     links: int = 0
     unsent: dict[Topic, None] = field(default_factory=dict)
     subscribers: dict[LinkId, None] = field(default_factory=dict)
+    writers: dict[LinkId, frozenset[bytes]] = field(default_factory=dict)
 
 
 class DueDelta(NamedTuple):
@@ -127,6 +129,7 @@ class OpenStreams:
     def detach(self, stream: Stream, link: LinkId) -> None:
         """Remove a link from its stream, and close the stream if it was the last."""
         stream.subscribers.pop(link, None)
+        stream.writers.pop(link, None)
         stream.links -= 1
         if not stream.links:
             self.holdings.close(stream.id)
@@ -287,7 +290,7 @@ class OpenStreams:
     def _publish(
         self, stream: Stream, changes: StreamChanges, txn: ReadTransaction, now_ns: int
     ) -> Iterator[DueDelta]:
-        if stream.subscribers:
+        if stream.subscribers or stream.writers:
             digest = None
             is_at_end = changes.upto == txn.position and txn.uncovered == VERSION_ZERO
             if is_at_end and now_ns >= stream.digest_at_ns and not txn.lost_ranges:

@@ -288,6 +288,13 @@ class Inspector:
             with suppress(RemoteProtocolError):
                 self._leaked.update((receiver.name, row) for row in _rows_in(message))
             return
+        link = receiver.machine.state.links.get(end.peer.number)
+        if (
+            isinstance(message, messages.Echo)
+            and link
+            and (signed := link.sent_pieces.fill(message))
+        ):
+            message = messages.Push(signed)
         problems = self._check_rights(receiver, _rows_in(message))
         self.alarm(
             sender.name, (Problem(x, f"sends to {receiver.name}, which {y}") for x, y in problems)

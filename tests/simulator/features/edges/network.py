@@ -20,7 +20,7 @@ from typing import Final
 
 from kvp2p.core.edges.events import Arrived, Dial, LinkEnded, LinkOpened, Progress
 from kvp2p.core.edges.link_flow import LinkFlow
-from kvp2p.core.edges.messages import EdgeMessage, Push, encode
+from kvp2p.core.edges.messages import Echo, EdgeMessage, Push, encode
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, EDGE_QUEUE_BYTES_MAX
 from tests.simulator.world.virtual_time import MS, SECOND, Schedule
@@ -212,7 +212,7 @@ class EdgeNetwork:
             end = node.ends.get(number)
             if end is None or end.peer is None:
                 continue
-            if isinstance(message, Push) and (
+            if isinstance(message, Push | Echo) and (
                 self._random.random() < self.drop_chance or end.flow.is_congested(now_ns)
             ):
                 continue

@@ -19,6 +19,7 @@ from msgspec import structs
 from kvp2p.core.data.operations import Condition, Delete, Ending, Outcome, Put, encode_amount
 from kvp2p.core.data.outbox import OutboxEntry, WriteId
 from kvp2p.core.data.row import row_version
+from kvp2p.core.edges.echoes import LARGE_BYTES
 from kvp2p.core.edges.events import DropWrite, QueueWrite
 from kvp2p.core.edges.outbox.store import FAILED
 from kvp2p.core.ids import NamespaceId
@@ -86,6 +87,8 @@ class OutboxClients:
         random = self._random
         key, other_key = (b"key %d" % number for number in random.sample(range(6), 2))
         value = b"queued" * random.choice((1, 1, 1, 200))
+        if random.random() < 0.03:  # it comes back as an echo
+            value *= LARGE_BYTES // len(value) + 1
         put = Put(namespace, key, value, expires_in=random.choice((0, 0, 3)), is_atomic=True)
         amount = encode_amount(random.choice((1, 10, -1_000)))
         increment = Put(namespace, b"sales", amount, is_atomic=True, is_increment=True)
