@@ -33,7 +33,8 @@ def test_writes_reads_and_memory_are_measured_with_their_goals() -> None:
     goals = [
         (row.cells[budget.column], budget.limit) for row in figure.rows for budget in row.budgets
     ]
-    limits = [250, 1.5, 0.95, 70, 100, 1_000, 0, 0.3, 1_000, 1_000, 1.3, 1.15, 5, 5, 1.5]
+    thin_line = [1.3, 1.15, 5, 5, 5, 0.03, 0.08]
+    limits = [250, 1.5, 0.95, 70, 100, 1_000, 0, 0.3, 1_000, 1_000, *thin_line, 1.5]
     assert [limit for _, limit in goals] == limits
     assert all(measured.median > 0 for measured, limit in goals if limit)
     memory = next(row.cells for row in figure.rows if row.what == "memory of an edge")

@@ -4,7 +4,18 @@ import os
 
 import pytest
 
-from scripts.programs.bench.edges.thin_line import NAMESPACE, shop
+from kvp2p.client import KeyPut
+from scripts.programs.bench.edges.costs import PRICES
+from scripts.programs.bench.edges.thin_line import (
+    DELETE_BYTES_MAX,
+    NAMESPACE,
+    NIGHT_BYTES_MAX,
+    OWN_WRITE_BYTES,
+    SHORT_NIGHT,
+    bytes_after_a_night,
+    fill_with_prices,
+    shop,
+)
 from scripts.programs.cluster.cluster import Cluster
 from tests.waiting import wait_until
 
@@ -22,6 +33,27 @@ def test_till_writes_and_reads_while_a_large_value_fills_its_line() -> None:
         site.line.throttle(0, 0)
         assert site.member.get(NAMESPACE, "receipts") == receipts
         assert till.get(NAMESPACE, "sale") == b"420"
+
+
+def test_edge_that_was_off_for_a_night_gets_little_more_than_the_changed_prices() -> None:
+    with shop(1, SHORT_NIGHT) as site:
+        keys = fill_with_prices(site, PRICES)
+        assert 0 < bytes_after_a_night(site, keys, deleted=0) <= NIGHT_BYTES_MAX
+        assert bytes_after_a_night(site, keys, deleted=3) <= NIGHT_BYTES_MAX + 3 * DELETE_BYTES_MAX
+
+
+@pytest.mark.parametrize("edges", [1, 2])
+def test_price_does_not_wait_behind_the_echo_of_a_queued_write(edges: int) -> None:
+    report = os.urandom(OWN_WRITE_BYTES)
+    with shop(edges) as site:
+        site.line.throttle(32, up_kbps=2_000)
+        before = site.line.bytes_to_site
+        site.edges[-1].queue(NAMESPACE, [KeyPut("report", report)])
+        wait_until(lambda: site.member.get(NAMESPACE, "report"))
+        site.member.put(NAMESPACE, "price", b"1.09")
+        wait_until(lambda: all(edge.get(NAMESPACE, "price") for edge in site.edges))
+        assert site.line.bytes_to_site - before < OWN_WRITE_BYTES // 3
+        assert all(edge.get(NAMESPACE, "report") == report for edge in site.edges)
 
 
 def test_edge_says_that_it_copies_and_logs_its_rows() -> None:
