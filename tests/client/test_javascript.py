@@ -138,7 +138,7 @@ def test_mirrors_ignore_the_file_of_another_user_in_a_shared_folder(
         tmp_path.chmod(0o1777)
         with pytest.raises(Unavailable):
             offline.mirror(space, file=file)
-        assert "cannot reach" in run(*node, space, str(file), NOWHERE, folder=tmp_path)
+        assert "ECONNREFUSED" in run(*node, space, str(file), NOWHERE, folder=tmp_path)
 
 
 WATCHER = """
