@@ -102,7 +102,9 @@ class Calls:
         """
         try:
             target = target_of(namespace, key, version=version, raw=True)
-            response = yield from self._nodes.read(target, min_version, linearizable=linearizable)
+            response = yield from self._nodes.read(
+                namespace, target, min_version, linearizable=linearizable
+            )
             return _found(response)
         except RequestFailed as failure:
             if failure.code in ("key_not_found", "version_not_found"):
@@ -129,7 +131,7 @@ class Calls:
             return {}
         for _ in range(_GET_MANY_ATTEMPTS):
             target = f"{target_of(namespace)}?{query}"
-            response = yield from self._nodes.read(target, linearizable=linearizable)
+            response = yield from self._nodes.read(namespace, target, linearizable=linearizable)
             found = {}
             for key in key_page(_document(response), response.lag_s).keys:
                 whole = (yield from self._with_value(namespace, key)) if large_values else key
@@ -176,6 +178,7 @@ class Calls:
         """
         try:
             response = yield from self._nodes.read(
+                namespace,
                 target_of(namespace, key, raw=True),
                 min_version,
                 linearizable=linearizable,
@@ -394,7 +397,7 @@ class Calls:
         target = target_of(
             namespace, prefix=prefix, delimiter=delimiter, limit=limit, cursor=cursor, values=values
         )
-        response = yield from self._nodes.read(target, linearizable=linearizable)
+        response = yield from self._nodes.read(namespace, target, linearizable=linearizable)
         return key_page(_document(response), response.lag_s)
 
     def history(self, namespace: str, key: str) -> Series[PastVersion]:
@@ -402,7 +405,7 @@ class Calls:
         cursor = None
         while True:
             target = target_of(namespace, key, history=True, cursor=cursor)
-            page = _document((yield from self._nodes.read(target)))
+            page = _document((yield from self._nodes.read(namespace, target)))
             for listed in page["versions"]:
                 yield steps.Deliver(past_version_of(listed))
             if page["list_complete"]:
@@ -428,7 +431,7 @@ class Calls:
         target = target_of(
             namespace, at=str(at), changed=changed, values=values, prefix=prefix, cursor=cursor
         )
-        return page_at(_document((yield from self._nodes.read(target))))
+        return page_at(_document((yield from self._nodes.read(namespace, target))))
 
     def watch(
         self,
@@ -547,7 +550,7 @@ class Calls:
         """Return the namespaces that the token may read. `linearizable` works as in `get`."""
         listed, target = [], "/v1"
         while target:
-            page = _document((yield from self._nodes.read(target, linearizable=linearizable)))
+            page = _document((yield from self._nodes.read(None, target, linearizable=linearizable)))
             listed += page["namespaces"]
             target = f"/v1?cursor={page['cursor']}" if "cursor" in page else ""
         return tuple(
@@ -570,7 +573,9 @@ class Calls:
     def find_namespace(self, namespace: str, *, linearizable: bool = False) -> Plan[Namespace]:
         """Return one namespace as `namespaces` does. The token must read or write there."""
         target = f"/v1?name={quote(namespace, safe='')}"
-        document = _document((yield from self._nodes.read(target, linearizable=linearizable)))
+        document = _document(
+            (yield from self._nodes.read(namespace, target, linearizable=linearizable))
+        )
         return _typed(document.get("namespaces"), tuple[Namespace])[0]
 
     def create_namespace(self, title: str) -> Plan[Namespace]:
@@ -605,7 +610,7 @@ class Calls:
 
     def sites(self, *, linearizable: bool = False) -> Plan[builtins.list[SiteSettings]]:
         """Return the sites with their rights, ordered by name. This needs an admin token."""
-        response = yield from self._nodes.read("/admin/v1/sites", linearizable=linearizable)
+        response = yield from self._nodes.read(None, "/admin/v1/sites", linearizable=linearizable)
         return _typed(_document(response), SiteList).sites
 
     def set_site(

@@ -5,8 +5,8 @@ rounds follow with growing pauses, for `retry_s`. A request that an edge cannot 
 next node, but the client stays with the edge.
 Queued writes stay with the edge that took the last one: it fails other calls while it is cut off.
 Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
-the newest version that this client has written, so it shows that write at any node. If a recovery
-has dropped this version, the client forgets it.
+the newest version that this client has written to its namespace (`own_writes.py`), so it shows
+that write at any node. If a recovery has dropped this version, the client forgets it.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from urllib.parse import quote
 from kvp2p.client import steps
 from kvp2p.client.addresses import ALTERNATIVES_S, SILENT_S, Addresses, StartProbe
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
+from kvp2p.client.own_writes import OwnWrites
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 
@@ -48,7 +49,7 @@ def fork_safe_lock() -> threading.RLock:
     return lock
 
 
-_lock: Final = fork_safe_lock()  # guards the newest written version of each client
+_lock: Final = fork_safe_lock()  # guards the `OwnWrites` of each client
 
 
 class Nodes:
@@ -71,20 +72,22 @@ class Nodes:
         self.queuing = 0  # the index of the node that gets the next queued write
         self.answered_url = ""  # of the node that has answered last
         self.lag_s = 0  # of that node
-        self._written = b""  # versions are hex digits of one length, so they compare as text
+        self._written = OwnWrites()
 
     def read(
         self,
+        namespace: str | None,
         target: str,
         min_version: str | None = None,
         *,
         linearizable: bool = False,
         is_stream: bool = False,
     ) -> Plan[Response]:
-        """Send a GET. Raises RequestFailed."""
+        """Send a GET that concerns a namespace, or none. Raises RequestFailed."""
         wanted = (min_version or "").encode("ascii")
         while True:
-            version = max(b"" if linearizable else self._written, wanted)
+            with _lock:
+                version = max(b"" if linearizable else self._written.version_for(namespace), wanted)
             headers: Headers = ((b"KV-Min-Version", version),) if version else ()
             headers += LINEARIZABLE if linearizable else ()
             try:
@@ -96,9 +99,8 @@ class Nodes:
 
     def _forget(self, lost: bytes) -> None:
         with _lock:
-            if self._written != lost:
+            if not self._written.forget(lost):
                 return
-            self._written = b""
         _LOG.warning("a recovery of the cluster has dropped the write %s", lost.decode("latin-1"))
 
     def write(
@@ -115,14 +117,15 @@ class Nodes:
 
         With `may_exist`, the status 200 means that nothing was written, and the version is old.
         """
-        earlier = self._written
+        earlier = self._written.newest
         response = yield from self.ask(method, target, headers, body, is_write=True, rounds=rounds)
-        version = response.headers.get(b"kv-version", b"")
-        is_new = version and not (may_exist and response.status == 200)
-        with _lock:
-            # After a recovery, a later write may have a lower version.
-            is_later = is_new and self._written == earlier
-            self._written = version if is_later else max(self._written, version)
+        if version := response.headers.get(b"kv-version"):
+            names = response.headers.get(b"kv-namespace", b"")
+            is_new = not (may_exist and response.status == 200)
+            with _lock:
+                self._written.note(
+                    version, names, is_last=is_new and self._written.newest == earlier
+                )
         return response
 
     def queue(self, target: str, body: bytes) -> Plan[Response]:

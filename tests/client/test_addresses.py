@@ -75,7 +75,7 @@ class World:
                 self.wait(0 if isinstance(result, Response) else TIMEOUT_S)
 
     def read(self) -> tuple[str, float]:
-        return self.run(self.nodes.read("/"))
+        return self.run(self.nodes.read(None, "/"))
 
     def write(self) -> tuple[str, float]:
         return self.run(self.nodes.write("PUT", "/", (), b""))
@@ -176,7 +176,7 @@ def test_cancelled_call_moves_the_client_on_only_if_the_node_is_silent(
 ) -> None:
     world.read()
     world.silent = {"a"} if is_silent else set()
-    cancelled = world.nodes.read("/")
+    cancelled = world.nodes.read(None, "/")
     assert isinstance(next(cancelled), SendRequest)
     cancelled.close()
     world.wait(2)

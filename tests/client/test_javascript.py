@@ -15,8 +15,9 @@ from kvp2p.client import Unavailable
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
 from tests.client.later_node import later_node
-from tests.client.rig import NOWHERE, CuttingProxy, json_lines
+from tests.client.rig import NOWHERE, CuttingProxy, javascript, json_lines
 from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
+from tests.client.test_own_writes import leader_then_stale_node
 from tests.documents.test_documents import ROOT, code_blocks
 from tests.programs import output_of
 from tests.system.cluster.rig import let_lead
@@ -167,3 +168,24 @@ def test_watch_outlives_its_url_token_and_its_node(
             written.append(admin.put(space, "after", ""))
             versions = (line["version"] for line in lines if line["type"] == "put")
             assert [next(versions), next(versions)] == written
+
+
+@pytest.mark.long
+def test_only_reads_of_the_written_namespace_wait(
+    cluster: Cluster, admin: Client, space: str
+) -> None:
+    admin.put(space, "price", "7")
+    sales, orders = (admin.create_namespace(f"{space} ü%/{number}") for number in range(2))
+    with (
+        leader_then_stale_node(cluster) as (urls, lose_leader),
+        javascript(
+            urls, cluster.token, "const c = new Client({url, token, retrySeconds: 0});"
+        ) as js,
+    ):
+        assert len(js(f"c.put('{sales.title}', 'k', '1')")) == 40
+        assert js(f"c.putMany('{orders.id}', [['k', '1']]).then((all) => all.size)") == 1
+        lose_leader()
+        for name in (sales.title, sales.id, orders.title, orders.id):
+            # The error is that of the node which was asked last.
+            assert js(f"c.get('{name}', 'k')") in ("not_caught_up", "unreachable")
+            assert js(f"c.get('{space}', 'price')") == "7"

@@ -151,6 +151,6 @@ def test_read_awaits_the_last_write_even_if_a_recovery_has_lowered_the_versions(
         next(plan)
         with pytest.raises(StopIteration):
             plan.send(Response(200, [(b"KV-Version", version)], b""))
-    read = next(nodes.read("/"))
+    read = next(nodes.read("n", "/"))
     assert isinstance(read, SendRequest)
     assert read.headers == ((b"KV-Min-Version", awaited),)

@@ -92,8 +92,11 @@ def test_planted_client_that_insists_on_its_lost_write_is_found(
 ) -> None:
     read = Nodes.read
 
-    def insist(nodes: Nodes, target: str, min_version: str | None, **options: bool) -> object:
-        return read(nodes, target, min_version or nodes._written.decode(), **options)
+    def insist(
+        nodes: Nodes, namespace: str, target: str, min_version: str | None, **options: bool
+    ) -> object:
+        version = min_version or nodes._written.newest.decode()
+        return read(nodes, namespace, target, version, **options)
 
     monkeypatch.setattr(Nodes, "read", insist)
     with pytest.raises(RequestFailed, match="will never reach this node"):

@@ -210,7 +210,7 @@ def sync(
             say("Note: each key also becomes a file that others can read. See --templates-only.")
         reporter = None
         if reports is not None:
-            # A client of its own, because the reads of a client wait for its last write.
+            # A client of its own, because at an older node all reads wait for the last write.
             writer = stack.enter_context(session.client())
             name = name or f"{socket.gethostname()}:{directory.path}"
             reporter = Reporter(writer, reports, name, report_lifetime)

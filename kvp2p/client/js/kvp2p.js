@@ -30,6 +30,7 @@ const AVOID_MS_MIN = 5_000;
 const AVOID_MS_MAX = 60_000;
 const PROBE_DELAY_MS = 1_000; // a fetch keeps Node.js running, so a short script must end before it
 const [CURRENT, LAGGING, UNKNOWN, FAILED, SILENT] = [0, 1, 2, 3, 4];
+const WRITTEN_NAMES_MAX = 2_048;
 // For mirrors; mirror.py has the reasons.
 const MIRROR_BYTES_MAX = 64 * 2 ** 20;
 const KEY_OVERHEAD_BYTES = 400;
@@ -105,6 +106,51 @@ function lagOf(headers) {
   return Number(headers.get("KV-Lag")) || 0;
 }
 
+// The newest version that a client has written to each namespace; own_writes.py has the rules.
+class OwnWrites {
+  newest = "";
+  #forAll = "";
+  #byName = new Map(); // in the order of their last writes
+
+  versionFor(namespace) {
+    return later(this.#forAll, this.#byName.get(namespace));
+  }
+
+  note(version, names, isLast) {
+    if (isLast && version < this.newest) {
+      this.newest = version;
+      this.#replace((old) => old > version, version);
+    }
+    this.newest = later(this.newest, version);
+    if (!names) this.#forAll = later(this.#forAll, version);
+    for (const name of names ? names.split(" ").map(decodeURIComponent) : []) {
+      const old = this.#byName.get(name);
+      this.#byName.delete(name);
+      this.#byName.set(name, later(version, old));
+    }
+    for (const [name, old] of this.#byName) {
+      if (this.#byName.size <= WRITTEN_NAMES_MAX) break;
+      this.#forAll = later(this.#forAll, old);
+      this.#byName.delete(name);
+    }
+  }
+
+  forget(lost) {
+    if (this.#forAll !== lost && ![...this.#byName.values()].includes(lost)) return;
+    this.#replace((old) => old === lost, "");
+    console.warn(`a recovery of the cluster has dropped the write ${lost}`);
+  }
+
+  #replace(isLost, version) {
+    if (isLost(this.#forAll)) this.#forAll = version;
+    for (const [name, old] of this.#byName) if (isLost(old)) this.#byName.set(name, version);
+  }
+}
+
+function later(version, other = "") {
+  return version > other ? version : other;
+}
+
 export class Client {
   lagSeconds = 0; // of the node that has answered last
   #urls;
@@ -113,7 +159,7 @@ export class Client {
   #retryMs;
   #addresses;
   #queuing = 0; // the index of the node for queued writes; failover.py has the reason
-  #written = ""; // the newest version that this client has written
+  #written = new OwnWrites();
 
   constructor({ url, token, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
     this.#urls = [url].flat().map(baseUrl);
@@ -661,11 +707,12 @@ export class Client {
     const { isWrite = false, waitMs = 0, linearizable, body } = request;
     const headers = { ...request.headers };
     if (linearizable) headers["KV-Consistency"] = "linearizable";
-    const earlier = this.#written;
+    const earlier = this.#written.newest;
+    const own = this.#written.versionFor(namespaceIn(request.path));
     const isLocalRead = !request.method && !linearizable;
     const awaitsOwnWrite =
-      isLocalRead && !headers["KV-Min-Version"] && earlier > (request.minVersion ?? "");
-    headers["KV-Min-Version"] ??= awaitsOwnWrite ? earlier : request.minVersion || null;
+      isLocalRead && !headers["KV-Min-Version"] && own > (request.minVersion ?? "");
+    headers["KV-Min-Version"] ??= awaitsOwnWrite ? own : request.minVersion || null;
     const bodyBytes = body?.size ?? body?.length ?? 0;
     const lineSeconds = Math.min(Math.floor(bodyBytes / 3_000), LINE_SECONDS_MAX);
     const settleSeconds = SETTLE_SECONDS + lineSeconds + Math.floor(bodyBytes / 2 ** 20);
@@ -689,23 +736,17 @@ export class Client {
       const error = responseError(response, decodeText(bytes), isWrite, settleSeconds);
       this.#noteError(node, error, this.lagSeconds);
       if (error.code !== "version_lost" || !awaitsOwnWrite) throw error;
-      this.#forget(earlier);
+      this.#written.forget(own);
       return this.#sendTo(node, request, signal);
     }
     this.#addresses.noteAnswer(node, this.lagSeconds);
-    const version = response.headers.get("KV-Version") ?? "";
-    // After a recovery, a later write may have a lower version. A namespace that existed already
-    // has an old one.
-    const isNew = version && !(request.mayExist && response.status === 200);
-    const isLater = (isNew && this.#written === earlier) || version > this.#written;
-    if (isWrite && isLater) this.#written = version;
+    const version = response.headers.get("KV-Version");
+    if (isWrite && version) {
+      const isNew = !(request.mayExist && response.status === 200); // else the version is old
+      const isLast = isNew && this.#written.newest === earlier;
+      this.#written.note(version, response.headers.get("KV-Namespace"), isLast);
+    }
     return { status: response.status, headers: response.headers, bytes };
-  }
-
-  #forget(lost) {
-    if (this.#written !== lost) return;
-    this.#written = "";
-    console.warn(`a recovery of the cluster has dropped the write ${lost}`);
   }
 
   async #callTokenFunction(signal) {
@@ -1553,6 +1594,11 @@ function segment(name, code, what) {
     throw new KvError(code, `invalid ${what} ${JSON.stringify(name)}: ${rule}`);
   }
   return encodeURIComponent(name);
+}
+
+// Return the namespace in a result of `namespacePath` or `keyPath`, or "".
+function namespaceIn(path) {
+  return decodeURIComponent(path.split("/")[2] ?? "");
 }
 
 function namespacePath(namespace) {

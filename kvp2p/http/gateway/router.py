@@ -67,7 +67,8 @@ _NO_PROXY: Final = (
 _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
-    b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding, Location\r\n"
+    b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding, Location, "
+    b"KV-Namespace\r\n"
 )
 # `*` is for the headers of later clients. A browser would not send their requests at all, and the
 # page could not tell that from a lost answer.

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from kvp2p.core.data.operations import (
     CreateNamespace,
@@ -34,12 +35,14 @@ from kvp2p.http.error_statuses import failure_of
 from kvp2p.http.gateway.merged_puts import PAUSED, RequestBatch, may_merge
 from kvp2p.http.gateway.native.queued import end_queued, outbox_entry
 from kvp2p.http.gateway.request.body import is_for_outbox
-from kvp2p.http.gateway.request.exchange import REFUSALS, REST, Exchange
+from kvp2p.http.gateway.request.exchange import REFUSALS, REST, Exchange, Route
 from kvp2p.http.gateway.response.errors import error_response_for, outcome_response_for
 from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.uploads import LargeWriteQueue, Upload
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.url_paths import title_in
+
+_KEY: Final = Route.KEY  # reading a member of an enum takes 0.1 µs
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,7 @@ class Submitter:
     def handler(self, operation_of: Callable[[Exchange], Operation]) -> Callable[[Exchange], None]:
         """Return a handler for requests that have one operation."""
         checker = self.batch.view.token_checker
+        name_lines = checker.name_lines
 
         def write(exchange: Exchange) -> None:
             operation = operation_of(exchange)
@@ -62,6 +66,9 @@ class Submitter:
                 assert isinstance(operation, Put | Delete), "an edge changes no namespace"
                 self._queue(exchange, (operation,))
                 return
+            if exchange.route is _KEY:
+                namespace = operation.namespace
+                exchange.name_line = name_lines.get(namespace) or checker.name_line(namespace)
             acknowledge = exchange.fields.acknowledge()
             upload = exchange.upload
             if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:
@@ -116,6 +123,8 @@ class Submitter:
             if exchange.fields.prefers_async and is_for_outbox(self.batch.view, exchange):
                 self._queue(exchange, operations)
             else:
+                checker = self.batch.view.token_checker
+                exchange.name_line = checker.name_line(operations[0].namespace)
                 self._submit(exchange, operations)
 
         return write

@@ -23,7 +23,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import structlog
 
@@ -62,6 +62,7 @@ _LOG = structlog.get_logger("kvp2p.gateway")
 
 # A placeholder for `keys`: the caller passes the keys to `require_keys` before it uses them.
 KEYS_LATER: Final = ()
+_NAME_LINE_BYTES_MAX: Final = 1_024  # nginx refuses a response whose head has over 4 KiB
 _NONE_LEFT = "all tokens of this cluster are revoked, so no client can use it or create a token"
 _UNKNOWN: Final = "unknown or revoked token"
 _UNKNOWN_AT_EDGE: Final = f"{_UNKNOWN}. This edge knows only the tokens for its own namespaces"
@@ -98,6 +99,7 @@ class TokenChecker:
         # namespace in the URL, the permission, and for the REST API the account. Requests to a port
         # that was started with --bind-namespace need no header; they have None in its place.
         self.permitted: dict[Hashable, NamespaceId] = {}
+        self.name_lines: dict[NamespaceId, bytes] = {}  # the results of `name_line`
         # The Authorization headers of cached tokens that have no limits, ranges or prefixes.
         self.unlimited: set[bytes | None] = {None}
 
@@ -123,6 +125,7 @@ class TokenChecker:
         self._tokens.clear()
         self._holders.clear()
         self._only_flags.clear()
+        self.name_lines.clear()
         self.unlimited.intersection_update({None})
         self._first_expiry = 0
 
@@ -325,6 +328,15 @@ class TokenChecker:
             if found := table.get(namespace) or self._write_only.get(namespace):
                 return found
         return None
+
+    def name_line(self, namespace: NamespaceId) -> bytes:
+        """Return the header KV-Namespace for a write that was authorized just now, or b""."""
+        found = self._namespaces.shown.get(namespace) or self._write_only[namespace]
+        line = f"KV-Namespace: {namespace.hex()} {quote(found.title, safe='')}\r\n".encode()
+        if len(self.name_lines) >= ACCESS_CACHED_MAX:
+            self.name_lines.clear()
+        self.name_lines[namespace] = line if len(line) <= _NAME_LINE_BYTES_MAX else b""
+        return self.name_lines[namespace]
 
     def is_free_title(self, view: View, account: AccountId, segment: bytes) -> bool:
         """Return whether a raw path segment is a title that no namespace of an account has."""

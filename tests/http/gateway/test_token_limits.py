@@ -192,7 +192,7 @@ async def test_bytes_of_downloads_and_uploads_are_counted(
         for text in ("reads", "writes"):
             reply = await r.ask("PUT", "/v1/words/k", b"y" * value_bytes, token=text)
             assert reply.status == 429
-            assert 10 <= int(reply.headers["retry-after"]) <= 13  # with the heads of the responses
+            assert 10 <= int(reply.headers["retry-after"]) <= 14  # with the heads of the responses
         assert len(r.node.submitted) == 1
 
 

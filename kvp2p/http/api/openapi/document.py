@@ -46,6 +46,7 @@ _ANY_BYTES: Final = f"{_BYTES} */*"  # a value keeps its type
 _MEDIA: Final = {_BYTES: {"type": "string", "format": "binary"}, "text/plain": {"type": "string"}}
 _READ: Final = "KV-Consistency KV-Min-Version"
 _WRITE: Final[Fields] = {"parameters": "KV-Acknowledge", "headers": "KV-Version KV-Visible"}
+_KEY_WRITE: Final[Fields] = _WRITE | {"headers": "KV-Version KV-Visible KV-Namespace"}
 _VALUE: Final = RequestForm(
     "Get value",
     f"{_ANY_BYTES} application/json",
@@ -72,11 +73,11 @@ _NATIVE: Final = {
         "List the versions", schemas.HISTORY_PAGE, None, f"limit cursor {_READ}"
     ),
     f"HEAD {_KEY}": _VALUE._replace(summary="Check value", returns=None),
-    f"PUT {_KEY}": RequestForm("Put value", schemas.WRITTEN, _ANY_BYTES, **_WRITE)._replace(
+    f"PUT {_KEY}": RequestForm("Put value", schemas.WRITTEN, _ANY_BYTES, **_KEY_WRITE)._replace(
         parameters="KV-Metadata KV-Expires-In KV-Expires-At If-Match If-None-Match.put "
         "KV-Acknowledge Content-Encoding Cache-Control Prefer"
     ),
-    f"DELETE {_KEY}": RequestForm("Delete key", **_WRITE)._replace(
+    f"DELETE {_KEY}": RequestForm("Delete key", **_KEY_WRITE)._replace(
         parameters="If-Match KV-Acknowledge Prefer"
     ),
     "GET /v1/{namespace}": RequestForm(
@@ -102,14 +103,14 @@ _NATIVE: Final = {
         parameters="prefix values skip_existing after lastEventId Last-Event-ID Prefer.watch",
     ),
     "POST /v1/{namespace}": RequestForm(
-        "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_WRITE
+        "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_KEY_WRITE
     )._replace(parameters="KV-Acknowledge Prefer"),
     "POST /v1/{namespace}?batch": RequestForm(
         "Put and delete keys, each with its own outcome. 207 means that some have an error",
         schemas.POSTED,
         schemas.OPERATIONS,
         "KV-Acknowledge",
-        "KV-Version KV-Visible Retry-After",
+        "KV-Version KV-Visible KV-Namespace Retry-After",
     ),
     "POST /v1/{namespace}?url_token": RequestForm(
         "Create a URL token. Send an empty list as the body",

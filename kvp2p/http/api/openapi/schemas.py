@@ -149,6 +149,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "ETag": (str, "The version, in quotes."),
     "KV-Version": (VERSION, ""),
     "KV-Visible": (Literal["pending"], "This node does not show the write yet."),
+    "KV-Namespace": (str, "The id and the percent-encoded title, with a space between them."),
     "KV-Lag": (int, "For how many seconds the node may have missed writes."),
     "Retry-After": (int, "Seconds to wait after 429 and 503."),
 }

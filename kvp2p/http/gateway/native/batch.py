@@ -95,6 +95,7 @@ class BatchHandler:
         view = self.submitter.batch.view
         token = view.token(exchange.authorization)
         namespace = view.authorize(exchange.authorization, exchange.namespace, WRITE, KEYS_LATER)
+        exchange.name_line = view.token_checker.name_line(namespace)
         items = batch_items(exchange)
         batch = _OpenBatch(self, exchange, namespace)
         size = max(exchange.body_bytes, len(items) * BATCH_KEY_BYTES_MIN)
@@ -241,7 +242,7 @@ class _OpenBatch:
                 for index, (key, is_delete) in enumerate(self._keys)
             ]
             self._exchange.key_outcomes = outcomes
-            self._end(_response(outcomes, is_visible=self._is_visible))
+            self._end(_response(outcomes, self._exchange.name_line, is_visible=self._is_visible))
 
     def _on_outcome(self, part: _Part, outcome: Outcome) -> None:
         self._open_writes -= 1
@@ -277,7 +278,7 @@ def _goes_to_bucket(part: _Part) -> bool:
     return isinstance(first, Put) and first.to_bucket
 
 
-def _response(outcomes: list[KeyOutcome], *, is_visible: bool) -> bytes:
+def _response(outcomes: list[KeyOutcome], name_line: bytes, *, is_visible: bool) -> bytes:
     """Return a 200 if all keys are written, or else a 207."""
     results = [outcome.result for outcome in outcomes]
     errors = {
@@ -290,7 +291,7 @@ def _response(outcomes: list[KeyOutcome], *, is_visible: bool) -> bytes:
         ]
     )
     newest = max((result for result in results if isinstance(result, bytes)), default=None)
-    lines = version_lines(newest, visible=is_visible)
+    lines = version_lines(newest, visible=is_visible) + name_line
     if waits := [error.retry_after_s for error in errors if ERROR_STATUSES[error.code].retryable]:
         lines += b"Retry-After: %d\r\n" % max(RETRY_AFTER_SECONDS, *waits)
     return json_response(b'{"results":[%b]}' % listed, 207 if errors else 200, lines)

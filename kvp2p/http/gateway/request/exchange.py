@@ -190,6 +190,7 @@ class Exchange:
     counters: Sequence[bytes] = ()  # the keys that an atomic write increments
     key_outcomes: Sequence[KeyOutcome] = ()  # of a batch
     version: Version | None = None  # of a write that was acknowledged
+    name_line = b""  # the header KV-Namespace, for the response to a native write of keys
     # What the GET of a key has used: its namespace, its format, and `TokenChecker.generation`.
     read: tuple[NamespaceId, ValueFormat, int] | None = None
     response: bytes | None = None

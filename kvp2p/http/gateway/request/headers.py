@@ -78,7 +78,9 @@ _KNOWN: Final = (
 )
 # Any other header that begins with `KV-` is rejected: in a later release it may restrict a request.
 # Clients that pass a response on may send these, which only responses or gateways have.
-_IGNORED: Final = frozenset(b"kv-version kv-headers kv-lag kv-visible kv-client-address".split())
+_IGNORED: Final = frozenset(
+    b"kv-version kv-headers kv-lag kv-visible kv-namespace kv-client-address".split()
+)
 # The first four bytes of the names that must be read, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
     bytes(start)

@@ -101,9 +101,10 @@ def outcome_response_for(
         if outcome.sums:
             values = dict(zip(map(bytes.decode, exchange.counters), outcome.sums, strict=False))
             body = ascii_json({"version": version.hex(), "values": values})
-            return json_response(body, lines=version_lines(version, visible=outcome.visible))
-        return stored_response(version, visible=outcome.visible)
-    lines = version_lines(version, visible=outcome.visible)
+            lines = version_lines(version, visible=outcome.visible) + exchange.name_line
+            return json_response(body, lines=lines)
+        return stored_response(version, exchange.name_line, visible=outcome.visible)
+    lines = version_lines(version, visible=outcome.visible) + exchange.name_line
     if route in BINDING:
         return b"%bContent-Length: 0\r\n%b\r\n" % (HEADS[200], lines)
     if not isinstance(operation, CreateNamespace):

@@ -150,10 +150,10 @@ def version_lines(version: Version | None, *, visible: bool = True) -> bytes:
     return b'ETag: "%b"\r\nKV-Version: %b\r\n%b' % (text, text, pending)
 
 
-def stored_response(version: Version, *, visible: bool) -> bytes:
+def stored_response(version: Version, lines: bytes, *, visible: bool) -> bytes:
     """Return a 200 with the version of a new value. `version_lines` explains `visible`."""
     text = hexlify(version)
-    return _STORED % (HEADS[200], text, text, b"" if visible else _PENDING, text)
+    return _STORED % (HEADS[200], text, text, lines if visible else lines + _PENDING, text)
 
 
 def error_fields(code: str, message: str, limit: int | None) -> dict[str, object]:
