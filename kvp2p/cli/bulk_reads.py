@@ -9,13 +9,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import quote
 
 from kvp2p.cli.bulk_writes import RETRY_S, batches_of
 from kvp2p.cli.output import count_progress
 from kvp2p.cli.session import Session
-from kvp2p.client import Found, KeyInfo, KeyPage, PageAt, Unavailable
+from kvp2p.client import Found, KeyInfo, KeyPage, PageAt, RequestFailed, Unavailable
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, HTTP_URL_BYTES_MAX, INLINE_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -30,6 +31,16 @@ class VersionGone(Unavailable):
 
     def __init__(self, key: str) -> None:
         super().__init__("changed_meanwhile", f"the key {key!r} has changed while it was read")
+
+
+@contextmanager
+def unless_forbidden() -> Iterator[None]:
+    """End the block without an error if the token may not make one of its reads."""
+    try:
+        yield
+    except RequestFailed as error:
+        if error.code != "forbidden":
+            raise
 
 
 def pages_ahead(read: Callable[[str | None], PageT]) -> Iterator[PageT]:

@@ -107,6 +107,29 @@ def test_undo_leaves_keys_alone_that_change_meanwhile_or_lack_the_prefix(
     assert values == [b"newer", b"newer", b"newer", b"good", b"wrong"]
 
 
+def test_mark_of_an_import_stays_unless_all_of_that_import_is_undone(
+    run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def undone(to: str, *options: str) -> tuple[int, bool, str]:
+        done = run_command("undo", space, "--to", to, *options)
+        return done.status, kv.get(space, ".kvp2p/import/x") is None, done.err
+
+    before = kv.put(space, "f/a", "good")
+    kv.put(space, ".kvp2p/import/x", json.dumps("f/"), metadata={"incomplete": True})
+    amid = kv.put(space, "f/a", "wrong")
+    kv.put(space, "f/b", "wrong")
+    assert undone(before, "--dry-run")[:2] == (0, False)
+    for options in ((amid,), (amid,), (before, "--prefix", "f/a")):
+        status, is_gone, printed = undone(*options, "--yes")
+        assert (status, is_gone, "does not cover" in printed) == (0, False, True)
+        assert ("was incomplete" in printed) == (options[0] == amid)
+    kv.put(space, "f/a", "wrong")
+    monkeypatch.setattr(undo, "confirm", lambda *_: kv.put(space, "f/a", "the import goes on"))
+    assert undone(before)[:2] == (3, False)
+    kv.put(space, "f/a", "good")  # now only the mark differs
+    assert undone(before, "--prefix", "f", "--yes")[:2] == (0, True)
+
+
 def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history(
     run_command: Run, kv: Client, space: str
 ) -> None:

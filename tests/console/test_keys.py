@@ -439,6 +439,27 @@ def test_undo_shows_the_differences_and_leaves_a_key_alone_that_changes_meanwhil
     assert kv.get(namespace, "created") is None
 
 
+def test_undo_removes_only_the_marks_of_imports_that_it_undoes(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    before = kv.put(namespace, ".kvp2p/import/earlier", json.dumps("é/"))
+    kv.put(namespace, ".kvp2p/import/undone", json.dumps("é/x"))
+    kv.put(namespace, ".kvp2p/import/wider", json.dumps(""))
+    kv.put_many(namespace, {".kvp2p/rollout": "{}", "é/x": "wrong"})
+    open_keys(page, node, namespace)
+    for prefix, report, left in (
+        ("é/", "1 of 1 key undone", ["import/earlier", "import/wider", "rollout"]),
+        ("", "until you delete .kvp2p/import/earlier", ["import/earlier", "rollout"]),
+    ):
+        button(page, "Undo").click()
+        page.get_by_label("Or go back to a version").fill(before)
+        dialog(page).get_by_label("Only keys that begin with").fill(prefix)
+        button(page, "Preview").click()
+        expect(dialog(page)).to_contain_text("This undoes 1 unfinished import")
+        finish_job(page, "Undo", report)
+        assert [key.name.removeprefix(".kvp2p/") for key in kv.list(namespace)] == left
+
+
 @pytest.mark.exhaustive
 def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
     page: Page, node: Node, kv: Client, namespace: str

@@ -18,14 +18,13 @@ import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from io import BytesIO
 from itertools import islice, tee
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from kvp2p.cli.bulk_reads import name_groups, pages_ahead
+from kvp2p.cli.bulk_reads import name_groups, pages_ahead, unless_forbidden
 from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
 from kvp2p.cli.commands.undo import described
 from kvp2p.cli.failures import REFUSED, Failure
@@ -33,7 +32,7 @@ from kvp2p.cli.output import count_progress, print_table, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session
 from kvp2p.cli.spool import Spool, SpooledList
-from kvp2p.client import KeyInfo, RequestFailed, Unavailable
+from kvp2p.client import KeyInfo, Unavailable
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.row import join_metadata
@@ -213,16 +212,6 @@ def _may_read(client: Client) -> bool:
         client.namespaces()
         return True
     return False
-
-
-@contextmanager
-def unless_forbidden() -> Iterator[None]:
-    """End the block without an error if the token may not make one of its reads."""
-    try:
-        yield
-    except RequestFailed as error:
-        if error.code != "forbidden":
-            raise
 
 
 def _listed(

@@ -8,6 +8,7 @@ Keeps true:
 * These values are also in a file until the undo is complete, because the history may drop them.
 * The replaced values are in a second file. It stays if the history has not kept them.
 * Each write is conditional: the key must still be as the preview has shown it.
+* The mark of an import that is undone goes last, so `sync` never shows a part of that import.
 """
 
 from __future__ import annotations
@@ -29,11 +30,13 @@ from kvp2p.cli.bulk_writes import (
     KEYS_SHOWN_MAX,
     RETRY_S,
     KeyWrite,
+    Tally,
     expires_too_soon,
     report_tally,
     write_all,
 )
 from kvp2p.cli.commands.import_formats import BulkFile
+from kvp2p.cli.commands.import_mark import UndoneMarks
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
 from kvp2p.cli.output import confirm, count_progress, print_table, say
@@ -79,6 +82,7 @@ def undo(
 
     It makes new writes, so an undo can be undone. A key that changes while the command runs is
     reported and left alone (exit code 3). A value that has expired since does not return.
+    If it undoes all of an unfinished import, `kvp2p sync` and `run` go on.
 
     It uses the history of the node: a day, within 64 MiB. If that does not reach back far
     enough, nothing is written. A time without a zone is in UTC.
@@ -90,14 +94,24 @@ def undo(
     """
     point = point_of(to)
     namespace = session.namespace_id(namespace)
+    with _advising(namespace, point, prefix):
+        marks = UndoneMarks(session, namespace, point, prefix)
     with open_spool() as spool:
         past = keys_at(
             session, namespace, point, prefix, changed=True, spool=None if is_dry_run else spool
         )
-        _undo(session, past, spool, is_dry_run=is_dry_run, yes=yes)
+        _undo(session, past, marks, spool, is_dry_run=is_dry_run, yes=yes)
 
 
-def _undo(session: Session, past: PastKeys, spool: Spool, *, is_dry_run: bool, yes: bool) -> None:
+def _undo(
+    session: Session,
+    past: PastKeys,
+    marks: UndoneMarks,
+    spool: Spool,
+    *,
+    is_dry_run: bool,
+    yes: bool,
+) -> None:
     namespace, point, prefix = past.namespace, past.point, past.prefix
     keys, version = past.keys, past.version
     counts = Counter(map(_since, keys))
@@ -107,16 +121,23 @@ def _undo(session: Session, past: PastKeys, spool: Spool, *, is_dry_run: bool, y
         "first": [{"key": key.name, "since": _since(key)} for key in keys[:KEYS_SHOWN_MAX]],
         "version_before": version,
     }
-    if not keys:
+    if marks.was_incomplete:
+        say(
+            f"Warning: an import was incomplete at {_shown(point)}. An earlier time has none of it."
+        )
+    if not keys and not marks:
+        marks.end(Tally(0))
         report(session, document, f"Nothing to undo: the keys are as they were at {_shown(point)}.")
         return
     say(
         f"Since {_shown(point)}: {counted(counts['changed'], 'key')} changed, "
         f"{counts['deleted']} deleted, {counts['created']} created."
     )
-    if counts["created"] == len(keys):
+    if marks:
+        say(f"This undoes {counted(len(marks), 'unfinished import')}, so `kvp2p sync` goes on.")
+    if keys and counts["created"] == len(keys):
         say("If the namespace was deleted and created again, see `kvp2p namespace undelete`.")
-    if not session.as_json:
+    if keys and not session.as_json:
         _print_first(session, namespace, keys)
     if expiring := sum(1 for key in keys if key.then and not _after(key)):
         say(f"Earlier values that expire just now, and do not return: {expiring}")
@@ -134,6 +155,7 @@ def _undo(session: Session, past: PastKeys, spool: Spool, *, is_dry_run: bool, y
         present = {key.name: key.now for key in keys if key.now}
         _find_versions(session, past, present, replaced_file.add_version)
     tally = write_all(session, namespace, writes, spool)
+    marks.end(tally)
     command = f"kvp2p undo {_arguments(namespace, prefix)} --to"
     advice = f"To complete it: {command} {_shown(point)}"
     has_written = tally.acked or tally.unknown
@@ -231,24 +253,21 @@ def keys_at(
             info.version, info.size, info.metadata, info.expires_at, info.has_value, info.headers
         )
 
-    try:
-        with session.client(RETRY_S) as client, count_progress("comparing", None) as advance:
-            has_values = spool is not None
-            read = partial(
-                client.list_at, namespace, point, prefix, changed=changed, values=has_values
-            )
-            for page in pages_ahead(lambda cursor: read(cursor=cursor)):
-                past.version = page.version
-                for key in page.keys:
-                    if changed and is_reserved(key.name):
-                        continue  # an undo must neither revive nor remove the state of a rollout
-                    now = spooled(key.name, key.now) if changed else None
-                    past.keys.append(KeyAt(key.name, spooled(key.name, key.then), now))
-                    advance()
-    except Failure as failure:
-        if failure.code == "history_too_short":
-            failure.advice = _other_ways(namespace, point, prefix)
-        raise
+    with (
+        _advising(namespace, point, prefix),
+        session.client(RETRY_S) as client,
+        count_progress("comparing", None) as advance,
+    ):
+        has_values = spool is not None
+        read = partial(client.list_at, namespace, point, prefix, changed=changed, values=has_values)
+        for page in pages_ahead(lambda cursor: read(cursor=cursor)):
+            past.version = page.version
+            for key in page.keys:
+                if changed and is_reserved(key.name):
+                    continue  # an undo must neither revive nor remove the state of a rollout
+                now = spooled(key.name, key.now) if changed else None
+                past.keys.append(KeyAt(key.name, spooled(key.name, key.then), now))
+                advance()
     if lacking := [key.name for key in past.keys if key.then and not key.then.has_value]:
         raise past.lacks(lacking)
     return past
@@ -290,6 +309,17 @@ def _find_versions(
                 missing.append(name)
             advance()
     return missing
+
+
+@contextmanager
+def _advising(namespace: str, point: Point, prefix: str) -> Iterator[None]:
+    """Add the other ways to the failure of a history that is too short."""
+    try:
+        yield
+    except Failure as failure:
+        if failure.code == "history_too_short":
+            failure.advice = _other_ways(namespace, point, prefix)
+        raise
 
 
 def _other_ways(namespace: str, point: Point, prefix: str) -> str:

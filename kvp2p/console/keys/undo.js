@@ -3,6 +3,7 @@
 // Keeps true: all earlier values are read before the first write, because the writes fill the
 // history. If the undo stops halfway, they are saved in a file. So are the replaced values, if the
 // history has not kept them. Each write is conditional: the key must still be as in the preview.
+// Reserved keys are no data. The marks of imports that are undone go last, as in import_mark.py.
 
 import { ask, inform } from "../dialogs.js";
 import { el } from "../dom.js";
@@ -17,6 +18,8 @@ import { headerLines, keptOf, metadataText, textOf, unchangedSince } from "./val
 const KEYS_SHOWN_MAX = 10;
 const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the size
 const EXPIRES_SOON_MS = 1_000; // a node stores no value that expires sooner
+const RESERVED_PREFIX = ".kvp2p/";
+const IMPORT_PREFIX = `${RESERVED_PREFIX}import/`;
 const OTHER_WAYS =
   "Nothing was changed. Another member may have more history. Or use the archive: " +
   "`kvp2p export --at` with `--from-archive`, then `kvp2p import --replace`";
@@ -39,9 +42,12 @@ export async function undoKeys(namespace, prefix) {
     },
   });
   if (!plan) return;
-  const { at, keys, first } = plan;
+  const { at, keys, first, marks } = plan;
   const since = typeof at === "string" ? "this version" : dateTime(at);
-  if (keys.length === 0) return inform("Nothing to undo", note(`No key differs from ${since}.`));
+  const waiting = marks.others.map(waitsFor);
+  if (keys.length === 0 && marks.undone.length === 0) {
+    return inform("Nothing to undo", note([`No key differs from ${since}.`, ...waiting].join(" ")));
+  }
   const total = (what) => keys.filter((key) => sinceOf(key) === what).length;
   const counts = [
     `${count(total("changed"), "key")} changed`,
@@ -58,6 +64,8 @@ export async function undoKeys(namespace, prefix) {
       "After the undo": (key) => clamped(key.then),
     }),
     keys.length > first.length && note(`And ${number(keys.length - first.length)} more.`),
+    marks.undone.length > 0 &&
+      note(`This undoes ${count(marks.undone.length, "unfinished import")}, so sync goes on.`),
     expiring > 0 &&
       note(`Earlier values that expire just now, and do not return: ${number(expiring)}.`),
   ];
@@ -84,6 +92,13 @@ export async function undoKeys(namespace, prefix) {
       room = Promise.allSettled([room, sent]);
       return sent;
     });
+    const isWhole = job.isComplete && job.notes.length === 0; // no key was left alone
+    for (const mark of marks.undone) {
+      const problem = isWhole ? await bringBack(namespace, { key: mark.name, now: mark }) : true;
+      if (problem) job.notes.push(waitsFor(mark));
+    }
+    job.notes.push(...waiting);
+    if (keys.length === 0) return;
     const save = (which, valueOf) => {
       const name = `${namespace.title}-${which}.json`;
       const line = (key, it) => lineOf(key, it.bytes, keptOf(it));
@@ -98,16 +113,46 @@ export async function undoKeys(namespace, prefix) {
   });
 }
 
+function waitsFor(mark) {
+  return `Sync waits until an import is complete, or until you delete ${shown(mark.name)}.`;
+}
+
+// Return the marks of imports. Those in `undone` have begun after `at`, within the prefix.
+async function marksOf(namespace, at, prefix) {
+  const marks = { undone: [], others: [] };
+  const start = JSON.stringify(prefix).slice(0, -1);
+  const options = { prefix: IMPORT_PREFIX, values: true, linearizable: true };
+  try {
+    for await (const mark of session.client.list(namespace.id, options)) {
+      const isWithin = (mark.value ?? "").startsWith(asciiOnly(start));
+      const { keys } = await listAt(namespace, at, { prefix: mark.name });
+      marks[isWithin && !keys[0]?.then ? "undone" : "others"].push(mark);
+    }
+  } catch (error) {
+    if (error.code !== "forbidden") throw error;
+  }
+  return marks;
+}
+
+// Escape JSON as Python does, which has written the marks.
+function asciiOnly(json) {
+  return json.replace(/[^ -~]/g, (unit) => `\\u${unit.charCodeAt().toString(16).padStart(4, "0")}`);
+}
+
+function listAt(namespace, at, options) {
+  return session.client.listAt(namespace.id, at, options).catch((error) => {
+    throw error.code === "history_too_short" ? tooShort(error.message) : error;
+  });
+}
+
 // Return the keys that differ, texts for the first ones, and the version of the latest write.
 async function planOf(namespace, at, prefix) {
+  const marks = await marksOf(namespace, at, prefix);
   const keys = [];
   let [cursor, version] = [null, null];
   do {
-    const options = { prefix, changed: true, cursor };
-    const page = await session.client.listAt(namespace.id, at, options).catch((error) => {
-      throw error.code === "history_too_short" ? tooShort(error.message) : error;
-    });
-    keys.push(...page.keys);
+    const page = await listAt(namespace, at, { prefix, changed: true, cursor });
+    keys.push(...page.keys.filter((key) => !key.name.startsWith(RESERVED_PREFIX)));
     version = page.version;
     cursor = page.cursor;
   } while (cursor);
@@ -119,7 +164,7 @@ async function planOf(namespace, at, prefix) {
     now: await described(namespace, key.name, key.now),
     then: expiresSoon(key.then) ? "-" : await described(namespace, key.name, key.then),
   }));
-  return { at, keys, version, first: await Promise.all(first) };
+  return { at, keys, marks, version, first: await Promise.all(first) };
 }
 
 function sinceOf({ then, now }) {

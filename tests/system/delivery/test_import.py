@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from kvp2p.cli.commands.import_directory import read_directory
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.spool import open_spool
 from tests.system.delivery.rig import Fleet, write_files
+from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -111,6 +113,20 @@ def test_replacing_import_removes_the_mark_of_a_killed_one(fleet: Fleet) -> None
     assert "another import" in fleet.run(*replacing, "--prefix", "a")
     fleet.run(*replacing)
     assert fleet.keys(space) == {"a": b"1"}
+
+
+def test_sync_goes_on_after_the_undo_of_a_killed_import(short_tmp_path: Path) -> None:
+    with edge_cluster({}) as cluster, ExitStack() as stack:  # with a history
+        fleet = Fleet(cluster.member.url, cluster.member.token, short_tmp_path, stack)
+        before = fleet.kv.put(space := fleet.namespace(), "a", "1")
+        machine = fleet.machine("till", space, "--reload", f"ls {short_tmp_path}/till >> seen")
+        command = ("import", space, fleet.source(MANY), "--parallel", 1)
+        fleet.start(*command, dies_at="KILL:write:3").ends_with(-signal.SIGKILL)
+        machine.wait_for("as incomplete")
+        assert "undoes 1 unfinished import" in fleet.run("undo", space, "--to", before, "--yes")
+        fleet.kv.put(space, "a", "2")
+        wait_until(lambda: fleet.files("till") == {"a": b"2"})
+        assert set((short_tmp_path / "seen").read_text().split()) == {"a"}
 
 
 def test_token_for_a_prefix_imports_and_syncs_with_a_warning(fleet: Fleet) -> None:
