@@ -23,7 +23,13 @@ from tests.programs import run_program, running_program
 Run = Callable[..., Any]
 Node = Any
 
-VALUES = {"app/binary": b"\x00\xff", "app/empty": b"", "app/größe": b"x", "app/port": b"8080"}
+VALUES = {
+    "app/": b"",
+    "app/binary": b"\x00\xff",
+    "app/empty": b"",
+    "app/größe": b"x",
+    "app/port": b"8080",
+}
 CONSUL = [{"key": "app/port", "flags": 0, "value": "ODA4MA=="}]
 HEADER = {"header": {"revision": "5"}}  # as etcd's HTTP API writes it
 PORT = {"key": "YXBwL3BvcnQ=", "version": "1", "value": "ODA4MA=="}

@@ -1,7 +1,7 @@
 """Compares the entries of a file with a namespace, so that `kvp2p import` writes only what differs.
 
 Decides: which entries are written, and which keys `--replace` deletes: those with the prefix that
-the file lacks.
+the file lacks. A key that was skipped is not deleted.
 Keeps true:
 * An entry is skipped only if a linearizable read has shown its value, metadata, headers and expiry.
   Each entry that cannot be compared is written.
@@ -17,7 +17,7 @@ import difflib
 import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
 from itertools import islice, tee
@@ -118,12 +118,14 @@ def compare(
     spool: Spool,
     *,
     replaces: bool,
+    skipped: Container[str],
 ) -> ImportChanges:
     """Return the writes that change something. With `replaces`, add the deletes of other keys.
 
     `writes` are sorted, and have different keys.
     """
     changes = ImportChanges(WriteList(spool), SpooledList(spool), WriteList(spool))
+    kept = 0
     with (
         session.client(RETRY_S) as client,
         session.client() as impatient,
@@ -132,7 +134,11 @@ def compare(
         for write, stored, is_read in _pairs(client, namespace, prefix, writes, replaces=replaces):
             advance()
             if write is None:
-                if replaces and stored is not None and not is_reserved(stored.name):
+                if not replaces or stored is None or is_reserved(stored.name):
+                    continue
+                if stored.name in skipped:
+                    kept += 1
+                else:
                     changes.deletes.append(KeyWrite(stored.name))
                     changes.totals["delete"] += 1
             elif (
@@ -149,6 +155,8 @@ def compare(
                 changes.kinds.append(kind)
                 if kind:
                     changes.totals[kind] += 1
+    if kept:
+        say(f"Kept as they are, because they were skipped: {kept}")
     if unread := changes.totals["write"]:
         say(f"Not compared, because the token may not read all keys of the file: {unread}")
     return changes

@@ -1,8 +1,11 @@
 """Reads a directory for `kvp2p import` and `rollout`: each path is a key.
 
 Decides: a link within the directory counts as its target. Modes and empty folders are not kept.
-Keeps true: `.git` and files outside the directory are never read, also not through a link. So a
-pull request cannot publish the secrets of the machine that imports it.
+Keeps true:
+* `.git` and files outside the directory are never read, also not through a link. So a pull request
+  cannot publish the secrets of the machine that imports it.
+* Each path that is reported as skipped is in `SkippedKeys`, so its keys are not deleted.
+* The volume of a ConfigMap, or a directory of `sync`, is read as its program sees it, in one state.
 In and out: a directory in; writes out, with their values in a spool. Raises Failure.
 """
 
@@ -10,12 +13,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
 from typing import Final
 
 from kvp2p.cli.bulk_writes import KeyWrite
 from kvp2p.cli.commands.keys import guessed_type
+from kvp2p.cli.delivery.safe_names import CURRENT_FOLDER, DATA_LINK
 from kvp2p.cli.failures import usage
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
@@ -28,14 +33,33 @@ from kvp2p.runtime.key_validation import require_key
 PATHS_MAX: Final = 1_000_000
 
 
-def read_directory(directory: Path, spool: Spool) -> list[KeyWrite]:
-    """Return a put for each file, with the type that its name suggests."""
+@dataclass(slots=True)
+class SkippedKeys:
+    """The keys that a source has, but whose values were not read. They must stay as they are.
+
+    Each of `paths` may be a folder, so it also stands for the keys below it.
+    """
+
+    keys: set[str] = field(default_factory=set)
+    paths: set[str] = field(default_factory=set)
+
+    def __contains__(self, key: object) -> bool:
+        path = str(key)
+        while path and path not in self.paths:
+            path = path.rpartition("/")[0]
+        return bool(path) or key in self.keys
+
+
+def read_directory(directory: Path, spool: Spool, skipped: SkippedKeys) -> list[KeyWrite]:
+    """Return a put for each file, with the type that its name suggests. Add to `skipped`."""
     writes = []
     try:
         directory.stat()  # `resolve` would raise another error for a loop of links
         refuse_link_of_checkout(directory)
+        targets = {directory: directory.resolve()}
+        paths = _paths([targets[directory]], "", skipped, targets)
         with count_progress("reading", None) as advance:
-            for count, (key, path) in enumerate(_paths([directory.resolve()], ""), start=1):
+            for count, (key, path) in enumerate(paths, start=1):
                 if count > PATHS_MAX:
                     usage(f"{directory} has more than {PATHS_MAX} paths; import it in parts")
                 if path.is_file():
@@ -43,6 +67,8 @@ def read_directory(directory: Path, spool: Spool) -> list[KeyWrite]:
                     advance()
     except OSError as error:
         usage(f"cannot read {error.filename or directory}: {error.strerror}")
+    if any(Path(os.path.realpath(link)) != target for link, target in targets.items()):
+        usage(f"{directory} has switched to other files while it was read; run the command again")
     if not writes:  # such as a submodule that was not fetched
         usage(f"{directory} has no files; check the path")
     return writes
@@ -79,20 +105,26 @@ def _links_on(path: Path) -> Iterator[Path]:
         yield from _links_on(link.parent / link.readlink())
 
 
-def _paths(folders: list[Path], prefix: str) -> Iterator[tuple[str, Path]]:
+def _paths(
+    folders: list[Path], prefix: str, skipped: SkippedKeys, targets: dict[Path, Path]
+) -> Iterator[tuple[str, Path]]:
     """Yield the key and the real path of all files and folders below the last of `folders`.
 
-    `folders` are the real paths of all folders on the way, from the root on.
+    `folders` are the real paths of all folders on the way, from the root on. `targets` gets each
+    link that switches a whole folder, with its target before that folder is read.
     """
+    if has_layout := (switch := folders[-1] / DATA_LINK).is_symlink():
+        targets.setdefault(switch, Path(os.path.realpath(switch)))
     for entry in sorted(folders[-1].iterdir()):
         key = prefix + entry.name
-        if _is_git(entry.name) or is_reserved(f"{key}/"):
+        if _is_git(entry.name) or is_reserved(f"{key}/") or (has_layout and _is_of_layout(entry)):
             continue
         path = Path(os.path.realpath(entry)) if entry.is_symlink() else entry
         # `realpath` gives up at a loop, and may then return a path that still has links.
         why = _why_skipped(path, folders) if entry.exists() else "the link leads nowhere"
         if why:
             say(f"Skipped {shown(key)}: {why}.")
+            skipped.paths.add(key)
             continue
         try:
             require_key(os.fsencode(key))
@@ -100,7 +132,13 @@ def _paths(folders: list[Path], prefix: str) -> Iterator[tuple[str, Path]]:
             usage(f"the path {shown(key)} cannot be a key: {error.message}. Rename it")
         yield key, path
         if path.is_dir():
-            yield from _paths([*folders, path], f"{key}/")
+            yield from _paths([*folders, path], f"{key}/", skipped, targets)
+
+
+def _is_of_layout(entry: Path) -> bool:
+    """Return whether an entry beside `..data` belongs to the layout, and is none of its files."""
+    is_file = entry.is_symlink() and entry.readlink() == Path(DATA_LINK, entry.name)
+    return entry.name == CURRENT_FOLDER or (entry.name.startswith("..") and not is_file)
 
 
 def _is_git(name: str) -> bool:

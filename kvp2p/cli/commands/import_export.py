@@ -4,7 +4,7 @@ Decides: when an import asks, and whether it is one atomic write. `import_change
 writes.
 Keeps true:
 * An import checks the whole file before the first write (`import_formats.py`).
-* An import sorts its entries in a spool. Its memory does not grow with the size of a file [I9].
+* An import sorts its entries in a spool. Its memory grows only with the keys it skips [I9].
 * An export gives the same text for the same keys, whether from a node, a backup or an archive.
 * An export holds two pages of small values, or one large value, in memory [I9].
 * An export replaces an existing file only when the new one is complete.
@@ -49,7 +49,7 @@ from kvp2p.cli.commands.import_changes import (
     print_first_changes,
     require_flags,
 )
-from kvp2p.cli.commands.import_directory import read_directory
+from kvp2p.cli.commands.import_directory import SkippedKeys, read_directory
 from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
 from kvp2p.cli.commands.import_mark import ImportMark
 from kvp2p.cli.commands.keys import Namespace, Prefix
@@ -159,6 +159,7 @@ def import_file(
 
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
     command asks before it deletes keys, and deletes them only after all entries are stored.
+    It never deletes the key of a link or a lease that was skipped.
 
     The whole file is checked and sorted before the first write. That needs up to twice its size in
     TMPDIR, and 100 bytes for each key.
@@ -179,14 +180,15 @@ def import_file(
         usage(f"{file} is a directory; --format and --leases are only for a file")
     if fails_on_difference and not is_dry_run:
         usage("--exit-code is only for --dry-run")
+    skipped = SkippedKeys()
     with open_spool() as spool:
         if is_directory:
-            items = sorted_writes(read_directory(file, spool), spool)
+            items = sorted_writes(read_directory(file, spool, skipped), spool)
             writes = _with_prefix(items, prefix, spool)
             if not writes:
                 usage(f"no path in {file} begins with {prefix!r}; --prefix only chooses among them")
         else:
-            items = read_items(file, dump_format, leases, time.time(), spool)
+            items = read_items(file, dump_format, leases, time.time(), spool, skipped)
             writes = _with_prefix(items, prefix, spool)
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         namespace = wait.namespace if wait else namespace
@@ -196,7 +198,9 @@ def import_file(
         if found.has_flags:
             require_flags(writes)
         mark = ImportMark(session, namespace, prefix, writes.names(), replaces=replaces)
-        changes = compare(session, namespace, prefix, writes, spool, replaces=replaces)
+        changes = compare(
+            session, namespace, prefix, writes, spool, replaces=replaces, skipped=skipped
+        )
         counts: dict[str, object] = {"unchanged": changes.unchanged}
         if replaces or is_dry_run:
             counts |= changes.counts()

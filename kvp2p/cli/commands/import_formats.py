@@ -29,7 +29,7 @@ from typing import Any, Final, TextIO
 
 from kvp2p.cli.bulk_writes import KeyWrite, sorted_writes
 from kvp2p.cli.commands.flagd_file import flags_of
-from kvp2p.cli.commands.import_directory import refuse_link_of_checkout
+from kvp2p.cli.commands.import_directory import SkippedKeys, refuse_link_of_checkout
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.file_arguments import DASH, open_input
@@ -81,13 +81,18 @@ Entry = Mapping[str, Any]
 
 
 def read_items(
-    file: Path, dump_format: DumpFormat, leases: str | None, now: float, spool: Spool
+    file: Path,
+    dump_format: DumpFormat,
+    leases: str | None,
+    now: float,
+    spool: Spool,
+    skipped: SkippedKeys,
 ) -> Iterator[KeyWrite]:
     """Check a whole file, and then yield its items, without those that expire before `now`.
 
     An expired item with `delete_if_expired` stays, because it deletes its key.
     If a key occurs twice, the last item wins, as at Cloudflare. `leases` is the option `--leases`.
-    The values go into `spool`.
+    The values go into `spool`, and the keys that `--leases skip` leaves out into `skipped`.
     """
     if leases is not None and dump_format is not DumpFormat.ETCD:
         usage("--leases is only for --format etcd")
@@ -96,7 +101,8 @@ def read_items(
     if file != DASH:
         refuse_link_of_checkout(file)
     counts: Counter[str] = Counter()
-    parsed = (_parse_item(*named, spool) for named in _read_entries(file, dump_format, leases))
+    entries = _read_entries(file, dump_format, leases, skipped)
+    parsed = (_parse_item(*named, spool) for named in entries)
     for item, following in pairwise(chain(sorted_writes(parsed, spool), [None])):
         assert item is not None, "only the last one is"
         if is_reserved(item.key):
@@ -124,7 +130,7 @@ def read_items(
 
 
 def _read_entries(
-    file: Path, dump_format: DumpFormat, leases: str | None
+    file: Path, dump_format: DumpFormat, leases: str | None, skipped: SkippedKeys
 ) -> Iterator[tuple[str, Entry]]:
     """Yield the entries of a file in our own format, each with its name for messages."""
     with open_spool() as texts:
@@ -132,7 +138,7 @@ def _read_entries(
         if (found := _foreign_format(document)) not in (None, dump_format):
             usage(f"the file looks like a dump of {found}; use --format {found}")
         if dump_format is DumpFormat.ETCD:
-            yield from _from_etcd(document, leases)
+            yield from _from_etcd(document, leases, skipped)
         elif dump_format is DumpFormat.CONSUL:
             yield from _from_consul(document)
         elif dump_format is DumpFormat.FLAGD:
@@ -260,7 +266,9 @@ def _from_consul(document: object) -> Iterator[tuple[str, Entry]]:
         say(f'The flags of {counted(flagged, "key")} become the metadata {{"flags": N}}')
 
 
-def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entry]]:
+def _from_etcd(
+    document: object, leases: str | None, skipped: SkippedKeys
+) -> Iterator[tuple[str, Entry]]:
     if not isinstance(document, dict) or _foreign_format(document) is not DumpFormat.ETCD:
         usage("the file is not the output of `etcdctl get --prefix PREFIX -w json`")
     entries = partial(_entries, document["kvs"], DumpFormat.ETCD) if "kvs" in document else tuple
@@ -288,12 +296,15 @@ def _from_etcd(document: object, leases: str | None) -> Iterator[tuple[str, Entr
         say(f"Skipped, because they have a lease: {leased}")
     ttl = int(leases) if leases is not None and _is_ttl(leases) else None
     for where, entry in entries():
-        if _has_lease(entry) and leases == "skip":
-            continue
+        is_skipped = _has_lease(entry) and leases == "skip"
         try:
-            key = value_of({"value": entry.get("key"), "base64": True}).decode()
+            raw = value_of({"value": entry.get("key"), "base64": True})
+            key = raw.decode(errors="surrogateescape" if is_skipped else "strict")
         except (RequestError, UnicodeDecodeError):
             usage(f"{where}: the key must be UTF-8, encoded in base64; leave this key out")
+        if is_skipped:
+            skipped.keys.add(key)
+            continue
         value = {"value": entry.get("value", ""), "base64": True}
         yield where, {"key": key, **value, "expiration_ttl": ttl if _has_lease(entry) else None}
 

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec.structs import replace
 
 from kvp2p.cli.bulk_writes import RETRY_S
-from kvp2p.cli.commands.import_directory import read_directory
+from kvp2p.cli.commands.import_directory import SkippedKeys, read_directory
 from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.delivery.rollout.records import (
     STAGES_MAX,
@@ -181,7 +181,8 @@ def rollout(
     with open_spool() as spool, session.client(RETRY_S) as client:
         files = None
         if directory is not None and not undoes:
-            files = RolloutFiles(read_directory(directory, spool))
+            skipped = SkippedKeys()
+            files = RolloutFiles(read_directory(directory, spool, skipped), skipped)
         with _progress_of(stages) as show:
             open_stage = partial(Stage, client, spool=spool, show=show)
             stages += [open_stage(_find_stage(client, title)) for title in titles]

@@ -1,5 +1,6 @@
 """`kvp2p import` of a directory or a flat object, and the mark of a large import."""
 
+import json
 import os
 import signal
 from contextlib import ExitStack
@@ -7,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.commands.import_directory import read_directory
+from kvp2p.cli.commands import import_directory
+from kvp2p.cli.commands.import_directory import SkippedKeys, read_directory
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.spool import open_spool
-from tests.system.delivery.rig import Fleet, write_files
+from tests.system.delivery.rig import Files, Fleet, write_files
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
@@ -79,7 +81,84 @@ def test_link_of_a_commit_is_refused_on_each_way_to_it(
     monkeypatch.chdir(here)
     monkeypatch.setenv("PWD", str(here))
     with pytest.raises(Failure, match="config is a link in a git checkout"), open_spool() as spool:
-        read_directory(Path(named), spool)
+        read_directory(Path(named), spool, SkippedKeys())
+
+
+@pytest.mark.parametrize("is_rollout", [False, True])
+def test_skipped_path_keeps_its_keys(fleet: Fleet, is_rollout: bool) -> None:
+    kept = {"out": b"1", "sites/up/a/b": b"2", "nowhere": b"3", "pipe": b"4"}
+    space = fleet.namespace(kept | {"outer": b"stale", "sites/old": b"stale"})
+    source = fleet.source({"sites/new": b"5"})
+    for name, target in {"out": __file__, "sites/up": "../..", "nowhere": "missing"}.items():
+        (source / name).symlink_to(target)
+    os.mkfifo(source / "pipe")
+    if is_rollout:
+        fleet.run("rollout", source, "--stage", space, "--check", "true", "--bake", 0)
+    else:
+        assert "were skipped: 4" in fleet.run("import", space, source, "--replace", "--yes")
+    assert fleet.keys(space) == kept | {"sites/new": b"5"}
+
+
+def config_map(folder: Path, state: str, files: Files) -> None:
+    """Switch a folder to a state, as the kubelet does."""
+    write_files(folder / state, files)
+    (folder / "..data_tmp").symlink_to(state)
+    (folder / "..data_tmp").rename(folder / "..data")
+    for name in {name.partition("/")[0] for name in files}:
+        if not (folder / name).is_symlink():
+            (folder / name).symlink_to(f"..data/{name}")
+
+
+def test_directories_of_sync_and_of_a_config_map_give_only_their_files(fleet: Fleet) -> None:
+    files = {"app.conf": b"1", "sites/a": b"2", ".hidden": b"3"}
+    synced = files | {"..odd": b"4"}
+    fleet.run("sync", fleet.namespace(synced), "--to", "volumes/till", "--once")
+    config_map(fleet.folder / "volumes/map", "..2027_01_05_03_00_00.1", files)
+    both = {f"till/{name}": value for name, value in synced.items()}
+    both |= {f"map/{name}": value for name, value in files.items()}
+    for path, keys in {
+        "map": files,
+        "till": synced,
+        "till/.kvp2p/current": synced,
+        "": both,
+    }.items():
+        fleet.run("import", space := fleet.namespace(), f"volumes/{path}")
+        assert fleet.keys(space) == keys
+
+
+@pytest.mark.parametrize("named", [".", "..data"])
+def test_config_map_that_switches_while_it_is_read_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str
+) -> None:
+    config_map(tmp_path, "..1", {"a": b"1", "b": b"1"})
+    monkeypatch.setattr(
+        import_directory,
+        "guessed_type",
+        lambda *_, **__: config_map(tmp_path, "..2", {"a": b"2", "b": b"2"}),
+    )
+    with pytest.raises(Failure, match="has switched"), open_spool() as spool:
+        read_directory(tmp_path / named, spool, SkippedKeys())
+
+
+def test_replacing_import_keeps_a_key_whose_lease_is_skipped(fleet: Fleet) -> None:
+    space = fleet.namespace({"lock": b"mine", "lock/stale": b"1"})
+    dump = b'{"header": {"revision": 1}, "count": 2, "kvs": [%b, %b]}' % (
+        b'{"key": "bG9jaw==", "lease": 7}',
+        b'{"key": "YQ==", "value": "MQ=="}',
+    )
+    write_files(fleet.folder, {"dump": dump})
+    fleet.run("import", space, "dump", "--format=etcd", "--leases=skip", "--replace", "--yes")
+    assert fleet.keys(space) == {"a": b"1", "lock": b"mine"}
+
+
+def test_dump_of_consul_with_folder_keys_becomes_files_and_variables(fleet: Fleet) -> None:
+    values = {"app/": "", "app/empty/": "", "app/PORT": "ODA="}
+    dump = [{"key": key, "flags": 0, "value": value} for key, value in values.items()]
+    write_files(fleet.folder, {"dump": json.dumps(dump).encode()})
+    fleet.run("import", space := fleet.namespace(), "dump", "--format", "consul")
+    fleet.run("sync", space, "--to", "till", "--once")
+    assert fleet.files("till") == {"app/PORT": b"80"}
+    assert fleet.run("run", space, "--prefix", "app/", "--", "printenv", "PORT") == "80\n"
 
 
 def test_flat_object_keeps_the_text_of_its_values(fleet: Fleet) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import json
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from io import BytesIO
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
@@ -207,9 +207,13 @@ class Stage:
 
     # --- the change
 
-    def differences(self, wanted: Mapping[str, KeyContent]) -> list[PlannedChange]:
-        """Return the changes that make the namespace equal to `wanted`."""
-        present = self.retrying(lambda: self._present_keys(lambda key: not is_reserved(key)))
+    def differences(
+        self, wanted: Mapping[str, KeyContent], skipped: Container[str]
+    ) -> list[PlannedChange]:
+        """Return the changes that make the namespace equal to `wanted`, apart from `skipped`."""
+        present = self.retrying(
+            lambda: self._present_keys(lambda key: not (is_reserved(key) or key in skipped))
+        )
         changes = []
         for key in sorted(present.keys() | wanted.keys()):
             version, content = present.get(key, _PresentKey())

@@ -25,6 +25,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from kvp2p.cli.bulk_writes import KeyWrite
+from kvp2p.cli.commands.import_directory import SkippedKeys
 from kvp2p.cli.delivery.hooks import run_hook
 from kvp2p.cli.delivery.rollout.records import (
     BakeTimes,
@@ -54,7 +55,8 @@ class CheckFailedBefore(StageFailed):
 class RolloutFiles:
     """The `contents` of a directory by key, its `values` by digest, and its own `digest`."""
 
-    def __init__(self, writes: Iterable[KeyWrite]) -> None:
+    def __init__(self, writes: Iterable[KeyWrite], skipped: SkippedKeys) -> None:
+        self.skipped = skipped
         self.contents: dict[str, KeyContent] = {}
         self.values: dict[str, SpooledValue] = {}
         for write in writes:
@@ -64,6 +66,7 @@ class RolloutFiles:
             self.values[content.digest] = write.value
         # Without the types, because another machine may guess other ones.
         digests = sorted((key, content.digest) for key, content in self.contents.items())
+        digests += sorted((path, "skipped") for path in skipped.paths)
         self.digest = KeyContent.of(json.dumps(digests).encode()).digest
 
 
@@ -150,7 +153,7 @@ class Rollout:
     def advance(self, files: RolloutFiles) -> None:
         """Bring all stages to `passed`. Raises StageFailed, and the errors of a stage."""
         if all(stage.own_record.phase is StagePhase.WAITING for stage in self._stages):
-            if not any(stage.differences(files.contents) for stage in self._stages):
+            if not any(stage.differences(files.contents, files.skipped) for stage in self._stages):
                 say("No stage differs from the directory, so nothing is written or checked.")
                 return
             for stage in self._stages[1:]:  # fail now, and not after all earlier stages
@@ -201,7 +204,8 @@ class Rollout:
         roll_call, closed = self._health.call_roll(stage)
         self.results[stage].closed = closed
         say_lines(f"closed before the change: {line}" for line in closed)
-        plan = StagePlan(stage.differences(files.contents), roll_call, check_failed or UNSET)
+        differences = stage.differences(files.contents, files.skipped)
+        plan = StagePlan(differences, roll_call, check_failed or UNSET)
         stage.save(plan)
         return plan
 
@@ -227,7 +231,7 @@ class Rollout:
         for earlier in changed:
             self._health.confirm(earlier)
             # Otherwise a repair by hand would let the faulty files pass.
-            differences = earlier.differences(files.contents)
+            differences = earlier.differences(files.contents, files.skipped)
             _require_no_other_writer(earlier, list(_with_other_values(differences)))
         self._health.require_open_machine(stage)
 
@@ -300,7 +304,7 @@ class Rollout:
     def stage_without(self, files: RolloutFiles) -> str | None:
         """Return the title of a stage whose values differ from the files."""
         for stage in self._stages:
-            if any(_with_other_values(stage.differences(files.contents))):
+            if any(_with_other_values(stage.differences(files.contents, files.skipped))):
                 return stage.title
         return None
 
