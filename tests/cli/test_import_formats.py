@@ -18,7 +18,7 @@ import pytest
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.third_party.installing import STORES, installed
 from tests.cli.conftest import CLOCK
-from tests.programs import run_program, running_program
+from tests.programs import output_of, run_program, running_program
 
 Run = Callable[..., Any]
 Node = Any
@@ -69,6 +69,33 @@ def test_unknown_field_is_ignored_if_it_is_marked_as_ignorable(kvp2p: Run, node:
     assert stored(node) == {"k": b"v"}
 
 
+def test_env_file_has_the_values_that_a_shell_reads(kvp2p: Run, node: Node) -> None:
+    file = r"""
+        # a comment
+        export PLAIN=größe#1 # another
+        EMPTY=
+        BLANK= # nothing
+        URL=postgres://u:p@h/db?ssl=1
+        LITERAL='C:\new # $HOME "x"'
+        ESCAPED="\"a\" \$HOME \d \\"
+        LINES="one
+    two"
+        PLAIN_TOO=1
+        PLAIN_TOO=2"""
+    result = imported(kvp2p, file.encode(), "--format env")
+    shown = output_of(["sh", "-ac", f"{file}\nenv -0 -u PWD -u SHLVL -u _"], env={})
+    variables = (line.partition("=") for line in shown.split("\0")[:-1])
+    assert stored(node) == {name: value.encode() for name, _, value in variables}
+    assert (len(stored(node)), "Warning" in result.err) == (8, False)
+
+
+def test_env_file_gets_its_prefix_and_expands_nothing(kvp2p: Run, node: Node) -> None:
+    file = '\ufeffA = two words \r\nB="1\\n2"\r\nC=${HOME}\r\n'
+    result = imported(kvp2p, file.encode(), "--format env --prefix env/")
+    assert stored(node) == {"env/A": b"two words", "env/B": b"1\n2", "env/C": b"${HOME}"}
+    assert "the $ in C is not expanded" in result.err
+
+
 def test_value_of_consul_is_decoded(kvp2p: Run, node: Node) -> None:
     assert imported(kvp2p, CONSUL, "--format consul").status == 0
     assert node.values == {b"app/port": (b"8080", None)}
@@ -104,6 +131,13 @@ def test_key_with_a_lease_is_skipped_kept_or_expires(
         ([{"key": "k", "value": "dGV4"}], "--format consul", "did not write this file"),
         ([CONSUL[0] | {"namespace": "a"}], "--format consul", "unknown field 'namespace'"),
         ([{"key": "k", "value": "", "locked": True}], "", "If a newer kvp2p than"),
+        (b"A='1\n'\nB\n", "--format env", "line 3 is not NAME=VALUE"),
+        (b'A="open\nB=1', "--format env", "line 1 is not"),
+        (b"A='x'#y", "--format env", "line 1 is not"),
+        (b"A= `date`", "--format env", "line 1 is not"),
+        (b"A=\xff", "--format env", "byte 2 of stdin is not UTF-8"),
+        (b"# A=1\n", "--format env --replace --yes", "has no variables"),
+        pytest.param(b"A=" + bytes(2**22), "--format env", "more than 4194304", id="large"),
         ([], "--format etcd", "is not the output of"),
         (HEADER | {"kvs": [PORT], "count": 2, "more": True}, "--format etcd", "only 1 of 2 keys"),
         (HEADER | {"kvs": [{"key": "aw=="}], "count": 1}, "--format etcd", "--keys-only"),

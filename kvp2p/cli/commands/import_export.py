@@ -97,7 +97,7 @@ def import_file(
         Argument(
             parser=file_or_dash,
             metavar="FILE",
-            help="Directory or JSON file; - is stdin.",
+            help="Directory or file; - is stdin.",
         ),
     ],
     dump_format: Annotated[
@@ -123,7 +123,7 @@ def import_file(
     site: Site = None,
     timeout: Timeout = None,
 ) -> None:
-    """Store the files of a directory, or the entries of a JSON file.
+    """Store the files of a directory, or the entries of a file.
 
     Only keys that differ in value, metadata, headers or expiry are written. --dry-run shows them.
     An entry with expiration_ttl always differs. A token that may not read writes all entries.
@@ -157,6 +157,9 @@ def import_file(
     The format flagd is a JSON file of flag definitions. Each flag becomes a key, and contains the
     $evaluators that it uses.
 
+    The format env is a .env file with lines of NAME=VALUE. $NAME is not expanded. Here --prefix is
+    put before each name, as `kvp2p run --prefix` removes it.
+
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
     command asks before it deletes keys, and deletes them only after all entries are stored.
     It never deletes the key of a link or a lease that was skipped.
@@ -174,6 +177,7 @@ def import_file(
       consul kv export app/ | kvp2p import settings - --format consul
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
       kvp2p import features flags.flagd.json --format flagd
+      kvp2p import settings .env --format env --prefix env/
     """
     is_directory = file != DASH and os.path.isdir(file)  # noqa: PTH112  `is_dir` may raise
     if is_directory and (dump_format is not DumpFormat.KVP2P or leases is not None):
@@ -188,7 +192,7 @@ def import_file(
             if not writes:
                 usage(f"no path in {file} begins with {prefix!r}; --prefix only chooses among them")
         else:
-            items = read_items(file, dump_format, leases, time.time(), spool, skipped)
+            items = read_items(file, dump_format, leases, prefix, time.time(), spool, skipped)
             writes = _with_prefix(items, prefix, spool)
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         namespace = wait.namespace if wait else namespace

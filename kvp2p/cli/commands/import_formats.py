@@ -1,4 +1,4 @@
-"""The files that `kvp2p import` reads: our own format, and those of Consul, etcd and flagd.
+"""The files that `kvp2p import` reads: our own format, `.env`, and those of Consul, etcd and flagd.
 
 Decides: which files are valid. The dumps are first translated to entries of our own format.
 Keeps true: no key, value or expiry is silently changed or dropped. An unknown field may change what
@@ -14,6 +14,7 @@ raises Failure. `BulkFile` writes our own format.
     etcd    {"header", "count"?, "kvs"?: [{"key": base64, "value"?: base64, "lease"?, ...}, ...]}
             Fields that are 0 or empty are missing. etcd's HTTP API writes numbers as strings.
     flagd   {"flags": {KEY: definition, ...}, "$evaluators"?, "metadata"?, "$schema"?}
+    env     NAME=VALUE, as in `env_file.py`. The prefix of the import and a name make a key.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from kvp2p.cli.bulk_writes import KeyWrite, sorted_writes
+from kvp2p.cli.commands.env_file import read_variables
 from kvp2p.cli.commands.flagd_file import flags_of
 from kvp2p.cli.commands.import_directory import SkippedKeys, refuse_link_of_checkout
 from kvp2p.cli.commands.keys import value_fields
@@ -55,6 +57,7 @@ class DumpFormat(StrEnum):
     CONSUL = "consul"
     ETCD = "etcd"
     FLAGD = "flagd"
+    ENV = "env"
 
 
 _FIELDS: Final = {
@@ -84,6 +87,7 @@ def read_items(
     file: Path,
     dump_format: DumpFormat,
     leases: str | None,
+    prefix: str,
     now: float,
     spool: Spool,
     skipped: SkippedKeys,
@@ -101,7 +105,11 @@ def read_items(
     if file != DASH:
         refuse_link_of_checkout(file)
     counts: Counter[str] = Counter()
-    entries = _read_entries(file, dump_format, leases, skipped)
+    entries = (
+        _from_env(file, prefix)
+        if dump_format is DumpFormat.ENV
+        else _read_entries(file, dump_format, leases, skipped)
+    )
     parsed = (_parse_item(*named, spool) for named in entries)
     for item, following in pairwise(chain(sorted_writes(parsed, spool), [None])):
         assert item is not None, "only the last one is"
@@ -179,7 +187,8 @@ def _read_json(file: Path, texts: Spool) -> tuple[object, Iterable[tuple[str, st
         except OSError as error:
             usage(f"cannot read {stream.name}: {error.strerror}")
         except (ValueError, RecursionError) as error:
-            usage(f"{stream.name} is not valid JSON: {error}")
+            advice = ". For a .env file, add --format env" if "env" in file.name.split(".") else ""
+            usage(f"{stream.name} is not valid JSON: {error}{advice}")
     return document, more_fields
 
 
@@ -253,6 +262,11 @@ def _from_flat_object(
                 "object flat, or use a JSON array of objects with key and value"
             )
         yield "a field", {"key": key, "value": text}
+
+
+def _from_env(file: Path, prefix: str) -> Iterator[tuple[str, Entry]]:
+    for number, name, value in read_variables(file):
+        yield f"line {number}", {"key": prefix + name, "value": value}
 
 
 def _from_consul(document: object) -> Iterator[tuple[str, Entry]]:
