@@ -28,7 +28,7 @@ from kvp2p.cli.delivery.followed_keys import (
     FollowedKeys,
     StateRefused,
 )
-from kvp2p.cli.delivery.hooks import require_unix, signal_group
+from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, signal_group
 from kvp2p.cli.delivery.safe_names import require_variables
 from kvp2p.cli.delivery.saved_variables import SavedVariables
 from kvp2p.cli.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
@@ -285,6 +285,7 @@ class _RestartedProgram:
 
     def _pass_signals(self, process: subprocess.Popen[bytes]) -> None:
         time.sleep(_POLL_S)
+        reap_orphans(process)
         while self._signals:
             if (number := self._signals.pop(0)).name in _ENDING_SIGNALS:
                 signal_group(process, number)

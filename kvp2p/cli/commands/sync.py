@@ -25,7 +25,7 @@ from kvp2p.cli.delivery.followed_keys import (
     FollowedKeys,
     StateRefused,
 )
-from kvp2p.cli.delivery.hooks import require_unix
+from kvp2p.cli.delivery.hooks import reap_orphans, require_unix
 from kvp2p.cli.delivery.reports import Reporter
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
@@ -234,6 +234,7 @@ def _sync_while(has_lock: Callable[[], bool], syncer: Syncer, reporter: Reporter
     try:
         while has_lock():
             syncer.step()
+            reap_orphans()
             if reporter is not None:
                 reporter.update(syncer.report)
     except (KeyboardInterrupt, SystemExit):  # only a signal is a clean end

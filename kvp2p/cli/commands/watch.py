@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from kvp2p.cli.commands.keys import Namespace, Prefix, value_fields
-from kvp2p.cli.delivery.hooks import describe_exit
+from kvp2p.cli.delivery.hooks import describe_exit, reap_orphans
 from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import say, shown, without_none
@@ -245,4 +245,5 @@ def _run(command: str, namespace: str, change: Change, value: bytes) -> str:
         ).returncode
     except OSError as error:
         return f"could not start ({error.strerror})"
+    reap_orphans()
     return describe_exit(status)

@@ -1,7 +1,7 @@
 """Runs the shell commands of `--check` and `--reload`.
 
 Keeps true: a command that takes too long, or whose caller fails, is killed with all its children.
-A command that ends may leave a daemon running.
+A command that ends may leave a daemon running. As PID 1, this process reaps such orphans.
 In and out: a command in; how it has failed out, with the end of its output.
 """
 
@@ -66,12 +66,26 @@ def _wait_for(
         while time.monotonic() < deadline:
             with suppress(subprocess.TimeoutExpired):
                 return describe_exit(process.wait(_POLL_S))
+            reap_orphans(process)  # the command may wait for the end of a daemon
             meanwhile()
         return f"did not end within {timeout_s:g} s"
     finally:
         if process.returncode is None:
             signal_group(process, signal.SIGKILL)
             process.wait()
+
+
+def reap_orphans(own: subprocess.Popen[bytes] | None = None) -> None:
+    """As PID 1, remove the processes that have ended. Until then, they seem to be running.
+
+    `own` is the only child whose status is still needed. If it has ended, it gets its `returncode`.
+    """
+    if os.getpid() != 1:
+        return
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if own is not None and own.pid == ended[0]:
+                own.returncode = os.waitstatus_to_exitcode(ended[1])
 
 
 def signal_group(process: subprocess.Popen[bytes], number: int) -> None:
