@@ -165,6 +165,11 @@ class MemberClock:
 
 
 @fast_dataclass
+class Stopping:
+    """The process of a publisher will end soon. The host still passes the replies to its writes."""
+
+
+@fast_dataclass
 class Awaited:
     """Somebody waits until the edges show a version of a namespace. The host repeats this."""
 
@@ -270,5 +275,5 @@ EdgeEvent = ReplicaEvent | QueueWrite | DropWrite
 EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched | StillFetching
 # The publisher is a client of the replica. So some events of an edge are effects of the publisher,
 # and the reverse.
-PublisherEvent = _LinkEvent | MemberClock | Awaited | Reply
+PublisherEvent = _LinkEvent | MemberClock | Awaited | Stopping | Reply
 PublisherEffect = _LinkEffect | Submit | StageChunk | EndUpload | ServeFromCache

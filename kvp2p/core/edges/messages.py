@@ -293,10 +293,14 @@ class Renewal(_Growing, frozen=True, tag=4):
 
 
 class Goodbye(_Growing, frozen=True, tag=5):
-    """The last message of a link. `code` is one of those below, or ""."""
+    """The last message of a link. `code` is one of those below, or "".
+
+    With `is_drained`, a member says that it has answered each write that it took on this link.
+    """
 
     code: _Label
     reason: _Text
+    is_drained: bool = False
 
 
 RENEW: Final = "renew"  # the receiver's certificate or signing key may be out of date

@@ -149,6 +149,7 @@ class EdgeLinks:
         self._data_url = data_url
         self._first_bytes_max = first_bytes_max
         self._links: dict[LinkId, _EdgeConnection] = {}  # those that the machine knows
+        self._served = 0  # open links, including those that the machine has closed
         self._numbers = count(1)
         # Connections that the machine does not count.
         self._opening = Places[trio.CancelScope](handshakes_max, _PATIENCE_SECONDS)
@@ -170,6 +171,11 @@ class EdgeLinks:
             if closed.is_open and not closed.reason:
                 self._flush(closed, {}, is_closing=True)
             closed.reading.cancel()
+
+    async def wait_closed(self) -> None:
+        """Wait until the peers have closed all links. An earlier end could lose a Goodbye."""
+        while self._served:  # noqa: ASYNC110  only at the end of a process
+            await trio.sleep(0.01)
 
     # --- sending
 
@@ -290,6 +296,7 @@ class EdgeLinks:
 
     async def _serve(self, link: _EdgeConnection, opened: LinkOpened) -> None:
         link.is_open = True
+        self._served += 1
         self._on_event(opened)
         with link.reading:
             await self._read(link)
@@ -297,6 +304,7 @@ class EdgeLinks:
             self._on_event(LinkEnded(link.number, link.reason))
         elif not link.reason:
             await self._linger(link, opened.address)
+        self._served -= 1
 
     async def _read(self, link: _EdgeConnection) -> None:
         # The machine closes a link whose first message is no valid proof.

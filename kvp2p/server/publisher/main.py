@@ -29,6 +29,7 @@ from kvp2p.core.edges.events import (
     PublisherEffect,
     PublisherEvent,
     ServeFromCache,
+    Stopping,
     Transmit,
     Wake,
 )
@@ -64,6 +65,7 @@ DELTA_DELAY_SECONDS: Final = 0.003
 # The node reports a commit only when it has the chunks of all large values. So the publisher also
 # looks at the store after this time. Guess.
 _COMMIT_WAIT_MS: Final = 100
+_GOODBYE_SECONDS: Final = 0.25  # at its end, the process waits this long for the edges; guess
 _CLOCK_WAIT_SECONDS: Final = 1.0  # for the first report of the node process
 # The first page delays deltas by about 10 ms. The last one fits even with the longest texts.
 _PAGE_SIZES: Final = (2_500, 500, 100, 20)
@@ -94,7 +96,10 @@ async def _serve(
         _log.info("publisher_serving")
         process.announce_ready()
         await drain.requested.wait()
+        host.handle(Stopping())
         await host.writes.drain()
+        with trio.move_on_after(_GOODBYE_SECONDS):
+            await host.links.wait_closed()
         nursery.cancel_scope.cancel()
 
 

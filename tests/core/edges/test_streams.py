@@ -331,7 +331,8 @@ def test_member_with_uncovered_rows_serves_no_log_and_no_parts() -> None:
     assert edge.got(Part)[-1].signed == b""
     edge.send(edge.link_to(world.member), Graft(old))
     world.run(0.05)
-    assert raw.got(Goodbye) == edge.got(Goodbye)[:1] == [Goodbye("", "this member is catching up")]
+    reasons = [goodbye.reason for goodbye in (*raw.got(Goodbye), edge.got(Goodbye)[0])]
+    assert reasons == ["this member is catching up"] * 2
 
 
 def test_delta_does_not_end_at_a_purge_if_it_has_a_newer_row() -> None:

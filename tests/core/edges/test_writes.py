@@ -281,6 +281,7 @@ def test_upload_ends_at_its_member_after_the_writes_have_moved_to_another_member
     assert edge.outcome(upload(edge, [b"chunk"])[0]).ending is Ending.ACKED
     (first,) = (member for member in world.members if member.got(UploadChunk))
     stalled = edge.link_to(first)
+    world.opening_ms[first.url] = 60_000
     held: list[EdgeMessage] = []
     deliver = edge.deliver
 

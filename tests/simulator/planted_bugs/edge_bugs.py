@@ -10,6 +10,7 @@ from kvp2p.core.data.row import chunk_id, is_tombstone
 from kvp2p.core.edges.edge.store import DeltaBatch, EdgeResult, EdgeSummary, PartBatch
 from kvp2p.core.edges.events import (
     Arrived,
+    CallerWrite,
     EdgeEffect,
     EdgeEvent,
     Progress,
@@ -164,6 +165,16 @@ class CachedRowsStayEmpty(EdgeHost):
                 caching = structs.replace(txn.edge_progress.caching, converting=())
                 txn.set_edge_progress(structs.replace(txn.edge_progress, caching=caching))
         return result
+
+
+class IdleLinkIsTrusted(EdgeHost):
+    """An edge sends a write on an idle link without a probe [I10]."""
+
+    def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
+        if isinstance(event, CallerWrite):
+            for link in self.machine.state.open_links(to_members=True):
+                link.heard_ns = self.now().mono_ns
+        return super()._handle(event)
 
 
 class LeavingNamespaceIsSent(PublisherHost):

@@ -2,8 +2,10 @@
 
 Decides: when a write is sent to a member, and when its caller gets the outcome.
 Keeps true
-* I10. A write is sent once, on this edge's own link to a member, and in the order of arrival. Its
-  deadline on the member's clock is never later than the caller's. It is *unknown* only after that.
+* I10. A write is sent on this edge's own link to a member, and in the order of arrival. It is sent
+  again only if that member says that it has not taken it. Its deadline on the member's clock is
+  never later than the caller's. It is *unknown* only after that.
+* A link that has been silent for FRESH_NS gets a write only after it has answered a probe.
 * A write does not wait for the chunks of others. A chunk has no deadline while its link moves.
 * The reply to an acknowledged write waits until readers of this edge see it, for a limited time.
   They never see a write to a write-only namespace, so its reply does not wait.
@@ -18,6 +20,8 @@ from typing import Final
 from msgspec import structs
 
 from kvp2p.core.data.operations import (
+    Acknowledge,
+    Delete,
     Ending,
     Operation,
     Outcome,
@@ -33,7 +37,7 @@ from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
-from kvp2p.core.ids import Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import (
     CHUNK_STORE_TIMEOUT_MS,
     EDGE_MESSAGE_BYTES_MAX,
@@ -47,12 +51,23 @@ from kvp2p.core.member.garbage_collection.leader_clock import DRIFT_PARTS
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 
+FRESH_NS: Final = 1_000 * MS  # for this long after it was heard, a link needs no probe; guess
+_PROBE_NS: Final = 1_000 * MS  # then an edge dials, too. TCP can repeat a lost packet before
+# A write without a token. Members of all releases refuse it at once, and log nothing.
+PROBE: Final = WriteRequest(
+    request=2**63 - 1,  # no caller has this number
+    deadline_ns=0,
+    operations=cbor.encode(encode_operations((Delete(SYSTEM_NAMESPACE, b"probe"),))),
+    acknowledge=Acknowledge.MAJORITY,
+    token=b"",
+)
 _CONNECT_NS: Final = 3_000 * MS  # how long a write waits for a link; guess
 _OPENING_ROUND_TRIPS: Final = 3  # of TCP, TLS and the websocket
 _PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then between pulls; guess
 _LEADERLESS_NS: Final = 5_000 * MS  # for a missing leader, an edge changes its member this often
 _SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX * 3 // 8  # of writes, and again of chunks
 _OUTCOME_FIELDS: Final = len(Outcome.__struct_fields__)  # a later release may append others [E12]
+_WAITED: Final = not_applied("deadline_passed", "the write waited at this edge")
 _NOT_CAUGHT_UP: Final = refused(
     "not_caught_up", "this edge does not show all writes up to the requested version yet"
 )
@@ -91,8 +106,6 @@ class CallerRequests:
         self._passed: dict[int, _Passed] = {}
         self._waiting: dict[int, _HeldAnswer] = {}
         self._link: EdgeLink | None = None  # the member keeps uploads only for one link
-        self._leaving: EdgeLink | None = None  # it is closed when it has answered all requests
-        self._leaving_reason = ""
         self._pulled_ns = 0
 
     @property
@@ -159,13 +172,13 @@ class CallerRequests:
         passed = self._passed.get(response.request)
         if passed is None or passed.link is not link:
             return
-        del self._passed[response.request]
+        self._forget(response.request)
         if outcome.code == "no_leader":
             outcome = structs.replace(
                 outcome, message=f"the member {link.name} says: {outcome.message}"
             )
-            if state.now_ns > link.began_ns + _LEADERLESS_NS:
-                self.leave(link, "it reaches no leader")
+            if link.number in state.links and state.now_ns > link.began_ns + _LEADERLESS_NS:
+                self.links.leave_member(link, "it reaches no leader")
         event, version = passed.event, outcome.version
         if not isinstance(event, CallerWrite) or outcome.ending is not Ending.ACKED or not version:
             self._reply(event.request, outcome)
@@ -185,32 +198,45 @@ class CallerRequests:
             waiting = _HeldAnswer(version, until_ns, pull_at_ns, seen, late, event.operations)
         self._waiting[event.request] = waiting
 
-    def leave(self, link: EdgeLink, reason: str) -> None:
-        """Change to another member, as soon as no caller waits for an answer of this one."""
-        self._leaving, self._leaving_reason = link, reason
+    def on_heard(self, link: EdgeLink) -> None:
+        """End the probe of a link. Refuse the waiting writes that have no time for a round trip."""
+        if link.probed_ns is None:
+            return
+        round_trip_ns = self.state.now_ns - link.probed_ns
+        link.probed_ns, link.is_doubted = None, False
+        for request, passed in list(self._passed.items()):
+            is_late = passed.deadline_ns < self.state.now_ns + round_trip_ns
+            if is_late and passed.link is None and link is self._link:
+                self._end(request, _WAITED)
 
     # --- what is due
 
     def advance(self) -> None:
-        link = self._leaving
-        if link is not None and all(passed.link is not link for passed in self._passed.values()):
-            self._leaving = None
-            if link.number in self.state.links:
-                self.links.leave_member(link, self._leaving_reason)
+        if self._link is not None and self._link.is_drained:
+            self._take_back(self._link)
         if self._passed:
             self._pass_on()
         if self._waiting:
             self._release()
 
+    def _take_back(self, link: EdgeLink) -> None:
+        """Let the writes that a member has ignored wait for another link."""
+        self._link = None
+        for passed in self._passed.values():
+            if passed.link is link and isinstance(passed.event, CallerWrite):
+                passed.link = None
+
     def _pass_on(self) -> None:
         state = self.state
         self.links.keep_member()
         state.is_member_urgent = True
+        for probed in state.open_links(to_members=True):
+            probed.is_doubted = self._is_overdue(probed)
         member = state.member_link()
         if not self._is_alive(self._link):
             self._link = member
         link = self._link
-        is_open = link is not None and self._is_alive(link) and self.links.has_fresh_clock(link)
+        is_open = link is not None and self._may_send(link)
         sent_bytes = {CallerWrite: 0, StageChunk: 0}
         for request, passed in list(self._passed.items()):
             kind = type(passed.event)
@@ -222,7 +248,7 @@ class CallerRequests:
                 sent_bytes[kind] += passed.size
                 self._await_response(request, passed, passed.link)
             elif state.is_due(passed.deadline_ns):
-                self._end(request, not_applied("deadline_passed", "the write waited at this edge"))
+                self._end(request, _WAITED)
             elif link is not None and is_open:
                 if sent_bytes[kind] < _SENT_BYTES_MAX:
                     sent_bytes[kind] += self._send(passed, link)
@@ -237,14 +263,36 @@ class CallerRequests:
             for link in self.state.links.values()
             if link.is_member and link.tls_key and not link.is_open
         ]
-        return max([passed.arrived_ns + _CONNECT_NS, *answering])
+        # The write may have waited for long behind others, before their link fell silent.
+        probed_ns = self._link and self._link.probed_ns
+        return max([max(passed.arrived_ns, probed_ns or 0) + _CONNECT_NS, *answering])
 
     def _is_alive(self, link: EdgeLink | None) -> bool:
         """Return whether a link can take a write. Without heartbeats, it would end as unknown."""
-        if link is None or link is self._leaving or link.number not in self.state.links:
+        if link is None or link.is_doubted or link.number not in self.state.links:
             return False
         since_ns = max(link.heard_ns, link.grafted_ns)
         return not link.is_grafted or self.state.now_ns < since_ns + STALE_NS
+
+    def _may_send(self, link: EdgeLink) -> bool:
+        """Return whether the waiting writes may be sent now. If the link is idle, probe it."""
+        state = self.state
+        is_ready = self._is_alive(link) and self.links.has_fresh_clock(link)
+        # On a full, thin line, a write has no time for two round trips.
+        is_full = link is not state.upstream and state.is_slow(state.upstream)
+        if is_full or state.now_ns < link.heard_ns + FRESH_NS:
+            return is_ready
+        if link.probed_ns is None and any(not passed.link for passed in self._passed.values()):
+            link.probed_ns = state.now_ns
+            state.send(link, PROBE)
+            self.links.expect_answer(link)
+            self._is_overdue(link)
+        return False
+
+    def _is_overdue(self, link: EdgeLink) -> bool:
+        """Return whether the answer to a probe is late. If not, wake up when it is."""
+        patience_ns = max(_PROBE_NS, self.links.dial_ns)
+        return link.probed_ns is not None and self.state.is_due(link.probed_ns + patience_ns)
 
     def _send(self, passed: _Passed, link: EdgeLink) -> int:
         event = passed.event
@@ -265,23 +313,32 @@ class CallerRequests:
             )
             passed.size = len(operations) + len(event.token)
             link.sent_pieces.add([event.operations])
+            link.open_writes += 1
         passed.link, passed.arrived_ns = link, self.state.now_ns
         return passed.size
 
     def _await_response(self, request: int, passed: _Passed, link: EdgeLink) -> None:
         state, event = self.state, passed.event
-        is_write = isinstance(event, CallerWrite) and bool(event.operations)
+        may_apply = (
+            isinstance(event, CallerWrite) and bool(event.operations) and not link.is_drained
+        )
         is_linked = link.number in state.links
-        if not state.is_due(passed.deadline_ns) and (is_linked or is_write):
+        may_answer = is_linked or (isinstance(event, CallerWrite) and link.number in state.draining)
+        if not state.is_due(passed.deadline_ns) and (may_answer or may_apply):
             return
         reason = f"the member {link.name} has not answered"
-        self._end(request, unknown(reason) if is_write else not_applied("unavailable", reason))
+        self._end(request, unknown(reason) if may_apply else not_applied("unavailable", reason))
         if is_linked and link.heard_ns <= passed.arrived_ns:
             self.links.close(link, "it does not answer")
 
     def _end(self, request: int, outcome: Outcome) -> None:
-        del self._passed[request]
+        self._forget(request)
         self._reply(request, outcome)
+
+    def _forget(self, request: int) -> None:
+        passed = self._passed.pop(request)
+        if passed.link is not None and isinstance(passed.event, CallerWrite):
+            passed.link.open_writes -= 1
 
     def _release(self) -> None:
         state, store = self.state, self.state.store

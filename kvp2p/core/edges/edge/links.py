@@ -9,6 +9,8 @@ Decides
 * The root of a site also dials some other members once. It moves to one that answers sooner.
 * It links to its first neighbour that answers in the order of names, and to a random one. So the
   links of a site form a ring with shortcuts.
+* A link with open writes is drained before it is closed, unless its member may no longer be
+  believed: after a broken rule, a new signing key or a new epoch.
 Keeps true: E3. A neighbour has a certificate for the same site, stream and epoch, from the newest
 signing key that this edge knows. Its link closes before this edge passes on a row after its
 revocation.
@@ -46,6 +48,7 @@ from kvp2p.core.edges.messages import (
     EdgeCertificate,
     EdgeProof,
     Goodbye,
+    Prune,
     Renew,
     Renewal,
     decode_signed,
@@ -198,6 +201,9 @@ class Links:
 
     def advance(self) -> None:
         state = self.state
+        for drained, _ in list(state.draining.values()):
+            if not drained.open_writes:
+                self._end_draining(drained)
         if state.is_due(self._renew_at_ns) and (link := state.member_link()) is not None:
             self._ask_renewal(link)
         if state.needs_member:
@@ -243,7 +249,7 @@ class Links:
 
     def _dial_member(self) -> None:
         state = self.state
-        links = [link for link in state.links.values() if link.is_member]
+        links = [link for link in state.links.values() if link.is_member and not link.is_doubted]
         opened = [link for link in links if link.is_open]
         if opened and not self._is_other_member_due(opened):
             return
@@ -381,11 +387,25 @@ class Links:
     # --- the end of a link
 
     def close(self, link: EdgeLink, reason: str = "", code: str = "") -> None:
-        """Close a link, and tell the other end why."""
+        """Stop using a link. Close it when its writes have outcomes, and tell the other end why."""
         state = self.state
-        state.send(link, Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
-        state.effects.append(CloseLink(link.number))
+        state.draining[link.number] = link, Goodbye(code, reason[:EXPLANATION_CHARS_MAX])
+        if not link.open_writes:
+            self._end_draining(link)
+        elif link.is_grafted:
+            state.send(link, Prune())
         self.on_ended(link, reason)
+
+    def _end_draining(self, link: EdgeLink) -> None:
+        if (draining := self.state.draining.pop(link.number, None)) is not None:
+            self.state.send(*draining)
+            self.state.effects.append(CloseLink(link.number))
+
+    def _distrust_others(self, kept: EdgeLink, reason: str) -> None:
+        """Close all other links, and believe none of their answers."""
+        self._close_others(kept, reason)
+        for link, _ in list(self.state.draining.values()):
+            self._end_draining(link)
 
     def leave_member(self, link: EdgeLink, reason: str) -> None:
         """Close the link to a member, and dial the others first."""
@@ -400,7 +420,9 @@ class Links:
             state.notice("edge_link_rejected", "warning", peer=link.name or link.url, reason=reason)
         if link.is_open:
             state.penalize(link.name)
-        self.close(link, reason)
+        if link.number in state.links:
+            self.close(link, reason)
+        self._end_draining(link)
 
     def on_ended(self, link: EdgeLink, reason: str) -> None:
         state = self.state
@@ -428,6 +450,9 @@ class Links:
     def on_goodbye(self, link: EdgeLink, goodbye: Goodbye) -> None:
         state = self.state
         state.effects.append(CloseLink(link.number))
+        link.is_drained = goodbye.is_drained  # only a proven member has got writes
+        if state.draining.pop(link.number, None):
+            return
         is_proven_member = link.is_member and link.nonce
         # Quote the reason of an untrusted peer, because it appears in status and reports [E9].
         reason = goodbye.reason if is_proven_member else f"it says {goodbye.reason!r}"
@@ -519,7 +544,7 @@ class Links:
                 state.use(state.enrolment.with_key(key))
                 state.store_enrolment()
                 self._renew_at_ns = 0
-                self._close_others(link, "the cluster has a new signing key")
+                self._distrust_others(link, "the cluster has a new signing key")
         elif not self._admit(link, challenge.certificate, covered, challenge.proof):
             return
         link.nonce = challenge.nonce
@@ -665,7 +690,7 @@ class Links:
         link.answer_due_ns = NEVER
         link.clocks_ns, link.reading_ms = (renewal.mono_ns, state.now_ns), age_ms
         if epoch.id != state.epoch.id:
-            self._close_others(link, "the cluster has begun a new epoch")
+            self._distrust_others(link, "the cluster has begun a new epoch")
             if is_beyond_fork:
                 self._revoked = {}
                 self._void_before = VERSION_ZERO

@@ -151,6 +151,7 @@ class EdgeMachine:
             case LinkOpened():
                 self.links.on_opened(event)
             case LinkEnded():
+                state.draining.pop(event.link, None)
                 if event.link in state.links:
                     self.links.on_ended(state.links[event.link], event.reason)
             case PersistFailed():
@@ -295,9 +296,12 @@ class EdgeMachine:
     def _on_message(self, event: Arrived) -> None:
         link = self.state.links.get(event.link)
         message = event.message
+        if link is None and isinstance(message, messages.WriteResponse | messages.Goodbye):
+            link, _ = self.state.draining.get(event.link, (None, None))
         if link is None:
             return
         link.heard_ns = self.state.now_ns
+        self.callers.on_heard(link)
         try:
             if isinstance(message, messages.Goodbye):
                 self.links.on_goodbye(link, message)
@@ -311,6 +315,7 @@ class EdgeMachine:
 
     def _on_progress(self, link: EdgeLink, arriving_ms: int) -> None:
         self.uplink.on_progress(link, arriving_ms)
+        self.callers.on_heard(link)
         self.values.on_progress(link)
 
     def _on_handshake(self, link: EdgeLink, message: EdgeMessage) -> None:

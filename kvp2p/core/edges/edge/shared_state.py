@@ -31,7 +31,13 @@ from kvp2p.core.edges.edge.store import (
     RewindBatch,
 )
 from kvp2p.core.edges.events import EdgeEffect, LinkId, StoreBatch, Transmit
-from kvp2p.core.edges.messages import EdgeCertificate, EdgeMessage, PartRequest, decode_signed
+from kvp2p.core.edges.messages import (
+    EdgeCertificate,
+    EdgeMessage,
+    Goodbye,
+    PartRequest,
+    decode_signed,
+)
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO, Now, Version
@@ -75,6 +81,11 @@ class EdgeLink:
     reading_ms: int = 0  # the round trip of that reading
     renew_sent_ns: int = 0
     sent_pieces: SentPieces = field(default_factory=SentPieces)
+    # --- the writes and linearizable reads of callers
+    open_writes: int = 0  # sent, and without an outcome
+    probed_ns: int | None = None  # when a probe was sent, if nothing has arrived since
+    is_doubted: bool = False  # the answer to that probe is late
+    is_drained: bool = False  # the member has closed the link, and ignored the open writes
     # --- what this edge gets
     is_grafted: bool = False
     needs_graft: bool = False
@@ -129,6 +140,8 @@ class EdgeState:
         self.wake_at_ns = now.mono_ns
         self.counters = EdgeCounters()
         self.links: dict[LinkId, EdgeLink] = {}
+        # Links that have ended for all parts, but stay open for the answers to their writes.
+        self.draining: dict[LinkId, tuple[EdgeLink, Goodbye]] = {}
         self.upstream: EdgeLink | None = None
         self.needs_member = False  # set by each part that needs a link to a member
         self.is_member_urgent = False  # the same, if it cannot wait for the turn of this edge
@@ -310,4 +323,5 @@ class EdgeState:
     def member_link(self) -> EdgeLink | None:
         """Return the link to a member that was heard last. Without one, ask for one."""
         self.needs_member = True
-        return max(self.open_links(to_members=True), key=lambda link: link.heard_ns, default=None)
+        links = self.open_links(to_members=True)
+        return max(links, key=lambda link: (not link.is_doubted, link.heard_ns), default=None)

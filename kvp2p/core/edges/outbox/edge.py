@@ -193,7 +193,7 @@ class OutboxSender:
             return
         moving = link if self._sent else None  # the bytes of refused batches are no progress
         if state.is_due(state.patience_ends(moving, self._served_ns, _PATIENCE_NS)):
-            self._callers.leave(link, "it takes no queued writes")
+            self._callers.links.leave_member(link, "it takes no queued writes")
         elif link.protocol < OUTBOX_EDGE_PROTOCOL:
             self.obstacle = f"the release of the member {link.name} has no outbox; upgrade it"
         elif not (self._sent or self._is_settling) and state.is_due(self._send_at_ns):

@@ -87,8 +87,21 @@ class LinkWrites:
     address: str
     name: str = ""
     is_linked: bool = True
+    is_draining: bool = False  # it is no longer linked, but still gets outcomes
     load: EdgeLoad = field(default_factory=EdgeLoad)
     uploads: dict[int, tuple[int, list[ChunkId]]] = field(default_factory=dict)
+    # The writes without a reply, each with the namespaces whose keys its outcome may reveal.
+    open_writes: dict[int, set[NamespaceId]] = field(default_factory=dict)
+
+    def may_hear_outcomes(self, rights: Rights, txn: ReadTransaction) -> bool:
+        """Return whether an edge with these rights may get the outcomes of the open writes [E3]."""
+        try:
+            return all(
+                rights.holds(_writable_namespace(txn, namespace, rights), txn.identity.account)
+                for namespace in set().union(*self.open_writes.values())
+            )
+        except RequestError:
+            return False
 
 
 class EdgeWrites:
@@ -152,6 +165,11 @@ class EdgeWrites:
                     edge=writer.name,
                     address=writer.address,
                 )
+                writer.open_writes[effect.request] = {
+                    write.namespace
+                    for write in operations
+                    if isinstance(write, Put | Delete) and reads_its_key(write)
+                }
         except RequestError as error:
             self._respond(writer, message.request, not_applied(error.code, error.message))
             return ()
@@ -189,20 +207,21 @@ class EdgeWrites:
     def on_reply(self, reply: Reply, now_ns: int) -> None:
         for writer, request in self._submitted.pop(reply.request, ()):
             writer.load.requests -= 1
+            writer.open_writes.pop(reply.request, None)
             is_write_only = reply.request in self._write_only
             self._respond(writer, request, reply.outcome, is_write_only=is_write_only)
         self._write_only.discard(reply.request)
         self._submit_read(now_ns)
 
     def on_link_ended(self, writer: LinkWrites) -> None:
-        writer.is_linked = False
+        writer.is_linked = writer.is_draining = False
         for number in list(writer.uploads):
             self._end_upload(writer, number)
 
     def _respond(
         self, writer: LinkWrites, request: int, outcome: Outcome, *, is_write_only: bool = False
     ) -> None:
-        if writer.is_linked:
+        if writer.is_linked or writer.is_draining:
             response = WriteResponse(request, cbor.encode(encode_outcome(outcome)), is_write_only)
             self._emit(Transmit((writer.link,), response))
 

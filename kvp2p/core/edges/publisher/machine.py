@@ -5,6 +5,7 @@ Keeps true
 * E3: an edge gets only the stream of its site. Its link closes when its rights change.
 * E7: nothing that an edge sends changes the store, except its address, its callers' writes, and the
   progress of its outbox.
+* A link is drained before it is closed: it gets only the outcomes of its open writes.
 * Each delta of a stream is signed once, however many edges get it. New deltas are sent before each
   request that reads much, and such requests take turns. Its echoes share one more signature.
 In and out: `handle(event, now, txn) -> effects`. It only reads the store, as a gateway does. So it
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from msgspec import structs
 
@@ -52,6 +53,7 @@ from kvp2p.core.edges.events import (
     Progress,
     PublisherEffect,
     PublisherEvent,
+    Stopping,
     Transmit,
     Wake,
 )
@@ -72,6 +74,7 @@ from kvp2p.core.limits import (
     PUBLISHER_LINKS_MAX,
     PUBLISHER_LINKS_PER_EDGE_MAX,
     PUBLISHER_UNPROVEN_MAX,
+    WRITE_DEADLINE_MS,
 )
 from kvp2p.core.member.events import Notice, Reply
 from kvp2p.core.member.shared_state import Random
@@ -84,6 +87,7 @@ from kvp2p.version import EDGE_PROTOCOLS
 
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
+_DRAIN_NS: Final = WRITE_DEADLINE_MS * MS
 _URL_CHANGE_NS: Final = 60_000 * MS  # an edge can cause one write in this time; guess
 _ECHO_NS: Final = 30_000 * MS  # after a large write, its link gets echoes for this long; guess
 
@@ -102,6 +106,12 @@ class _Session:
     stream: Stream | None = None
     protocol: int = 0
     echoes_end_ns: int = 0
+
+
+class _Draining(NamedTuple):
+    session: _Session
+    goodbye: messages.Goodbye
+    until_ns: int
 
 
 class PublisherMachine:
@@ -133,6 +143,8 @@ class PublisherMachine:
         self._url_changed_ns: dict[str, int] = {}
         self._sessions_by_name: dict[str, list[_Session]] = {}
         self._review_at_ns = 0
+        self._draining: dict[LinkId, _Draining] = {}
+        self._is_stopping = False
 
     def handle(
         self, event: PublisherEvent, now: Now, txn: ReadTransaction
@@ -153,6 +165,9 @@ class PublisherMachine:
                 self._on_progress(event)
             case LinkOpened():
                 self._on_opened(event)
+            case Stopping():
+                self._is_stopping = True
+                self._close_all(self._why_closed())
             case LinkEnded():
                 if event.link in self.sessions:
                     self._forget(self.sessions[event.link])
@@ -161,10 +176,13 @@ class PublisherMachine:
                 self._outboxes.on_reply(event, txn, self._now_ns)
             case _:
                 assert_never(event)
+        self._end_drained()
         for namespace in self._calls.advance(self.streams.read_upto, self._now_ns):
             self._calls.on_called(namespace, self.streams.hurry_topic(namespace), self._now_ns)
         turn_at_ns = min(self.streams.wake_at_ns(txn), self._calls.wake_at_ns)
         self.wake_at_ns = min(turn_at_ns, self._review_at_ns) if self.sessions else NEVER
+        for draining in self._draining.values():
+            self.wake_at_ns = min(self.wake_at_ns, draining.until_ns)
         if self._queued:
             self.wake_at_ns = self._now_ns
         effects, self._effects = self._effects, []
@@ -197,6 +215,8 @@ class PublisherMachine:
     def _why_closed(self) -> str:
         """Return why this member feeds no edges now, or ""."""
         txn = self._txn
+        if self._is_stopping:
+            return "this member is stopping"
         if not (txn.bootstrapped and self._clock.clock_ahead_ms and self._signing):
             return "this member is not ready for edges yet"
         return "this member was removed" if txn.identity.node in self._removed else ""
@@ -211,6 +231,7 @@ class PublisherMachine:
         self._is_covered = txn.uncovered == VERSION_ZERO
         if self._is_covered and (changes := directory.update(txn)):
             self._on_system_rows(changes)
+        self._end_drained()  # before a reply can reach an edge that has lost its rights
         if self._now_ns >= self._review_at_ns:
             self._review_at_ns = self._now_ns + _REVIEW_NS
             self._close_silent()
@@ -327,9 +348,26 @@ class PublisherMachine:
         )
 
     def _close(self, session: _Session, reason: str, code: str = "") -> None:
-        self._send(session, messages.Goodbye(code, reason[:EXPLANATION_CHARS_MAX]))
-        self._emit(CloseLink(session.number))
+        """Take no more messages from a link, and close it when its writes have outcomes."""
+        goodbye = messages.Goodbye(code, reason[:EXPLANATION_CHARS_MAX])
+        session.writer.is_linked, session.writer.is_draining = False, True
+        self._draining[session.number] = _Draining(session, goodbye, self._now_ns + _DRAIN_NS)
         self._forget(session)
+
+    def _end_drained(self) -> None:
+        for session, goodbye, until_ns in list(self._draining.values()):
+            is_drained = session.edge is not None and not session.writer.open_writes
+            if is_drained or self._now_ns >= until_ns or not self._may_hear_outcomes(session):
+                del self._draining[session.number]
+                self._send(session, structs.replace(goodbye, is_drained=is_drained))
+                self._emit(CloseLink(session.number))
+                self._writes.on_link_ended(session.writer)
+
+    def _may_hear_outcomes(self, session: _Session) -> bool:
+        known, before = self.directory.edges.get(session.name), session.edge
+        if known is None or before is None or known.row.public_key != before.row.public_key:
+            return False
+        return session.writer.may_hear_outcomes(known.rights, self._txn)
 
     def _close_all(self, reason: str) -> None:
         for session in list(self.sessions.values()):
@@ -353,7 +391,8 @@ class PublisherMachine:
         self._unproven.release(number)
         self._queued.pop((number, Graft), None)
         self._queued.pop((number, PartRequest), None)
-        self._writes.on_link_ended(session.writer)
+        if not session.writer.is_draining:
+            self._writes.on_link_ended(session.writer)
         if stream is not None:
             self.streams.detach(stream, number)
             self._sessions_by_name[session.name].remove(session)

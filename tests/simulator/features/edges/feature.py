@@ -50,6 +50,7 @@ from tests.simulator.features.edges.hosts import EdgeHost, PublisherHost
 from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.later_release import LaterPublisher
 from tests.simulator.features.edges.lies import LIES
+from tests.simulator.features.edges.link_promises import LinkPromises
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
 from tests.simulator.features.edges.outbox_clients import OutboxClients
@@ -100,6 +101,7 @@ class Edges(Feature):
         self.log = CommittedLog(self.cluster.hosts[0], _GRANTS)
         self.mesh.on_applied = self.log.on_applied
         self.inspector = Inspector(self.mesh, self.log)
+        LinkPromises(self.inspector)
         # The lag is a difference of two readings of the cluster's clock, so that must not jump.
         self.inspector.checks_lag = all("clock" not in name for name in stage.drawn)
         self.callers = OutboxClients(self.inspector, seeds.random("queued writes"))

@@ -262,6 +262,10 @@ class EdgeHost(_Process):
         self._waiting[self._requests] = reply
         self.deliver(make_event(self._requests))
 
+    def is_waiting(self, request: int) -> bool:
+        """Return whether a client still waits for the reply to a request."""
+        return request in self._waiting
+
     def _wake_at_ns(self) -> int:
         at_ns = self.machine.wake_at_ns
         return NEVER if at_ns >= NEVER else self.oscillator.true_ns(at_ns + self._booted_ns)

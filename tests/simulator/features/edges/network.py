@@ -112,7 +112,7 @@ class Link:
     held: list[tuple[End, _Carried]] = field(default_factory=list)
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class End:
     """One end of a link. `peer` is None until the other end has accepted it."""
 
@@ -121,6 +121,7 @@ class End:
     link: Link | None = None
     peer: End | None = None
     arrival_ns: int = 0  # of the last event that is on its way to this end
+    heard_ns: int = 0  # when bytes have last arrived here
     lost_since_ns: int | None = None  # when the first bytes for this end entered a dead link
     flow: LinkFlow = field(init=False)
 
@@ -263,6 +264,7 @@ class EdgeNetwork:
     def _arrive(self, end: End, item: _Carried) -> None:
         if not end.is_reached:
             return
+        end.heard_ns = self._schedule.now_ns
         if not isinstance(item, bytes):
             if type(item) is LinkEnded:
                 del end.node.ends[end.number]
@@ -278,8 +280,10 @@ class EdgeNetwork:
             end.node.deliver(event)
 
     def _progress(self, end: End) -> None:
-        if end.is_reached and (event := end.flow.progress(self._schedule.now_ns)) is not None:
-            end.node.deliver(event)
+        if end.is_reached:
+            end.heard_ns = self._schedule.now_ns
+            if (event := end.flow.progress(end.heard_ns)) is not None:
+                end.node.deliver(event)
 
     # --- faults
 
