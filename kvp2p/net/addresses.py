@@ -148,9 +148,11 @@ def connection_failure(error: BaseException) -> str:
             cause = cause.exceptions[0]
         elif isinstance(cause, ssl.SSLError):
             return tls_problem(cause)
+        elif isinstance(cause, socket.gaierror):
+            text = str(cause.strerror)
+            return text if text.startswith("DNS") else f"DNS has failed ({text})"
         elif isinstance(cause, OSError) and cause.errno:
-            # Errors of the name lookup have negative numbers, which `os.strerror` does not know.
-            text = os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
+            text = os.strerror(cause.errno)
             return text[:1].lower() + text[1:]
         else:
             cause = cause.__cause__ or cause.__context__

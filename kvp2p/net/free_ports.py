@@ -6,6 +6,7 @@ import errno
 import socket
 
 from kvp2p.core.errors import ConfigError
+from kvp2p.net.name_lookups import ADVICE
 
 
 def check_port(word: str, setting: str, host: str, port: int) -> None:
@@ -26,7 +27,9 @@ def check_port(word: str, setting: str, host: str, port: int) -> None:
             claim.listen(1)
     except OSError as error:
         name = f"{word} port {host}:{port}"
-        if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
+        if error.errno == socket.EAI_AGAIN:
+            message = f"{name}: DNS has failed for {host} ({error.strerror}); {ADVICE}"
+        elif isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
             message = (
                 f"{name}: {host} is not an address of this machine ({error.strerror});"
                 ' set another host. In a cluster, host = "auto" follows changes of the address'

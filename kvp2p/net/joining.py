@@ -70,6 +70,7 @@ from kvp2p.net.join_messages import (
 )
 from kvp2p.net.link_security import EdgeRequest, LinkSecurity, secure_outgoing
 from kvp2p.net.members.handshake import PROTOCOL, Refusal
+from kvp2p.net.tcp import NameLookups
 from kvp2p.net.tls.contexts import joining_context
 from kvp2p.net.websocket_transport import Transport, upgrade_client
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS, VersionRange, __version__
@@ -80,6 +81,7 @@ _LATER_FORMAT: Final = re.compile(rf"\b{_SECRET_MARK}(\d{{1,3}})\.", re.ASCII)
 _EDGE_MARK: Final = "edge"
 # The member answers when the leader has confirmed the write, or after its deadline of 5 s.
 JOIN_SECONDS: Final = 15.0
+_DNS_SECONDS: Final = 12.0  # of that time; enough for two dead name servers
 WAIT_SECONDS: Final = 30  # for a member that is still starting; guess
 _BUSY_SECONDS: Final = 120  # for an edge, while hundreds join at once; guess
 _PAUSE_SECONDS_MAX: Final = 2.0  # between attempts; guess
@@ -204,6 +206,7 @@ async def _retry(
     token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[_T], *, is_edge: bool
 ) -> _T:
     """Repeat `_attempt` while that is safe and `wait` allows it. Raises ConfigError."""
+    trio.socket.set_custom_hostname_resolver(NameLookups(_DNS_SECONDS))
     began, reported = trio.current_time(), None
     seconds = WAIT_SECONDS if wait.timeout_s is None else wait.timeout_s
     while True:

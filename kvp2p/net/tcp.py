@@ -11,12 +11,12 @@ So a task that writes in a loop must call a checkpoint itself.
 from __future__ import annotations
 
 import errno
+import math
 import socket
 import ssl
 from abc import abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import trio
@@ -25,11 +25,11 @@ from kvp2p.core.errors import TlsFailed
 from kvp2p.core.limits import NOT_SENT_BYTES_MAX
 from kvp2p.net.addresses import tls_problem
 from kvp2p.net.linux import IP_FREEBIND, TCP_NOTSENT_LOWAT
+from kvp2p.net.name_lookups import RESOLVER_SECONDS, SLOW_SECONDS, await_look_up
 from kvp2p.net.tls.contexts import public_key_in
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls
 
 _RECEIVE_BYTES: Final = 64 * 1024
-_LOOKUPS_MAX: Final = 40  # as many threads as trio has for all other work
 
 
 class PeerCertificate(NamedTuple):
@@ -235,18 +235,46 @@ async def _listen_ahead(address: str, port: int) -> trio.SocketListener:
 
 
 class NameLookups(trio.abc.HostnameResolver):
-    """Looks up names in threads of its own. A lookup that hangs keeps its thread, also after its
-    dial was given up. With trio's common threads, it would block the work of the disk.
+    """Makes trio use `name_lookups.py`. `warn` gets the problems of DNS.
+
+    A dial waits `timeout_s` for DNS. The default is shorter than the limit of each dial, so that
+    its failure names DNS.
     """
 
-    def __init__(self) -> None:
-        self._threads = trio.CapacityLimiter(_LOOKUPS_MAX)
+    def __init__(
+        self, timeout_s: float = SLOW_SECONDS, *, warn: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._timeout_s = timeout_s
+        self._warn = warn
 
-    async def getaddrinfo(self, *arguments: Any, **named: Any) -> Any:
-        return await self._in_thread(partial(socket.getaddrinfo, *arguments, **named))
+    async def getaddrinfo(
+        self,
+        host: bytes | None,
+        port: bytes | str | int | None,
+        family: int = 0,
+        type: int = 0,  # noqa: A002
+        proto: int = 0,
+        flags: int = 0,
+    ) -> Any:
+        # A listener has no next attempt.
+        timeout_s = RESOLVER_SECONDS if flags & socket.AI_PASSIVE else self._timeout_s
+        name = (host or b"").decode("ascii", "replace")
+        try:
+            # An old address does no harm, because a peer must prove who it is.
+            answer = await await_look_up(name, timeout_s, trio.sleep, recent_s=math.inf)
+        except socket.gaierror as error:
+            self._warn(str(error.strerror))
+            raise
+        if answer.problem:
+            self._warn(answer.problem)
+        flags |= socket.AI_NUMERICHOST
+        found = []
+        for address in answer.addresses:
+            with suppress(socket.gaierror):  # it is of another family
+                found += socket.getaddrinfo(address, port, family, type, proto, flags)
+        if not found:
+            raise socket.gaierror(socket.EAI_NONAME, f"DNS has no address of this kind for {name}")
+        return found
 
-    async def getnameinfo(self, *arguments: Any, **named: Any) -> Any:
-        return await self._in_thread(partial(socket.getnameinfo, *arguments, **named))
-
-    async def _in_thread(self, look_up: Callable[[], object]) -> object:
-        return await trio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=self._threads)
+    async def getnameinfo(self, sockaddr: Any, flags: int) -> Any:
+        return await trio.to_thread.run_sync(socket.getnameinfo, sockaddr, flags)

@@ -126,12 +126,20 @@ class ChildProcess:
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[Drain]:
         """Set `Drain.requested` when SIGTERM arrives while the body of the `async with` runs. Log
-        signals that have no effect. Keep up the heartbeat. Look up names in threads of their own.
+        signals that have no effect. Keep up the heartbeat. Look up names with `NameLookups`.
         Collect garbage.
 
         This works only in the main thread.
         """
-        trio.socket.set_custom_hostname_resolver(NameLookups())
+        # Not before `log_output`, which imports structlog without the libraries that take 6 MB.
+        from kvp2p.net.rate_limited_log import RateLimitedLog
+
+        warnings = RateLimitedLog()
+
+        def warn(problem: str) -> None:
+            warnings.warn("dns_problem", "a lookup is slow or has failed", check=problem)
+
+        trio.socket.set_custom_hostname_resolver(NameLookups(warn=warn))
         drain = Drain()
         with trio.open_signal_receiver(signal.SIGTERM, *IGNORED_SIGNALS) as signals:
             async with trio.open_nursery() as nursery:

@@ -2,7 +2,7 @@
 
 Decides: which address `host = "auto"` or a host name means, and when a node moves to another.
 Keeps true
-* Each lookup of a start ends after LOOK_UP_SECONDS.
+* Each lookup of a start ends after LOOK_UP_SECONDS, unless its name has never had an address.
 * A node that has once had an address needs nothing outside its machine to start. ADDRESSES_FILE has
   the last address to which each of the settings `host` and `dial_from` has led.
 In and out: settings in, addresses out. The file is only a hint, so its errors are ignored.
@@ -25,6 +25,7 @@ import trio
 from kvp2p.core.errors import LinkClosed
 from kvp2p.net.addresses import LOOPBACK, is_host_name, is_loopback, parse_mesh_url
 from kvp2p.net.edges.proxy import proxy_for
+from kvp2p.net.name_lookups import RESOLVER_SECONDS
 from kvp2p.runtime.child_process import EXIT_MOVED, ChildProcess, Drain
 from kvp2p.runtime.config import AUTO, NodeConfig
 from kvp2p.store.atomic_file import replace_atomically
@@ -50,16 +51,18 @@ def with_address(config: NodeConfig) -> NodeConfig:
     """
     for setting in filter(None, (config.host, config.mesh.dial_from)):
         if setting != AUTO and not is_loopback(setting):
-            found = _look_up_briefly([setting])
+            seconds = LOOK_UP_SECONDS if was_own(config, setting) else RESOLVER_SECONDS
+            found = _look_up([setting], seconds)
             if found and not has_lost_address(found[0]):
                 _remember(config, setting, found[0])
     if config.host != AUTO:
         return config
-    if address := _address_towards(_look_up_briefly(_join_hosts(config))):
+    if address := _address_towards(_look_up(_join_hosts(config), LOOK_UP_SECONDS)):
         _remember(config, AUTO, address)
     address = address or _address_without_names(config)
     # The network of a proxy may have no default route, and no name server that knows a member.
-    if not address and (address := _address_towards(_look_up_briefly(_proxy_hosts(config)))):
+    proxies = [] if address else _look_up(_proxy_hosts(config), LOOK_UP_SECONDS)
+    if not address and (address := _address_towards(proxies)):
         _remember(config, AUTO, address)
     return replace(config, host=address or LOOPBACK)
 
@@ -91,25 +94,45 @@ def has_lost_address(host: str) -> bool:
 
 
 async def end_at_new_address(config: NodeConfig, process: ChildProcess, drain: Drain) -> None:
-    """Let this process end with EXIT_MOVED when "auto" must lead to another address.
+    """Let this process end with EXIT_MOVED when "auto" or a name must lead to another address.
 
-    A node keeps an address as long as its machine has it, whatever the routes are.
+    A node keeps an address as long as its machine has it, whatever the routes and DNS say.
     """
+    has_moved = _has_name_moved if is_host_name(config.host) else _has_auto_moved
     while not drain.requested.is_set():
         await trio.sleep(_CHECK_SECONDS)
-        if not (is_loopback(config.host) or has_lost_address(config.host)):
-            continue
-        found = []
-        with trio.move_on_after(LOOK_UP_SECONDS):
-            for host in _join_hosts(config):
-                with suppress(OSError):
-                    answers = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-                    found.append(str(answers[0][4][0]))
-        if address := _address_towards(found):
-            _remember(config, AUTO, address)  # the name server may not answer the supervisor
-        if (address or _address_without_names(config)) not in {None, config.host}:
+        if await has_moved(config):
             process.exit_status = EXIT_MOVED
             drain.requested.set()
+
+
+async def _has_name_moved(config: NodeConfig) -> bool:
+    """Store the new address of `host`, which DNS may have been too slow to tell the supervisor."""
+    if not has_lost_address(last := listen_address(config)):
+        return False
+    for address in await _await_addresses([config.host]):
+        if not has_lost_address(address):
+            _remember(config, config.host, address)
+    return listen_address(config) != last
+
+
+async def _has_auto_moved(config: NodeConfig) -> bool:
+    if not (is_loopback(config.host) or has_lost_address(config.host)):
+        return False
+    if address := _address_towards(await _await_addresses(_join_hosts(config))):
+        _remember(config, AUTO, address)  # the name server may not answer the supervisor
+    return (address or _address_without_names(config)) not in {None, config.host}
+
+
+async def _await_addresses(hosts: Sequence[str]) -> list[str]:
+    """Return an address for each of those hosts that are found in time."""
+    found = []
+    with trio.move_on_after(LOOK_UP_SECONDS):
+        for host in hosts:
+            with suppress(OSError):
+                answers = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+                found.append(str(answers[0][4][0]))
+    return found
 
 
 def _join_hosts(config: NodeConfig) -> list[str]:
@@ -124,7 +147,7 @@ def _proxy_hosts(config: NodeConfig) -> list[str]:
     return [] if proxy is None or is_loopback(proxy.host) else [proxy.host]
 
 
-def _look_up_briefly(hosts: Sequence[str]) -> list[str]:
+def _look_up(hosts: Sequence[str], seconds: float) -> list[str]:
     """Return the addresses of those hosts that are found in time.
 
     Another process asks, because a lookup cannot be cancelled, and the supervisor has no threads.
@@ -133,7 +156,7 @@ def _look_up_briefly(hosts: Sequence[str]) -> list[str]:
         return list(hosts)
     command = [sys.executable, "-I", "-S", "-c", _LOOK_UP, *hosts]
     try:
-        done = subprocess.run(command, capture_output=True, timeout=LOOK_UP_SECONDS, check=False)
+        done = subprocess.run(command, capture_output=True, timeout=seconds, check=False)
     except subprocess.TimeoutExpired as late:
         return (late.stdout or b"").decode().split()
     return done.stdout.decode().split()

@@ -79,7 +79,7 @@ def test_failed_connection_is_described_with_the_error_of_the_system() -> None:
     library_error.__cause__ = ExceptionGroup("both addresses", [ConnectionRefusedError(111, "x")])
     assert connection_failure(library_error) == "connection refused"
     unknown_name = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    assert connection_failure(unknown_name) == "name or service not known"
+    assert connection_failure(unknown_name) == "DNS has failed (Name or service not known)"
     assert connection_failure(TimeoutError("timed out")) == "timed out"
 
 

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import socket
 import stat
-import threading
 from pathlib import Path
 
 import pytest
-import trio
 
 from kvp2p.core.errors import ConfigError
-from kvp2p.net.tcp import NameLookups
 from kvp2p.runtime.config import NodeConfig
 from kvp2p.runtime.listeners import data_hosts, open_unix_listener
 from kvp2p.runtime.own_address import ADDRESSES_FILE, has_lost_address, was_own, with_address
-from tests.waiting import until
 
 
 def test_listener_replaces_an_old_socket_and_sets_the_file_mode(
@@ -57,26 +52,3 @@ def test_data_port_also_listens_where_commands_look_for_it(host: str, more: list
     config = NodeConfig(directory=Path("/n"), host=host, advertise="n1")
     assert data_hosts(config) == (host, *more)
     assert has_lost_address(host) == bool(more)
-
-
-async def test_lookups_that_hang_leave_the_common_threads_free(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    answered = threading.Event()
-    asked: list[object] = []
-
-    def hang(host: object, *_: object) -> None:
-        asked.append(host)
-        answered.wait()
-
-    monkeypatch.setattr(socket, "getaddrinfo", hang)
-    lookups = NameLookups()
-    try:
-        async with trio.open_nursery() as nursery:
-            for _ in range(50):
-                nursery.start_soon(lookups.getaddrinfo, "n1.example", 1)
-            await until(lambda: len(asked) == 40)
-            nursery.cancel_scope.cancel()
-        assert trio.to_thread.current_default_thread_limiter().borrowed_tokens == 0
-    finally:
-        answered.set()

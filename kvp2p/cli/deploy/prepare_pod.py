@@ -31,6 +31,7 @@ from urllib.parse import urlsplit
 import httpcore2
 
 from kvp2p.core.errors import ConfigError, KvError
+from kvp2p.net.addresses import connection_failure
 from kvp2p.net.tls.contexts import joining_context
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, build_config
 from kvp2p.server.offline.data_directory import create_cluster, create_member, settings_text
@@ -119,7 +120,7 @@ def _json_of(
         if 200 <= answer.status < 300:
             return json.loads(answer.content)
     except _REQUEST_ERRORS as error:
-        raise NotYet(f"no answer from {url}: {error}") from error
+        raise NotYet(f"no answer from {url}: {connection_failure(error)}") from error
     text = answer.content.decode(errors="replace").strip()[:400]
     raise NotYet(f"{url} answered {answer.status}: {text}")
 

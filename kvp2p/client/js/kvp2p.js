@@ -1532,8 +1532,9 @@ function noToken(cause) {
 }
 
 function connectionError(url, cause, isWrite = false, settleSeconds = 0) {
-  const message = `no answer from ${url}: ${cause.cause?.message || cause.message}`;
   const { code = "", syscall } = cause.cause ?? {};
+  const reason = cause.cause?.message || cause.message;
+  const message = `no answer from ${url}: ${syscall === "getaddrinfo" ? "DNS: " : ""}${reason}`;
   if (isWrite && syscall !== "connect" && !NOT_SENT.test(code)) {
     const advice = `the write may be stored; check with a linearizable read in ${settleSeconds} s`;
     const details = { applied: "unknown", waitSeconds: settleSeconds, cause };

@@ -18,6 +18,7 @@ import anyio
 import httpcore2
 
 from kvp2p.client.transport.connections import PART_BYTES, Endpoint, Trust
+from kvp2p.net.name_lookups import await_look_up
 
 T = TypeVar("T")
 
@@ -74,16 +75,16 @@ async def _when_ready(
 
 
 async def connect(
-    endpoint: Endpoint,
-    trust: Trust | None,
-    timeout_s: float,
-    threads: anyio.CapacityLimiter,
+    endpoint: Endpoint, trust: Trust | None, *, lookup_s: float, timeout_s: float
 ) -> AsyncSocket:
     """Open a connection as `http.client` does: try each address of the host for `timeout_s`, and
-    then begin TLS. `threads` limits the lookups of host names. Raises OSError.
+    then begin TLS. DNS gets `lookup_s`. Raises OSError.
     """
-    with anyio.fail_after(timeout_s):
-        *first_addresses, last_address = await _addresses_of(endpoint, threads)
+    answer = await await_look_up(endpoint.host, lookup_s, anyio.sleep)
+    *first_addresses, last_address = (
+        socket.getaddrinfo(address, endpoint.port, type=socket.SOCK_STREAM)[0]
+        for address in answer.addresses
+    )
     for address in first_addresses:
         with suppress(OSError):
             opened = await _connect_to(address, timeout_s)
@@ -101,14 +102,6 @@ async def connect(
         opened.close()
         raise
     return AsyncSocket(opened)
-
-
-async def _addresses_of(endpoint: Endpoint, threads: anyio.CapacityLimiter) -> list[Any]:
-    look_up = partial(socket.getaddrinfo, endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
-    with suppress(socket.gaierror):
-        return list(look_up(flags=socket.AI_NUMERICHOST))
-    # Not in the executor of asyncio, which stops with the main thread, although a mirror goes on.
-    return list(await anyio.to_thread.run_sync(look_up, abandon_on_cancel=True, limiter=threads))
 
 
 async def _connect_to(found: Any, timeout_s: float) -> socket.socket:

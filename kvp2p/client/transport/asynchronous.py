@@ -25,7 +25,6 @@ from kvp2p.client.transport.connections import ConnectionPool, Trust, endpoint_o
 # The most reads in flight at one node. The same limit applies to writes and linearizable reads
 # together. Guess: aiohttp and httpx have the same default.
 REQUESTS_MAX: Final = 100
-_LOOKUPS_MAX: Final = 8  # threads that look up host names; guess
 _NETWORK_ERRORS: Final = (
     httpcore2.NetworkError,
     httpcore2.TimeoutException,
@@ -130,7 +129,6 @@ class AsyncTransport:
         self._headers = headers
         self._trust = trust
         self._slots: dict[tuple[str, bool], _Slots] = defaultdict(_Slots)
-        self._lookups = anyio.CapacityLimiter(_LOOKUPS_MAX)
 
     async def send(self, step: SendRequest) -> tuple[Response | ConnectionLost, AsyncStream | None]:
         """Send a request. Return its result, and the stream if it has opened one."""
@@ -148,7 +146,7 @@ class AsyncTransport:
             result, _ = await self._exchange(step)
             if isinstance(result, Response):
                 slots.responses += 1
-            elif slots.responses == responses and result.reason.endswith(connections.TIMED_OUT):
+            elif slots.responses == responses and connections.is_silence(result):
                 slots.silences += 1
             return result, None
         finally:
@@ -181,7 +179,9 @@ class AsyncTransport:
     async def _connect(self, step: SendRequest, request: httpcore2.Request) -> _AsyncConnection:
         timeout_s = min(step.timeout_s, connections.CONNECT_TIMEOUT_S)
         endpoint = endpoint_of(step.url)
-        stream = await async_socket.connect(endpoint, self._trust, timeout_s, self._lookups)
+        stream = await async_socket.connect(
+            endpoint, self._trust, lookup_s=step.timeout_s, timeout_s=timeout_s
+        )
         return _AsyncConnection(request.url.origin, stream)
 
     def _request(self, step: SendRequest) -> httpcore2.Request:

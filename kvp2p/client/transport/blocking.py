@@ -23,6 +23,7 @@ from kvp2p.client import steps
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
 from kvp2p.client.transport import connections
 from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, Trust, endpoint_of
+from kvp2p.net import name_lookups
 
 _HEAD_LINES_MAX: Final = 100  # about as in `http.client`
 _INTERIM: Final = re.compile(rb"\S+\s+1\d\d\s")
@@ -97,21 +98,16 @@ class _HttpConnection:
         endpoint = endpoint_of(step.url)
         host, port = endpoint.host, endpoint.port
         timeout_s = min(step.timeout_s, connections.CONNECT_TIMEOUT_S)
-        self.http = (
-            http.client.HTTPSConnection(
-                host, port, timeout=timeout_s, context=trust.context() if trust else None
-            )
-            if endpoint.is_encrypted
-            else http.client.HTTPConnection(host, port, timeout=timeout_s)
-        )
+        assert trust or not endpoint.is_encrypted
+        context = trust.context() if trust and endpoint.is_encrypted else None
+        # A command has short timeouts and one attempt, and must still work with slow DNS.
+        lookup_s = max(step.timeout_s, name_lookups.RESOLVER_SECONDS)
+        self.http = http.client.HTTPConnection(host, port)
         self.http.response_class = StrictResponse
         self.http.auto_open = 0
-        try:
-            self.http.connect()
-        except BaseException:
-            self.http.close()
-            raise
-        self.socket: socket.socket = self.http.sock
+        self.http.sock = self.socket = name_lookups.connect(
+            host, port, context, lookup_s=lookup_s, timeout_s=timeout_s
+        )
         self.response: StrictResponse | None = None
 
     def close(self) -> None:

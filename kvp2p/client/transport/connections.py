@@ -22,6 +22,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, NotSent, SendRequest, Unanswered
 from kvp2p.core.errors import ConfigError
+from kvp2p.net import name_lookups
 from kvp2p.net.addresses import connection_failure, parse_data_url
 from kvp2p.net.tls.contexts import client_context, file_stamp
 from kvp2p.version import __version__
@@ -182,6 +183,11 @@ def _is_readable(idle: socket.socket) -> bool:
 def reason_of(error: BaseException) -> str:
     """Return in plain words why the operating system or TLS has ended a connection."""
     return TIMED_OUT if isinstance(error, TimeoutError) else connection_failure(error) or CLOSED
+
+
+def is_silence(lost: ConnectionLost) -> bool:
+    """Return whether a request has waited in vain for its node, or for DNS."""
+    return lost.reason.endswith(TIMED_OUT) or name_lookups.SILENT in lost.reason
 
 
 def not_connected(step: SendRequest, reason: str) -> NotSent:

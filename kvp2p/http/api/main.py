@@ -6,7 +6,7 @@ Keeps true:
 * Only the node's user can open the socket, because this process trusts the client's address in
   the requests.
 * The process has a low priority, so that the import does not slow down the node and the gateways.
-* With `follows_address`, the process ends with EXIT_MOVED when the machine has a new address.
+* With `follows_address` or a host name, it ends with EXIT_MOVED when the machine has a new address.
 In and out: the supervisor calls `run` in a child process, whose working directory is the data
 directory. So the relative paths of the sockets are short enough for Unix.
 """
@@ -25,6 +25,7 @@ import trio
 
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.http.api.refusal import refuse_all
+from kvp2p.net.addresses import is_host_name
 from kvp2p.runtime import log_output
 from kvp2p.runtime.child_process import EXIT_UNNEEDED, ChildProcess, Drain
 from kvp2p.runtime.config import API_SOCKET_FILE, SOCKET_FILE, NodeConfig
@@ -107,7 +108,7 @@ async def _supervised(
     config: NodeConfig, process: ChildProcess, follows_address: bool
 ) -> AsyncIterator[Drain]:
     async with process.supervised() as drain, trio.open_nursery() as nursery:
-        if follows_address:
+        if follows_address or is_host_name(config.host):
             nursery.start_soon(end_at_new_address, config, process, drain)
         yield drain
         nursery.cancel_scope.cancel()

@@ -119,6 +119,7 @@ async def _connect_through(
     head = None
     try:
         try:
+            await trio.socket.getaddrinfo(proxy.host, 0)  # slow DNS is not the proxy's silence
             with trio.move_on_after(_PROXY_SECONDS):
                 stream = await trio.open_tcp_stream(proxy.host, proxy.port, local_address=dial_from)
                 await stream.send_all(proxy.request(host, port))
@@ -261,7 +262,8 @@ class Tunnels:
                 return opened.pop(0)
             if any(isinstance(error, RelayBusy) for error in errors):
                 raise RelayBusy("the next relay has too many tunnels")
-            raise LinkClosed("it cannot reach a member")
+            has_no_dns = any(isinstance(error.__cause__, socket.gaierror) for error in errors)
+            raise LinkClosed("it cannot reach a member" + "; check its DNS" * has_no_dns)
         finally:
             for unused in opened:
                 unused.socket.close()

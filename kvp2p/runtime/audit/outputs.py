@@ -22,6 +22,7 @@ from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Final, Protocol
 
+from kvp2p.net.name_lookups import RESOLVER_SECONDS, look_up
 from kvp2p.runtime.audit.settings import AuditSettings, Destination, parse_destination
 
 # "log audit" in RFC 5424, section 6.2.1
@@ -201,7 +202,8 @@ class SyslogOutput:
         family: int = socket.AF_UNIX
         address: tuple[object, ...] | str = path
         if kind == "udp":
-            family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+            found, *_ = look_up(host, RESOLVER_SECONDS).addresses
+            family, _, _, _, address = socket.getaddrinfo(found, port, type=socket.SOCK_DGRAM)[0]
         connected = socket.socket(family, socket.SOCK_DGRAM)
         connected.settimeout(_SEND_SECONDS_MAX)
         try:

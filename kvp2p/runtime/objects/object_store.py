@@ -214,6 +214,9 @@ class ObjectStoreBucket:
             return LocalStore(self._directory)
         # Objects are encrypted and requests are signed, so an endpoint may use plain HTTP.
         options: Any = {"allow_http": True, "timeout": timedelta(seconds=seconds or 3_600)}
+        # It includes the lookup, and the default is the 5 s that one dead name server costs. It
+        # ends before the request does, so that the error tells the two apart.
+        options["connect_timeout"] = timedelta(seconds=0.9 * REQUEST_SECONDS)
         if seconds is None:
             options["read_timeout"] = timedelta(seconds=REQUEST_SECONDS)
         if self.url.startswith("s3:") and (bundle := os.environ.get("AWS_CA_BUNDLE")):

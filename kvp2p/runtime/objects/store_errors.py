@@ -15,6 +15,7 @@ from typing import Final
 from kvp2p.core.errors import BucketError, BucketRefused
 
 DELETE: Final = "delete from"
+_NOT_CONNECTED: Final = "connecting has timed out"
 _WORDS_CHARS_MAX: Final = 160  # so the next step fits into ARCHIVE_PROBLEM_CHARS_MAX
 _SETTINGS: Final = {
     "s3": {
@@ -92,6 +93,8 @@ def explained(verb: str, url: str, text: str) -> BucketError:
         advice = "The object store has a fault, or is overloaded"
     elif cause.startswith("the answer"):
         advice = "Check the settings of the bucket, and {endpoint}"
+    elif cause.startswith(("DNS", _NOT_CONNECTED)):
+        advice = "Check DNS, the network and the endpoint ({endpoint})"
     else:
         advice = "Check the network and the endpoint ({endpoint})"
     return BucketError(f"{what}. {advice.format_map(settings)}")
@@ -114,8 +117,10 @@ def _cause(head: str, text: str) -> str:
         return f"its certificate is not trusted ({certificate[1]})"
     if "latest/api/token" in head:
         return "no credentials were found"
+    if lookup := re.search(r'failed to lookup address information: ([^"\n]+)', text):
+        return f"DNS has failed ({_shown(lookup[1])})"
     if "kind: Timeout" in text:
-        return "the request has timed out"
+        return _NOT_CONNECTED if re.search(r"\(\s*Connect,", text) else "the request has timed out"
     system = re.search(r'\bmessage: "([^"\n]+)"', text)
     return _shown(system[1] if system else head)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 import socket
 from functools import partial
 from typing import Final
@@ -37,12 +38,16 @@ REPORT_SECONDS: Final = 1.0
 # After SIGTERM, the gateways may still begin writes and reads for a moment. Guesses.
 _STOP_SECONDS_MIN: Final = 0.2
 _STOP_SECONDS_MAX: Final = REQUESTS_DRAIN_SECONDS - 0.3
+# obstore looks up a name for each connection, and a write has only 4 s for that and its upload. So
+# a dead name server may cost 1 s, and not 5 s. See resolv.conf(5).
+_RESOLVER_OPTIONS: Final = "timeout:1 attempts:5"
 
 
 def run(
     config: NodeConfig, process: ChildProcess, writes: socket.socket, reads: socket.socket
 ) -> None:
     """Serve both listeners. The working directory must be the node's data directory."""
+    os.environ.setdefault("RES_OPTIONS", _RESOLVER_OPTIONS)
     with Replica(config.directory, readahead=True) as replica:
         process.show_in_ps(replica.node_name)
         importlib.import_module("obstore.store")  # now, and not while the first client waits

@@ -28,6 +28,7 @@ from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.state.apply import state_of
+from kvp2p.net.addresses import is_host_name
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edges.links import EdgeLinks
 from kvp2p.net.tcp import TcpSockets
@@ -117,7 +118,7 @@ async def _serve(
         await nursery.start(trio.serve_listeners, driver.links.accept, listeners)
         await nursery.start(server.run, SOCKET_FILE)
         nursery.start_soon(facts.run, process, drain)
-        if follows_address:
+        if follows_address or is_host_name(config.host):
             nursery.start_soon(end_at_new_address, config, process, drain)
         log.info("node_serving", role="edge", mesh_url=config.mesh_url, lag_ms=machine.lag_ms())
         process.announce_ready()

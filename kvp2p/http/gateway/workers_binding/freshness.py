@@ -30,6 +30,7 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.http.gateway.current_view import CurrentView
+from kvp2p.net import name_lookups
 from kvp2p.net.addresses import parse_data_url
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.runtime.config import CA_FILE
@@ -95,10 +96,12 @@ def _request(
     """Send one request, and block until its response. Return None if that is too large."""
     host, port, path = parse_data_url(url)
     # The process runs in the data directory, where the node stores the certificates of the cluster.
+    context = client_context(CA_FILE) if url.startswith("https:") else None
     connection = (
-        HTTPSConnection(host, port, timeout=ASK_SECONDS_MAX, context=client_context(CA_FILE))
-        if url.startswith("https:")
-        else HTTPConnection(host, port, timeout=ASK_SECONDS_MAX)
+        HTTPSConnection(host, port, context=context) if context else HTTPConnection(host, port)
+    )
+    connection.sock = name_lookups.connect(
+        host, connection.port, context, lookup_s=ASK_SECONDS_MAX / 2, timeout_s=ASK_SECONDS_MAX
     )
     connection.response_class = StrictResponse
     with closing(connection):
