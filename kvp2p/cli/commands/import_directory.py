@@ -1,6 +1,7 @@
 """Reads a directory for `kvp2p import` and `rollout`: each path is a key.
 
-Decides: a link within the directory counts as its target. Modes and empty folders are not kept.
+Decides: a relative link within the directory counts as its target. An absolute link belongs to its
+machine, as in `sites-enabled` of nginx. Modes and empty folders are not kept.
 Keeps true:
 * `.git` and files outside the directory are never read, also not through a link. So a pull request
   cannot publish the secrets of the machine that imports it.
@@ -121,7 +122,7 @@ def _paths(
             continue
         path = Path(os.path.realpath(entry)) if entry.is_symlink() else entry
         # `realpath` gives up at a loop, and may then return a path that still has links.
-        why = _why_skipped(path, folders) if entry.exists() else "the link leads nowhere"
+        why = _why_skipped(entry, path, folders) if entry.exists() else "the link leads nowhere"
         if why:
             say(f"Skipped {shown(key)}: {why}.")
             skipped.paths.add(key)
@@ -145,11 +146,13 @@ def _is_git(name: str) -> bool:
     return name.lower() == ".git"  # some file systems ignore the case
 
 
-def _why_skipped(path: Path, folders: list[Path]) -> str:
+def _why_skipped(entry: Path, path: Path, folders: list[Path]) -> str:
     if not path.is_relative_to(folders[0]):
         return "the link leaves the directory"
     if any(map(_is_git, path.relative_to(folders[0]).parts)):
         return "the link leads into .git"
+    if entry.is_symlink() and entry.readlink().is_absolute():
+        return "the link is absolute; to import its target, make it relative"
     if path in folders:
         return "the link leads to a folder that contains it"
     return "" if path.is_file() or path.is_dir() else "it is neither a file nor a folder"

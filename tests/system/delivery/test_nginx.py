@@ -171,6 +171,8 @@ def test_debian_tree_follows_changes_in_place_and_a_bad_one_is_undone(
     packaged, site = files_in(tree), (tree / "sites-available/default").read_text()
     nginx, space = f"{NGINX} -c {tree}/nginx.conf", fleet.namespace()
 
+    assert "Skipped sites-enabled/default" in fleet.run("import", space, tree)
+
     def change_to(route: str) -> None:
         fleet.kv.put(space, "sites-available/default", site.replace("return 200 debian", route))
 
