@@ -165,7 +165,7 @@ class RangeDelta(_Growing, frozen=True):
     hashes are in `equal`. It has no others. At `clock_ms` or later, the member had all writes.
 
     With a `patch`, all rows that are left out count as one run. So the part is also true for an
-    edge that ignores this field.
+    edge that ignores this field. `ahead` is the target of a member that is catching up.
     """
 
     epoch: EpochField
@@ -177,6 +177,7 @@ class RangeDelta(_Growing, frozen=True):
     rows: tuple[tuple[NamespaceField, KeyField, bytes], ...]
     equal: Annotated[tuple[_Digest, ...], length(0, RUNS_MAX)] = ()
     patch: Patch | None = None
+    ahead: VersionField | None = None
 
 
 class EdgeCertificate(Record, frozen=True):

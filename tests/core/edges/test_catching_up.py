@@ -275,3 +275,43 @@ def test_watcher_skips_its_target_if_the_edge_has_reached_a_later_one() -> None:
     edge.start()
     world.run(10)
     assert program.look() == [b"old", b"good"]
+
+
+def test_snapshot_from_a_member_that_is_catching_up_is_no_state_to_use() -> None:
+    world = World()
+    position = world.put(b"app/mode", b"bad")
+    with world.store.write() as txn:
+        txn.set_catch_up_target(moved_version(position, 1 << 40))
+    [edge] = world.add_site(1)
+    assert (edge.value(b"app/mode"), Program(edge).used) == (b"bad", [])
+
+
+def test_edge_is_catching_up_after_a_stall_that_its_link_has_survived() -> None:
+    world, [edge] = closed_shop()
+    program = Program(edge)
+    buffered: list[EdgeMessage] = []
+    world.member.filter = lambda _, sent: buffered.append(sent) if isinstance(sent, Push) else sent
+    world.run(3)
+    undone_change(world)
+    world.run(11)
+    for message in buffered[:4]:
+        edge.deliver(edge.link_to(world.member), message)
+    world.run(0.1)
+    assert program.look() == [b"old"]
+    mend(world.member)
+    world.run_until(lambda: edge.value(b"app/mode") == b"good")
+    assert program.look() == [b"old", b"good"]
+
+
+def test_catch_up_ends_with_a_delta_that_has_no_write() -> None:
+    world, [edge] = closed_shop()
+    edge.stop()
+    position = world.put(b"app/mode", b"good")
+    with world.store.write() as txn:
+        txn.set_catch_up_target(moved_version(position, 1))
+    world.run(11)
+    edge.start()
+    world.run(5)
+    assert is_catching_up(edge)
+    world.put(b"elsewhere", namespace=SECRETS)
+    world.run_until(lambda: not is_catching_up(edge), 5)

@@ -48,6 +48,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.signatures import require_signed
 from kvp2p.core.ids import VERSION_ZERO, Version, version_ms
 from kvp2p.core.limits import (
+    CATCH_UP_AGE_MS,
     DELTA_BYTES,
     EDGE_HOPS_MAX,
     EDGE_UNSTORED_BYTES_MAX,
@@ -83,6 +84,7 @@ class Tree:
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
         self._known = VERSION_ZERO  # the newest position that a delta has named, also after a gap
+        self._dropped_at: Version | None = None  # the head at the last delta that had waited
         self.heard_ns = state.now_ns  # when the upstream has last brought news
         self._member_at_ns: int | None = None  # while there is no upstream: when to ask a member
         self._compare_at_ns: int | None = None
@@ -116,6 +118,7 @@ class Tree:
         if upstream is not None and self._is_silent(upstream):
             state.notice("upstream_silent", upstream=upstream.name)
             state.upstream, self._former = None, "" if upstream.is_member else upstream.name
+            upstream.was_silent = True
             upstream.needs_graft = not upstream.is_member  # its answer shows that the link lives
             if state.is_slow(upstream) and not upstream.is_member:
                 # No delta takes so long. The next relay must not gain as much time with this lie.
@@ -384,6 +387,13 @@ class Tree:
     def _continues(self, link: EdgeLink, delta: Delta) -> bool:
         """Return whether a delta can be applied now. If not, ask for it again when it can."""
         state = self.state
+        has_waited = link.was_silent and state.clock_ms() > delta.clock_ms + CATCH_UP_AGE_MS
+        link.was_silent = has_waited and not delta.writes
+        if has_waited and delta.writes and self._dropped_at != state.head:
+            # It does not say what has followed it, and a new answer does. Only once, or a line
+            # that stalls often might bring nothing.
+            self._dropped_at, link.needs_graft = state.head, link.is_grafted
+            return False
         has_room = state.storing_bytes <= EDGE_UNSTORED_BYTES_MAX
         if delta.after <= state.head and has_room and state.is_due(state.paused_until_ns):
             return True
@@ -444,8 +454,8 @@ class Tree:
             self._last_write = delta.upto if delta.writes else self._last_write
             if source is not state.upstream and len(signed) > LARGE_BYTES:
                 self._pass_upstream(signed)
-        is_old = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
-        if is_old and not state.storing:
+        is_due = abs(self.head_current_ms - state.store.progress.current_ms) >= _STORE_CLOCK_MS
+        if is_due and not state.storing:
             self.kept.store_waiting()
             state.persist(DeltaBatch(structs.replace(delta, writes=())))
 
@@ -463,9 +473,9 @@ class Tree:
         """Ask a member once if the cluster's clock may have been set back. Only it can tell."""
         # An old time in a delta with writes proves nothing: the edge may be catching up.
         expected_ms = self._clock_ms if delta.writes else self.state.clock_ms()
-        is_old = delta.clock_ms < expected_ms - STALE_NS // MS
+        is_stale = delta.clock_ms < expected_ms - STALE_NS // MS
         is_queued = self.state.is_slow(self.state.upstream)
-        was_late, self._is_late = self._is_late, is_old and not is_queued
+        was_late, self._is_late = self._is_late, is_stale and not is_queued
         if self._is_late and not was_late:
             self.links.renew_early()
 

@@ -91,6 +91,7 @@ class EdgeLink:
     needs_graft: bool = False
     grafted_ns: int = 0
     grafted_at: Version | None = None
+    was_silent: bool = False  # as the upstream. So old deltas may still be in its buffers
     lacks: Version | None = None  # the other end cannot continue from this position
     # --- what the other end gets, and what it has announced
     subscribed_at: Version | None = None

@@ -433,7 +433,8 @@ def _apply_part(
     if part.after is None and is_first_slice:
         progress = structs.replace(progress, holding=part.holding, is_complete=False)
         txn.set_uncovered(max(_head(txn), part.position))
-        txn.set_catch_up_target(txn.uncovered)  # a removed member may have forged the last [E10]
+        # The last target does not stay: a removed member may have forged it [E10].
+        txn.set_catch_up_target(max(txn.uncovered, part.ahead or VERSION_ZERO))
         txn.drop_deltas(VERSION_ZERO, VERSION_ZERO)
     if part.position > _head(txn):
         return None, 0  # the disk was too full for a delta, and the machine starts over [E2]

@@ -635,6 +635,7 @@ class PublisherMachine:
                     rows=found.rows,
                     equal=found.equal,
                     patch=found.patch,
+                    ahead=target_of(txn) if target_of(txn) > txn.position else None,
                 )
                 body = messages.encode_body(part, is_fast=request.is_fast)
                 signed = self._key.sign(context(Purpose.PART, self._cluster, stream.id), body)
