@@ -310,3 +310,21 @@ def test_release_0_2_and_this_one_take_over_from_each_other(fleet: Fleet) -> Non
             fleet.run(*(ending or ("rollout", "--undo", "--stage", stage)), program=ends)
             assert fleet.keys(stage) == fleet.files("older") == fleet.files("stays") == files
             fleet.run(*fleet.rollout(OLD, stage))
+
+
+def test_machine_that_is_off_for_a_part_of_the_bake_has_not_finished_it(fleet: Fleet) -> None:
+    only = fleet.machine("only", stage := fleet.namespace(OLD))
+    running = fleet.held_in_check(*fleet.rollout(NEW, stage))
+    shut_down(only)
+    fleet.machine("only", stage)
+    fleet.go()
+    assert "only: it was off for a part of the bake" in running.ends_with(8)
+
+
+def test_repair_goes_on_if_the_incident_has_hidden_from_the_first_check(fleet: Fleet) -> None:
+    first, second = fleet.namespace(FAULTY), fleet.namespace(FAULTY)
+    stages = ("--stage", first, "--stage", second, "--bake", 0)
+    repair = ("rollout", fleet.source(OLD), *stages, "--repair", "--check", "mkdir passes-once")
+    fleet.run(*repair, status=9)
+    assert "now, the check exited" in fleet.run(*repair, "--continue")
+    assert fleet.keys(first) == fleet.keys(second) == OLD

@@ -13,6 +13,7 @@ In and out: the methods raise StageFailed, StageLost, and the errors of the clie
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -68,10 +69,11 @@ class StageHealth:
         self._timeout_s = timeout_s
         self._show = show
         self._mirror: Mirror | None = None
-        # The thread of the mirror writes these three, so this thread reads only copies.
+        # The thread of the mirror writes these four, so this thread reads only copies.
         self._reports: dict[str, SyncReport] = {}
         self._last_reports: dict[str, SyncReport] = {}  # also those that have expired
         self._refusals: dict[str, SyncReport] = {}
+        self._running_since: dict[str, float] = {}  # without an end, and without an expiry
         self._watched: dict[Stage, _WatchedStage] = {}
         self._edge_counts: dict[Stage, int] = {}
         # The last report of each machine at the time when its edge was found to be shut down.
@@ -87,10 +89,17 @@ class StageHealth:
             if report := parse_report(value):
                 self._last_reports.setdefault(name, report)
                 self._reports.setdefault(name, report)
+                if not report.has_ended:
+                    self._running_since.setdefault(name, time.monotonic())
 
     def _note_reports(self, changes: Mapping[str, bytes | None]) -> None:
         for name, value in changes.items():
-            if (report := parse_report(value or b"")) is None:
+            report = parse_report(value or b"")
+            if report is None or report.has_ended:
+                self._running_since.pop(name, None)
+            else:
+                self._running_since.setdefault(name, time.monotonic())
+            if report is None:
                 self._reports.pop(name, None)
                 continue
             if report.refused:
@@ -119,6 +128,7 @@ class StageHealth:
         self._edge_counts[stage] = arrival.edges
         if watched := self._watched.get(stage):
             shut_down = {node.name for node in arrival.missing if node.is_shut_down}
+            watched.shut_down_edges &= {node.name for node in arrival.missing}  # others are back
             watched.shut_down_edges |= shut_down
             reports = self._last_reports.copy().items()
             self._cut_off |= {name: report for name, report in reports if report.edge in shut_down}
@@ -309,10 +319,15 @@ class StageHealth:
             return StageFailed(stage, excess, watched.closed_lines.values()), is_last
         return None, True
 
-    def require_open_machine(self, stage: Stage) -> None:
-        """Fail if all machines of a stage were closed at its last confirmation."""
-        if self._mirror is not None and not self.open_machines(stage):
-            raise StageFailed(stage, "no machine has finished the bake", self.closed_lines(stage))
+    def require_whole_bake(self, stage: Stage, began_at: float) -> None:
+        """Fail unless a machine has run from this monotonic time to the last confirmation."""
+        watched = self._watched[stage]
+        are_open = watched.machines - watched.closed_lines.keys()
+        has_baked = any(self._running_since.get(name, math.inf) <= began_at for name in are_open)
+        if self._mirror is not None and not has_baked:
+            lines = [shown(f"{name}: it was off for a part of the bake") for name in are_open]
+            lines += self.closed_lines(stage)
+            raise StageFailed(stage, "no machine has finished the bake", lines)
 
     def confirm_undo(self, stage: Stage) -> list[str]:
         """Wait until an undo has arrived. Return a line for each machine or node that lacks it."""

@@ -175,7 +175,9 @@ class Rollout:
             f"  creates {counted(result.create, 'key')}, overwrites {result.overwrite}, and "
             f"deletes {result.delete}"
         )
-        if plan.check_failed:
+        # An incident may hide from one check. So `--continue --repair` asks again.
+        asks_again = self._options.is_repair and phase is not StagePhase.WAITING
+        if plan.check_failed or (asks_again and self._check_before(stage)):
             self._failing_before.add(stage)
         health.observe(stage, plan.roll_call)
         if phase in (StagePhase.WAITING, StagePhase.WRITING):
@@ -218,7 +220,8 @@ class Rollout:
         say(f"  has arrived; watching it for {bake_s} s{warm_up}")
         self._watch(f"{stage.title}: warm-up", time.monotonic() + warm_up_s)
         self._failed_checks.clear()
-        end = time.monotonic() + bake_s
+        began_at = time.monotonic()
+        end = began_at + bake_s
         while (check_at := time.monotonic() + CHECK_INTERVAL_S) < end:
             self._watch(stage.title, check_at, end)
             self._check(stage)
@@ -233,7 +236,7 @@ class Rollout:
             # Otherwise a repair by hand would let the faulty files pass.
             differences = earlier.differences(files.contents, files.skipped)
             _require_no_other_writer(earlier, list(_with_other_values(differences)))
-        self._health.require_open_machine(stage)
+        self._health.require_whole_bake(stage, began_at)
 
     def _watch(self, subject: str, until: float, end: float | None = None) -> None:
         """Require health until a monotonic time, and show how long it is until `end`."""
@@ -249,7 +252,10 @@ class Rollout:
         """Return whether the check fails before a repair. Otherwise raise CheckFailedBefore."""
         if stage.rules.is_repair:
             if problem := self._run_check(stage):
-                say(f"  before the change, the check {problem}")
+                when = (
+                    "before the change" if stage.own_record.phase is StagePhase.WAITING else "now"
+                )
+                say(f"  {when}, the check {problem}")
                 say("  so it cannot fail this stage")
             return bool(problem)
         self._failed_checks.clear()
