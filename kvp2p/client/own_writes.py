@@ -28,7 +28,9 @@ class OwnWrites:
 
     def version_for(self, namespace: str | None) -> bytes:
         """Return the version that a read must show, or b"". None stands for no namespace."""
-        return max(self._for_all, self._by_name.get(namespace or "", b""))
+        name = namespace or ""
+        as_id = self._by_name.get(name.lower(), b"")  # a caller may write an id in upper case
+        return max(self._for_all, self._by_name.get(name, b""), as_id)
 
     def note(self, version: bytes, names: bytes, *, is_last: bool) -> None:
         """Record a write. `names` is its header KV-Namespace, or b"".

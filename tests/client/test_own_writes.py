@@ -65,6 +65,7 @@ def test_only_reads_of_the_written_namespace_wait_by_title_and_by_id(
         assert space in [namespace.title for namespace in client.namespaces()]
         for number, namespace in enumerate(written):
             assert_waits(client, namespace.id if number % 2 else namespace.title)
+        assert_waits(client, written[0].id.upper())
 
 
 @pytest.mark.slow

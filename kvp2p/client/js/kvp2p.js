@@ -113,7 +113,8 @@ class OwnWrites {
   #byName = new Map(); // in the order of their last writes
 
   versionFor(namespace) {
-    return later(this.#forAll, this.#byName.get(namespace));
+    const asId = this.#byName.get(namespace?.toLowerCase()); // it may be in upper case
+    return later(later(this.#forAll, asId), this.#byName.get(namespace));
   }
 
   note(version, names, isLast) {
