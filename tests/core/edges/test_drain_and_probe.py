@@ -232,3 +232,13 @@ def test_value_of_a_counter_reaches_only_an_edge_that_may_still_read_it(change: 
         world.change_edge(edge.name, **({} if change == "removed" else {"public_key": bytes(32)}))
     answer(member)
     assert edge.outcome(request).ending is (Ending.ACKED if change == "more" else Ending.UNKNOWN)
+
+
+def test_link_whose_round_trip_has_become_long_is_probed_only_once() -> None:
+    world, edge, member = linked(writer=1, members=1)
+    world.uplink_ms = 1_400
+    endings = []
+    for _ in range(3):
+        world.run(12)
+        endings.append(edge.outcome(edge.write(PUT)).ending)
+    assert (endings[1:], probes(member)) == ([Ending.ACKED] * 2, 1)

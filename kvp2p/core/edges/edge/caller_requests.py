@@ -53,6 +53,7 @@ from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 
 FRESH_NS: Final = 1_000 * MS  # for this long after it was heard, a link needs no probe; guess
 _PROBE_NS: Final = 1_000 * MS  # then an edge dials, too. TCP can repeat a lost packet before
+_PROBED_TRIP_MS_MAX: Final = 2_000  # twice this fits into the deadline of a write
 # A write without a token. Members of all releases refuse it at once, and log nothing.
 PROBE: Final = WriteRequest(
     request=2**63 - 1,  # no caller has this number
@@ -203,7 +204,7 @@ class CallerRequests:
         if link.probed_ns is None:
             return
         round_trip_ns = self.state.now_ns - link.probed_ns
-        link.probed_ns, link.is_doubted = None, False
+        link.probed_ns, link.is_doubted, link.probe_ms = None, False, round_trip_ns // MS
         for request, passed in list(self._passed.items()):
             is_late = passed.deadline_ns < self.state.now_ns + round_trip_ns
             if is_late and passed.link is None and link is self._link:
@@ -278,15 +279,16 @@ class CallerRequests:
         """Return whether the waiting writes may be sent now. If the link is idle, probe it."""
         state = self.state
         is_ready = self._is_alive(link) and self.links.has_fresh_clock(link)
-        # On a full, thin line, a write has no time for two round trips.
+        # On a line that is full and thin, or very long, a write has no time for two round trips.
         is_full = link is not state.upstream and state.is_slow(state.upstream)
-        if is_full or state.now_ns < link.heard_ns + FRESH_NS:
+        is_long = max(link.reading_ms, link.probe_ms) > _PROBED_TRIP_MS_MAX
+        if is_full or is_long or state.now_ns < link.heard_ns + FRESH_NS:
             return is_ready
         if link.probed_ns is None and any(not passed.link for passed in self._passed.values()):
             link.probed_ns = state.now_ns
             state.send(link, PROBE)
             self.links.expect_answer(link)
-            self._is_overdue(link)
+            self._is_overdue(link)  # sets the timer
         return False
 
     def _is_overdue(self, link: EdgeLink) -> bool:
