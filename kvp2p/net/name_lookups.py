@@ -4,8 +4,9 @@ Decides: how long a connection waits for DNS, and which addresses it gets.
 1. A lookup runs in a thread of its own, and outlasts its caller. Callers share it.
 2. The last answer for each name is kept. So the next attempt succeeds, however slow DNS is.
 3. Each connection asks DNS again. If the name has recent addresses, it waits only FRESH_SECONDS.
-   Older ones may belong to a stranger by now. They are used only when the caller's time is over.
-4. A name loses its addresses when DNS says that it has none, and not when DNS fails.
+   Older ones may belong to a stranger by now. They are used only when the caller's time is over,
+   or if DNS has just failed.
+4. A name loses its addresses when DNS says that it has none, or after STALE_SECONDS of failures.
 Keeps true: the numbers of names and of threads are limited [I9]. Each error names DNS. Threads
 share the state without a lock, which a child of `fork` could inherit locked. A race costs a lookup.
 In and out: a host in; its IP addresses or `socket.gaierror` out. An IP address needs no thread.
@@ -27,6 +28,7 @@ from typing import Final, NamedTuple
 
 FRESH_SECONDS: Final = 0.25  # guess: a working name server answers sooner
 RECENT_SECONDS: Final = 60.0  # guess: a common TTL
+STALE_SECONDS: Final = 3 * 86_400.0  # RFC 8767 suggests one to three days
 SLOW_SECONDS: Final = 2.0  # guess; by default, the resolver loses 5 s at each dead name server
 RESOLVER_SECONDS: Final = 30.0  # by default, it gives up on three dead ones after this time
 SILENT: Final = "DNS has not answered"
@@ -43,6 +45,7 @@ class DnsAnswer(NamedTuple):
     addresses: tuple[str, ...]
     problem: str = ""
     found_at: float = -math.inf
+    failed_at: float = -math.inf
 
 
 @dataclass(eq=False)
@@ -127,8 +130,16 @@ def _begin(host: str, timeout_s: float, recent_s: float) -> tuple[_Lookup, float
                 threading.Thread(target=_run, args=(lookup,), name="kvp2p.dns", daemon=True).start()
             except RuntimeError:  # the program is ending, or may start no more threads
                 _run(lookup)
-    is_recent = now - _answers.get(host, DnsAnswer(())).found_at < recent_s
+    last = _last_answer(host)
+    is_recent = last and last.addresses and now - max(last.found_at, last.failed_at) < recent_s
     return lookup, lookup.began + FRESH_SECONDS if is_recent else now + timeout_s
+
+
+def _last_answer(host: str) -> DnsAnswer | None:
+    """Return the answer that is kept for a name, unless its addresses are too old."""
+    answer = _answers.get(host)
+    is_stale = answer and answer.addresses and time.monotonic() > answer.found_at + STALE_SECONDS
+    return None if is_stale else answer
 
 
 def _run(lookup: _Lookup) -> None:
@@ -151,7 +162,8 @@ def _ask(lookup: _Lookup) -> DnsAnswer:
         if error.errno in _NO_ADDRESS:
             return DnsAnswer((), f"DNS has no address for {host}; check the name")
         problem = f"DNS has failed for {host} ({error.strerror}); {ADVICE}"
-        return _answers.get(host, DnsAnswer(()))._replace(problem=problem)
+        last = _last_answer(host) or DnsAnswer(())
+        return last._replace(problem=problem, failed_at=time.monotonic())
     addresses = tuple(
         f"{name[0]}%{name[-1]!s}" if family == socket.AF_INET6 and name[-1] else str(name[0])
         for family, *_, name in found
@@ -162,7 +174,7 @@ def _ask(lookup: _Lookup) -> DnsAnswer:
 
 
 def _answer_of(lookup: _Lookup, timeout_s: float) -> DnsAnswer:
-    has_ended, answer = lookup.ended.is_set(), _answers.get(lookup.host)
+    has_ended, answer = lookup.ended.is_set(), _last_answer(lookup.host)
     if answer is None:
         reason = f"for {lookup.host} within {timeout_s:g} s"
         if has_ended:

@@ -260,7 +260,7 @@ class NameLookups(trio.abc.HostnameResolver):
         timeout_s = RESOLVER_SECONDS if flags & socket.AI_PASSIVE else self._timeout_s
         name = (host or b"").decode("ascii", "replace")
         try:
-            # An old address does no harm, because a peer must prove who it is.
+            # A dial does not wait for DNS if it has an address: TLS finds a wrong peer.
             answer = await await_look_up(name, timeout_s, trio.sleep, recent_s=math.inf)
         except socket.gaierror as error:
             self._warn(str(error.strerror))

@@ -95,7 +95,7 @@ def test_new_address_is_used_if_dns_is_quick_or_the_last_one_is_old(
 def test_name_keeps_its_address_until_dns_says_that_it_has_none(resolver: Resolver) -> None:
     look_up(NAME, 0)
     resolver.answer(FAILED)
-    addresses, problem, _ = look_up(NAME, 0)
+    addresses, problem, *_ = look_up(NAME, 0)
     assert addresses == ("192.0.2.1",)
     assert problem.startswith("DNS has failed for n1.example (Temporary failure)")
     resolver.answer(UNKNOWN)
@@ -145,3 +145,17 @@ async def test_async_client_names_dns_when_its_time_is_over() -> None:
     async with AsyncClient(f"http://{NAME}", "", timeout_s=0.01, retry_s=0) as client:
         with pytest.raises(Unavailable, match=f"DNS has not answered for {NAME} within 0.01 s"):
             await client.get("prices", "tea")
+
+
+@pytest.mark.usefixtures("known")
+def test_old_address_serves_at_once_after_a_failure_but_not_for_ever(resolver: Resolver) -> None:
+    def age_by(seconds: float) -> None:
+        answer = name_lookups._answers[NAME]
+        name_lookups._answers[NAME] = answer._replace(found_at=answer.found_at - seconds)
+
+    age_by(3_600)
+    look_up(NAME, 0)
+    resolver.answer(FAILED)
+    assert look_up(NAME, 86_400).addresses == ("192.0.2.1",)  # the resolver does not answer
+    age_by(name_lookups.STALE_SECONDS)
+    assert_silent()
