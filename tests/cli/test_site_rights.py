@@ -3,6 +3,8 @@
 import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -54,31 +56,51 @@ def test_withdrawal_warns_without_a_terminal_and_a_wider_right_does_not(
     assert "withdraws from the site oslo: write orders" in cli("site", "import", str(file)).err
 
 
-@pytest.mark.long
-def test_withdrawal_asks_at_a_terminal_and_again_if_the_site_has_changed(cli: Cli) -> None:
-    cli("site", "grant", "riga", "--read", "prices")
+@contextmanager
+def refused_at_terminal(cli: Cli, *arguments: str) -> Iterator[int]:
+    """Run a command that must end with 3, and yield the descriptor of its terminal."""
     ours, theirs = os.openpty()
     variables = {"KVP2P_URL": cli.cluster.node("n1").url, "KVP2P_TOKEN": cli.cluster.token}
-
-    def question() -> bytes:
-        said = b""
-        while b"[y/N]:" not in said:
-            said += os.read(ours, 1024)
-        return said
-
     with running_program(
-        [*KVP2P, "site", "set", "riga", "--read", "config"],
+        [*KVP2P, *arguments],
         stdin=theirs,
         stdout=subprocess.DEVNULL,
         stderr=theirs,
         env=os.environ | variables,
     ) as process:
         os.close(theirs)
-        assert b"riga: read prices." in question()
-        cli("site", "grant", "riga", "--queue", "sales")
-        os.write(ours, b"y\n")
-        assert b"riga: read prices, queue sales." in question()
-        os.write(ours, b"n\n")
+        yield ours
         assert process.wait(WAIT_S) == 3
     os.close(ours)
+
+
+def question_at(terminal: int) -> bytes:
+    said = b""
+    while b"[y/N]:" not in said:
+        said += os.read(terminal, 1024)
+    return said
+
+
+@pytest.mark.long
+def test_import_changes_nothing_if_a_site_has_changed_during_its_question(
+    cli: Cli, tmp_path: Path
+) -> None:
+    cli("site", "grant", "bern", "--read", "prices")
+    (file := tmp_path / "sites.toml").write_text('[sites.bern]\nread = ["config"]')
+    with refused_at_terminal(cli, "site", "import", str(file)) as terminal:
+        assert b"bern: read prices." in question_at(terminal)
+        cli("site", "grant", "bern", "--queue", "sales")
+        os.write(terminal, b"y\n")
+    assert b"bern\tnone\tprices\t-\t-\tsales\n" in cli("site", "list").out
+
+
+@pytest.mark.long
+def test_withdrawal_asks_at_a_terminal_and_again_if_the_site_has_changed(cli: Cli) -> None:
+    cli("site", "grant", "riga", "--read", "prices")
+    with refused_at_terminal(cli, "site", "set", "riga", "--read", "config") as terminal:
+        assert b"riga: read prices." in question_at(terminal)
+        cli("site", "grant", "riga", "--queue", "sales")
+        os.write(terminal, b"y\n")
+        assert b"riga: read prices, queue sales." in question_at(terminal)
+        os.write(terminal, b"n\n")
     assert b"riga\tnone\tprices\t-\t-\tsales\n" in cli("site", "list").out

@@ -345,7 +345,8 @@ def import_sites(
             for step in changes
             if step.before and step.after
         }
-        _ask_or_warn(withdrawn, yes=yes)
+        if _ask_or_warn(withdrawn, yes=yes):
+            _require_unchanged(session, present)
         with _naming_the_upgrade():
             _apply(session, changes)
     kept = [] if prune else [site.name for site in absent]
@@ -500,3 +501,10 @@ def _warn_of_unmatched(patterns: list[str]) -> None:
     if patterns:
         some = some_of([repr(pattern) for pattern in patterns], len(patterns))
         say(f"No namespace matches {some} now. Those that are created later will.")
+
+
+def _require_unchanged(session: Session, shown: Mapping[str, Rights]) -> None:
+    with session.client() as client:
+        if _rights_by_name(client.sites(linearizable=True)) != shown:
+            message = "a site has changed while the question was open; nothing was changed"
+            raise Failure(REFUSED, "bad_request", message, "Run the command again.")
