@@ -1,6 +1,6 @@
 r"""Reads a `.env` file for `kvp2p import --format env`.
 
-Decides: only what shells, Docker Compose and the dotenv libraries have in common is valid.
+Decides: the syntax, which is close to that of Docker Compose and of the dotenv libraries.
 Keeps true: no `$NAME` is expanded, so a file cannot publish the environment of the machine. An
 error names a line, and never shows it, because it may have a secret.
 In and out: a file in; names and values out. Raises Failure.

@@ -447,8 +447,10 @@ def _apply_part(
     sent = {} if are_new else {keyed_row[:2]: keyed_row[2] for keyed_row in part.rows}
     ends = [run.upto for run in batch.runs]
     head = _head(txn)
-    equal = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}
-    equal, listed = (set(part.patch.runs), set(part.patch.keys)) if part.patch else (equal, set())
+    if part.patch:
+        equal, listed = set(part.patch.runs), set(part.patch.keys)
+    else:
+        equal, listed = {at for at, run in enumerate(batch.runs) if run.digest in part.equal}, set()
     changed = 0
     if is_first_slice:
         unchanged = sum(txn.row(*row_key) == row for row_key, row in sent.items())
