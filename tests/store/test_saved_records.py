@@ -409,7 +409,7 @@ def _json_example(record: object) -> Example:
 OF_COMMANDS = {
     name: _json_example(record)
     for name, record in {
-        "sync_report_0_3": replace(_REPORT, ended={"eu": "v3"}),
+        "sync_report_0_3": replace(_REPORT, ended={"eu": "v3"}, process="p1"),
         "sync_directory": DirectoryRecord(
             manifest=_MANIFEST_0_3,
             way_back=WayBack(

@@ -65,6 +65,10 @@ if TYPE_CHECKING:
 _REDRAW_S: Final = 0.1
 _WARM_UP_S_MAX: Final = 86_400
 _REPAIR_ADVICE: Final = "If these files repair what the check finds, add --repair."
+_OTHER_REPAIR_ADVICE: Final = (
+    "An undo would bring the faulty files back. For a repair with other files, first run "
+    "`kvp2p delete STAGE --prefix .kvp2p/` for each stage, unless --status shows one as writing."
+)
 
 
 @with_session
@@ -390,7 +394,7 @@ def _run(steps: Rollout, files: RolloutFiles | None, unreachable: Sequence[str])
         if (advice or steps.is_repair) and steps.has_begun:
             titles = [result.namespace for result in steps.results.values()]
             message = f"the rollout has stopped, and nothing is undone. {error}"
-            advice = f"{advice} {_take_over_advice(titles)}".strip()
+            advice = f"{advice or _OTHER_REPAIR_ADVICE} {_take_over_advice(titles)}"
             return Failure(UNFINISHED, "rollout_unfinished", message, advice, document)
         outcome = steps.undo()
         if all(result.state == "untouched" for result in steps.results.values()):

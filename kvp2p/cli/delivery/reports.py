@@ -7,6 +7,7 @@ In and out: `Reporter` gets each new report, and its thread sends the newest one
 
 from __future__ import annotations
 
+import secrets
 import threading
 from typing import TYPE_CHECKING, Final
 
@@ -36,6 +37,7 @@ class SyncReport(MapStruct, frozen=True):
     `refused` says why the files are not those of the last state that the machine has tried.
     `rollouts` has the version that the reserved key of each rollout had in that state.
     `waiting` says why the machine gets no newer state. `edge` is the edge that it uses.
+    `process` is random, and new at each start. `sync --once` has none.
 
     After a clean end, `ended` replaces `running`. So no later roll call waits for the machine, not
     even one of an earlier release.
@@ -47,6 +49,7 @@ class SyncReport(MapStruct, frozen=True):
     waiting: str | None = field(name="waiting", default=None)
     edge: str | None = field(name="edge", default=None)
     ended: dict[str, str | None] | UnsetType = field(name="ended", default=UNSET)
+    process: str | UnsetType = field(name="process", default=UNSET)
 
     @property
     def has_ended(self) -> bool:
@@ -76,15 +79,16 @@ class Reporter:
         self._lifetime_s = lifetime_s
         self._report: SyncReport | None = None
         self._is_due = threading.Event()
+        self._process = secrets.token_hex(4)
         self._is_failing = False
         self._is_end_sent = threading.Event()
 
     def update(self, report: SyncReport) -> None:
         """Let the thread send a report at once if it differs. The first call starts the thread."""
-        earlier, self._report = self._report, report
+        earlier, self._report = self._report, replace(report, process=self._process)
         if earlier is None:
             threading.Thread(target=self._renew, daemon=True).start()
-        elif report != earlier:
+        elif self._report != earlier:
             self._is_due.set()
 
     def end(self) -> None:

@@ -328,3 +328,24 @@ def test_repair_goes_on_if_the_incident_has_hidden_from_the_first_check(fleet: F
     fleet.run(*repair, status=9)
     assert "now, the check exited" in fleet.run(*repair, "--continue")
     assert fleet.keys(first) == fleet.keys(second) == OLD
+
+
+@pytest.mark.parametrize(("closed_max", "status"), [(0, 8), (1, 0)])
+def test_machine_that_crashes_and_is_back_at_once_counts_as_closed(
+    fleet: Fleet, closed_max: int, status: int
+) -> None:
+    tills(fleet, stage := fleet.namespace(OLD), "stays")
+    crashes = fleet.machine("crashes", stage)
+    tolerance = ("--closed-max", closed_max, "--timeout", 10)
+    running = fleet.held_in_check(*fleet.rollout(NEW, stage), *tolerance)
+    crashes.process.kill()
+    crashes.process.wait()
+    fleet.machine("crashes", stage)
+    fleet.go()
+    assert "crashes: it has started again without a clean end" in running.ends_with(status)
+
+
+def test_repair_with_a_check_reaches_a_stage_whose_machines_are_all_down(fleet: Fleet) -> None:
+    stage = fleet.namespace(FAULTY)
+    fleet.run(*fleet.rollout(OLD, stage), "--repair", "--check=false", "--timeout", 1)
+    assert fleet.keys(stage) == OLD

@@ -3,7 +3,8 @@
 Decides: who must confirm a change. These are the machines and edges that answered a roll call just
 before it. A member that is down does not count; the machines that depend on it fall silent.
 After the change, a machine is *closed* if it has reported the change as running, and then it or its
-edge has announced a clean end. Each other silence is a failure, except in a repair.
+edge has announced a clean end. Each other silence is a failure, except in a repair. A machine that
+starts again without having announced its end counts as closed too.
 Keeps true:
 * An *answer* is a report with the present version of the stage's reserved key. So no old report,
   and no clock, can let a stage pass.
@@ -57,6 +58,7 @@ class _WatchedStage:
     machines: set[str]
     closed_edges: set[str]  # before the change, like `closed_machines`
     closed_machines: set[str]
+    since: float = field(default_factory=time.monotonic)
     shut_down_edges: set[str] = field(default_factory=set)
     closed_lines: dict[str, str] = field(default_factory=dict)  # since the change
 
@@ -69,11 +71,12 @@ class StageHealth:
         self._timeout_s = timeout_s
         self._show = show
         self._mirror: Mirror | None = None
-        # The thread of the mirror writes these four, so this thread reads only copies.
+        # The thread of the mirror writes these five, so this thread reads only copies.
         self._reports: dict[str, SyncReport] = {}
         self._last_reports: dict[str, SyncReport] = {}  # also those that have expired
         self._refusals: dict[str, SyncReport] = {}
         self._running_since: dict[str, float] = {}  # without an end, and without an expiry
+        self._restarted_at: dict[str, float] = {}  # without a clean end before
         self._watched: dict[Stage, _WatchedStage] = {}
         self._edge_counts: dict[Stage, int] = {}
         # The last report of each machine at the time when its edge was found to be shut down.
@@ -95,6 +98,8 @@ class StageHealth:
     def _note_reports(self, changes: Mapping[str, bytes | None]) -> None:
         for name, value in changes.items():
             report = parse_report(value or b"")
+            if report is not None and self._is_restart(name, report):
+                self._restarted_at[name] = time.monotonic()
             if report is None or report.has_ended:
                 self._running_since.pop(name, None)
             else:
@@ -106,6 +111,16 @@ class StageHealth:
                 self._refusals[name] = report  # first, so that no answer is seen without it
             self._last_reports[name] = report
             self._reports[name] = report
+
+    def _is_restart(self, name: str, report: SyncReport) -> bool:
+        last = self._reports.get(name)
+        if last is None or last.has_ended or self._cut_off.get(name) is last:
+            return False
+        return bool(last.process and report.process) and last.process != report.process
+
+    def _restarted(self, watched: _WatchedStage) -> set[str]:
+        times = self._restarted_at
+        return {name for name in watched.machines if times.get(name, -math.inf) >= watched.since}
 
     def _reports_of(self, stage: Stage) -> dict[str, SyncReport]:
         """Return the reports of the machines that use a stage, and have not ended."""
@@ -161,6 +176,11 @@ class StageHealth:
         is_tolerated = count <= tolerated_of(tolerance, total)
         return "" if is_tolerated else f"{what}; --closed-max allows {tolerance}"
 
+    def _needs_machine(self, stage: Stage) -> bool:
+        """A repair with a check needs none: the faulty files may have stopped them all."""
+        is_excused = stage.rules.is_repair and stage.own_record.has_check
+        return self._mirror is not None and not is_excused
+
     def _rounds(self) -> Iterator[bool]:
         """Yield whether the time of a wait is over, until it is."""
         deadline = time.monotonic() + self._timeout_s
@@ -194,7 +214,7 @@ class StageHealth:
             raise StageFailed(stage, f"over {WAIT_LISTED_MAX} edges are closed; split the stage")
         if excess := self._excess(stage, known | answers, silent, edges):
             raise StageFailed(stage, excess, lines)
-        if self._mirror is not None and not answers:
+        if self._needs_machine(stage) and not answers:
             message = "no machine reports on this namespace; start `kvp2p sync` with --reports"
             raise StageFailed(stage, message, lines)
         return RollCall(sorted(answers), sorted(edge.name for edge in edges), sorted(silent)), lines
@@ -308,12 +328,15 @@ class StageHealth:
             is_hopeless = lacking == closed and all(node.reason == "silent" for node in others)
             failure = StageFailed(stage, f"no confirmation within {self._timeout_s} s", lines)
             return failure, is_last or (is_hopeless and not stage.rules.is_repair)
+        restarted = self._restarted(watched) - closed
         watched.closed_lines = {name: self._describe_silent(name) for name in closed} | {
             f"edge {edge.name}": describe_missing(edge)
             for edge in edges
             if edge.name not in watched.closed_edges
         }
-        closed |= watched.closed_machines - answers
+        for name in restarted:
+            watched.closed_lines[name] = shown(f"{name}: it has started again without a clean end")
+        closed |= restarted | (watched.closed_machines - answers)
         machines = watched.machines | watched.closed_machines
         if watched.closed_lines and (excess := self._excess(stage, machines, closed, edges)):
             return StageFailed(stage, excess, watched.closed_lines.values()), is_last
@@ -324,7 +347,7 @@ class StageHealth:
         watched = self._watched[stage]
         are_open = watched.machines - watched.closed_lines.keys()
         has_baked = any(self._running_since.get(name, math.inf) <= began_at for name in are_open)
-        if self._mirror is not None and not has_baked:
+        if (watched.machines or self._needs_machine(stage)) and not has_baked:
             lines = [shown(f"{name}: it was off for a part of the bake") for name in are_open]
             lines += self.closed_lines(stage)
             raise StageFailed(stage, "no machine has finished the bake", lines)
