@@ -36,6 +36,7 @@ from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.parameters import PROGRAM, Option
 from kvp2p.cli.session import Token, Url, session_of
+from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client import RequestFailed
 
 # Linux allows 128 KiB for NAME=VALUE with its NUL, and usually 2 MiB with all arguments.
@@ -109,7 +110,8 @@ def run(
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
         saved = None if state is None else SavedVariables(state, namespaces, prefix)
         environment = _Environment(keys, allow or (), saved)
-        environment.wait_for_first(timeout)
+        with exiting_on_signals():  # PID 1 would ignore a signal without a handler
+            environment.wait_for_first(timeout)
         if restarts:
             threading.Thread(target=environment.follow, daemon=True).start()
             raise SystemExit(_RestartedProgram(program, environment, timeout).run())

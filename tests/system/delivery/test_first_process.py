@@ -1,5 +1,9 @@
 """Commands that start programs, as PID 1 of a container. This needs `unshare`, but no privilege."""
 
+import os
+import signal
+from pathlib import Path
+
 import pytest
 
 from tests.programs import KVP2P
@@ -43,3 +47,12 @@ def test_orphan_that_ends_after_its_command_is_reaped(fleet: Fleet, command: str
     fleet.start(*command.split(), script, space, program=AS_PID_1)
     # `watch` reaps only after each command.
     wait_until(lambda: gone.exists() or ("watch" in command and not fleet.kv.put(space, "a", "")))
+
+
+def test_run_ends_by_a_signal_while_it_waits_for_a_node(fleet: Fleet) -> None:
+    options = ("--restart", "--timeout", 86_400, "--url", "http://127.0.0.1:2")
+    run = fleet.start("run", "settings", *options, "--", "true", program=AS_PID_1)
+    run.wait_for("waiting")
+    (child,) = Path(f"/proc/{run.process.pid}/task/{run.process.pid}/children").read_text().split()
+    os.kill(int(child), signal.SIGTERM)
+    run.ends_with(128 + signal.SIGTERM)
