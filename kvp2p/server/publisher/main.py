@@ -65,7 +65,10 @@ DELTA_DELAY_SECONDS: Final = 0.003
 # The node reports a commit only when it has the chunks of all large values. So the publisher also
 # looks at the store after this time. Guess.
 _COMMIT_WAIT_MS: Final = 100
-_GOODBYE_SECONDS: Final = 0.25  # at its end, the process waits this long for the edges; guess
+# At its end, the process waits for the edges: so long after the signal, and after its last write.
+# On a long line, an earlier reset would destroy the Goodbye. Guesses.
+_GOODBYE_SECONDS: Final = 1.25
+_LAST_GOODBYE_SECONDS: Final = 0.25
 _CLOCK_WAIT_SECONDS: Final = 1.0  # for the first report of the node process
 # The first page delays deltas by about 10 ms. The last one fits even with the longest texts.
 _PAGE_SIZES: Final = (2_500, 500, 100, 20)
@@ -97,8 +100,9 @@ async def _serve(
         process.announce_ready()
         await drain.requested.wait()
         host.handle(Stopping())
+        deadline = trio.current_time() + _GOODBYE_SECONDS
         await host.writes.drain()
-        with trio.move_on_after(_GOODBYE_SECONDS):
+        with trio.move_on_at(max(deadline, trio.current_time() + _LAST_GOODBYE_SECONDS)):
             await host.links.wait_closed()
         nursery.cancel_scope.cancel()
 

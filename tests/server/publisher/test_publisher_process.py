@@ -19,7 +19,7 @@ from msgspec import structs
 from kvp2p import Client
 from kvp2p.core.data.operations import Acknowledge, Delete, Ending, Operation, Outcome, Put
 from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
-from kvp2p.core.edges.messages import UploadChunk, UploadEnd, WriteRequest, WriteResponse
+from kvp2p.core.edges.messages import Echo, UploadChunk, UploadEnd, WriteRequest, WriteResponse
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, EDGE_UPLOADS_MAX, UNAUTHENTICATED_LINKS_MAX, UPLOADS_MAX
 from kvp2p.core.wire import cbor
@@ -74,8 +74,8 @@ class Till:
     async def ask(self, message: WriteRequest | UploadChunk) -> Outcome:
         self.edge.inbox.clear()
         self.crowd.send(self.edge, message)
-        await until(lambda: self.edge.inbox)
-        (response,) = self.edge.inbox
+        await until(lambda: any(not isinstance(got, Echo) for got in self.edge.inbox))
+        (response,) = (got for got in self.edge.inbox if not isinstance(got, Echo))
         assert isinstance(response, WriteResponse)
         return decode_outcome(cbor.decode(response.outcome, 4_096))
 
