@@ -93,7 +93,7 @@ def _split_forms(paths: Any) -> None:
             if selector and selector != "batch":
                 form.pop("requestBody", None)
             elif (
-                path.endswith(("/join-tokens", "/undelete", "/rotate", "/finalize"))
+                path.endswith(("/join-tokens", "/undelete", "/rotate", "/finalize", "/grant"))
                 and method == "post"
             ):
                 form["requestBody"]["required"] = False  # only generated clients need a body
