@@ -23,7 +23,8 @@ from kvp2p.net.addresses import tls_problem
 _RECORD_BYTES_MAX: Final = 16_384
 # A step of a handshake takes up to some milliseconds. With this lock, there is only one step in
 # each round of trio's scheduler. So a crowd of new clients does not delay the others.
-_handshake_lock: Final = trio.Lock()
+# Each thread that runs trio has its own.
+_handshake_lock: Final = trio.lowlevel.RunVar[trio.Lock | None]("handshake_lock", None)
 
 
 class TlsSocket:
@@ -162,6 +163,8 @@ async def open_tls(
     A client checks that the certificate is valid for `host`, unless its context says otherwise.
     Raises TlsFailed, and closes the socket after every error. The caller limits the time.
     """
+    if (lock := _handshake_lock.get()) is None:
+        _handshake_lock.set(lock := trio.Lock())
     tls = None
     try:
         plain.setblocking(False)
@@ -170,7 +173,7 @@ async def open_tls(
         )
         while True:
             try:
-                async with _handshake_lock:
+                async with lock:
                     tls.do_handshake()
                 break
             except ssl.SSLWantReadError:

@@ -6,6 +6,7 @@ import socket
 import ssl
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -184,3 +185,16 @@ async def test_client_of_a_port_checks_the_host_name(tmp_path: Path) -> None:
         end.close()
     with pytest.raises(TlsFailed, match="its certificate is for another host name"):
         await connect(port, client, "n2")
+
+
+def test_threads_that_each_run_trio_can_connect_at_the_same_time() -> None:
+    server, client = contexts(NODE)
+
+    async def connect_often() -> None:
+        for _ in range(20):
+            for end in await connect(server, client):
+                end.close()
+
+    with ThreadPoolExecutor(4) as threads:
+        for running in [threads.submit(trio.run, connect_often) for _ in range(4)]:
+            running.result()
