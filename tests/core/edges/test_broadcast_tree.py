@@ -473,6 +473,17 @@ def test_edge_leaves_a_relay_that_passes_on_each_write_late() -> None:
     assert (victim.upstream, victim.lag_ms()) == ("member", 0)
 
 
+def test_edge_compares_a_late_relay_with_another_member_if_the_first_brings_nothing() -> None:
+    world = World(3)
+    liar, victim = world.add_site(2)
+    first_url = victim.machine.links.ways[0].url
+    (useless,) = (member for member in world.members if member.name in first_url)
+    useless.filter = lambda peer, sent: None if peer is victim and isinstance(sent, Push) else sent
+    delay_deltas(world, liar, victim, 60)
+    world.run(200)
+    assert (victim.upstream, victim.lag_ms()) == ("member", 0)
+
+
 def test_edge_leaves_a_late_relay_that_was_once_its_only_way_to_a_member() -> None:
     world = World(3)
     liar, victim = world.add_site(2)

@@ -198,6 +198,7 @@ class Tree:
                     return
                 self._prune(link)
                 state.penalize(link.name)
+                self.links.prefer_others(link)  # this member may be cut off from the leader
                 if link.is_tunnel:  # its relay may be the one that delays the deltas
                     self.links.leave_member(link, "this tunnel brings nothing new")
                     self.links.renew_early()

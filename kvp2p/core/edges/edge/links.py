@@ -410,6 +410,10 @@ class Links:
     def leave_member(self, link: EdgeLink, reason: str) -> None:
         """Close the link to a member, and dial the others first."""
         self.close(link, reason)
+        self.prefer_others(link)
+
+    def prefer_others(self, link: EdgeLink) -> None:
+        """Dial the other members before the one of this link."""
         self.ways.sort(key=lambda way: way == Way(link.url, link.is_tunnel))
 
     def reject(self, link: EdgeLink, reason: str) -> None:
