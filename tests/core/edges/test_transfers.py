@@ -304,6 +304,21 @@ def test_edge_that_fetches_chunks_gives_up_a_member_link_that_has_died_silently(
     assert link not in victim.links
 
 
+def test_edge_with_links_to_two_members_waits_for_the_one_that_it_has_asked() -> None:
+    world = World(2)
+    liar, victim = world.add_site(2)
+    liar.filter = lambda _, message: None if isinstance(message, Slice) else message
+    world.uplink_ms = 100
+    listed = world.put_large(b"k", LARGE * 10)
+    world.run_until(lambda: any(member.got(SliceRequest) for member in world.members))
+    world.run_until(lambda: victim.machine.state.open_links(to_members=True), 20)
+    (first,) = victim.machine.state.open_links(to_members=True)
+    first.is_doubted = True  # as after a late answer to a probe
+    world.run_until(lambda: len(victim.machine.state.open_links(to_members=True)) == 2)
+    first.is_doubted = False
+    world.run_until(lambda: victim.value(b"k") == listed, 60)
+
+
 def test_chunk_of_another_namespace_is_not_served() -> None:
     world = World()
     edge = world.add_edge("till")

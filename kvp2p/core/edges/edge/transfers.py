@@ -103,16 +103,21 @@ class _Asker:
             return upstream
         if upstream is not None and since_ns >= self.waiting_since_ns + SLOW_RELAY_NS:
             upstream.has_stalled = not upstream.is_member
-        return state.member_link() or upstream
+        member, asked = state.member_link(), self.asked
+        # Otherwise each answer on one of two links would replace the request on the other.
+        if asked is not None and asked.is_member and self._awaits(asked):
+            return asked
+        return member or upstream
+
+    def _awaits(self, link: EdgeLink) -> bool:
+        """Return whether the answer to a request may still come on this link."""
+        state = self.state
+        is_open = link is self.asked and link.number in state.links
+        return is_open and not state.is_due(state.patience_ends(link, self._asked_ns, PATIENCE_NS))
 
     def may_ask(self, source: EdgeLink | None) -> bool:
         """Return whether a request may go to this link now."""
-        state, asked = self.state, self.asked
-        is_open = asked is not None and asked is source and asked.number in state.links
-        is_waiting = is_open and not state.is_due(
-            state.patience_ends(asked, self._asked_ns, PATIENCE_NS)
-        )
-        return source is not None and not is_waiting and state.is_due(self.ask_at_ns)
+        return source is not None and not self._awaits(source) and self.state.is_due(self.ask_at_ns)
 
     def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
         self.state.send(source, request)
