@@ -106,7 +106,7 @@ class Exemption(Enum):
     )
     RELAY_CLAIMS_A_SLOW_LINE = "An edge believes that claim for two minutes, once for each link."
     MEMBER_WITH_AN_OLD_KEY = "A member that lacks the newest signing key looks like a removed one."
-    NO_PROBE_ON_A_FULL_LINE = "On a full, thin uplink, a write has no time for two round trips."
+    NO_PROBE_ON_A_SLOW_LINE = "On a full or very long line, a write has no time for two trips."
     NO_DRAIN_WITHOUT_TRUST = "After a new signing key or epoch, older links are not believed."
     COPIED_OUTBOX = "A copy of a directory may ask for more than the cluster remembers."
     TWO_THIN_LINES = "An uplink is not timed while its member may be behind a thin line, too."

@@ -242,3 +242,12 @@ def test_link_whose_round_trip_has_become_long_is_probed_only_once() -> None:
         world.run(12)
         endings.append(edge.outcome(edge.write(PUT)).ending)
     assert (endings[1:], probes(member)) == ([Ending.ACKED] * 2, 1)
+
+
+def test_link_is_probed_again_when_its_round_trip_is_short_again() -> None:
+    world, edge, member = linked(writer=1, members=1)
+    for uplink_ms in [1_400] + [10] * 60:  # the clock of the member is read every ten minutes
+        world.uplink_ms = uplink_ms
+        world.run(12)
+        edge.outcome(edge.write(PUT))
+    assert probes(member) > 1

@@ -204,7 +204,7 @@ class CallerRequests:
         if link.probed_ns is None:
             return
         round_trip_ns = self.state.now_ns - link.probed_ns
-        link.probed_ns, link.is_doubted, link.probe_ms = None, False, round_trip_ns // MS
+        link.probed_ns, link.is_doubted, link.trip_ms = None, False, round_trip_ns // MS
         for request, passed in list(self._passed.items()):
             is_late = passed.deadline_ns < self.state.now_ns + round_trip_ns
             if is_late and passed.link is None and link is self._link:
@@ -281,7 +281,7 @@ class CallerRequests:
         is_ready = self._is_alive(link) and self.links.has_fresh_clock(link)
         # On a line that is full and thin, or very long, a write has no time for two round trips.
         is_full = link is not state.upstream and state.is_slow(state.upstream)
-        is_long = max(link.reading_ms, link.probe_ms) > _PROBED_TRIP_MS_MAX
+        is_long = link.trip_ms > _PROBED_TRIP_MS_MAX
         if is_full or is_long or state.now_ns < link.heard_ns + FRESH_NS:
             return is_ready
         if link.probed_ns is None and any(not passed.link for passed in self._passed.values()):

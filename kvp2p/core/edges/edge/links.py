@@ -692,7 +692,8 @@ class Links:
         link.is_open = True
         link.renew_sent_ns = 0
         link.answer_due_ns = NEVER
-        link.clocks_ns, link.reading_ms = (renewal.mono_ns, state.now_ns), age_ms
+        link.clocks_ns = renewal.mono_ns, state.now_ns
+        link.reading_ms = link.trip_ms = age_ms
         if epoch.id != state.epoch.id:
             self._distrust_others(link, "the cluster has begun a new epoch")
             if is_beyond_fork:

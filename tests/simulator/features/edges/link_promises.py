@@ -20,6 +20,7 @@ from tests.simulator.observers.commit_ledger import Problem
 from tests.simulator.world.virtual_time import MS
 
 _IDLE_NS: Final = 1_200 * MS  # a second on a slow clock
+_LONG_TRIP_MS: Final = 2_000  # as the guide of edges says
 
 
 class LinkPromises:
@@ -44,7 +45,9 @@ class LinkPromises:
             is_idle = edge.schedule.now_ns > end.heard_ns + _IDLE_NS
             if is_idle and _is_dead(end):
                 is_full = state.is_slow(state.upstream)
-                if not Exemption.NO_PROBE_ON_A_FULL_LINE.applies(is_full):
+                link = state.links.get(end.number)
+                is_long = link is not None and link.trip_ms > _LONG_TRIP_MS
+                if not Exemption.NO_PROBE_ON_A_SLOW_LINE.applies(is_full or is_long):
                     self._alarm(edge, "sends a write on an idle link that has died")
         elif isinstance(message, Goodbye) and not _is_dead(end):
             is_open = any(map(edge.is_waiting, self._unanswered.get(end, ())))
