@@ -405,6 +405,7 @@ class Links:
         """Close all other links, and believe none of their answers."""
         self._close_others(kept, reason)
         for link, _ in list(self.state.draining.values()):
+            self.state.draining[link.number] = link, Goodbye("", reason)
             self._end_draining(link)
 
     def leave_member(self, link: EdgeLink, reason: str) -> None:
