@@ -198,11 +198,12 @@ class Tree:
                     return
                 self._prune(link)
                 state.penalize(link.name)
-                self.links.prefer_others(link)  # this member may be cut off from the leader
                 if link.is_tunnel:  # its relay may be the one that delays the deltas
                     self.links.leave_member(link, "this tunnel brings nothing new")
                     self.links.renew_early()
                     return
+                if link.is_member:  # it may be cut off from the leader
+                    self.links.prefer_other_members(link)
         better = [link for link in others if self._is_worth_a_trial(link) and self._may_graft(link)]
         chosen = min(better, key=lambda link: link.route or ("", 0), default=None)
         if chosen is None and self._is_comparison_due(upstream):

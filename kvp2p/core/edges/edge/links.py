@@ -411,11 +411,11 @@ class Links:
     def leave_member(self, link: EdgeLink, reason: str) -> None:
         """Close the link to a member, and dial the others first."""
         self.close(link, reason)
-        self.prefer_others(link)
-
-    def prefer_others(self, link: EdgeLink) -> None:
-        """Dial the other members before the one of this link."""
         self.ways.sort(key=lambda way: way == Way(link.url, link.is_tunnel))
+
+    def prefer_other_members(self, link: EdgeLink) -> None:
+        """Dial the other members before the one of a direct link, and tunnels after it."""
+        self.ways.sort(key=lambda way: (way.is_tunnel, way.url == link.url))
 
     def reject(self, link: EdgeLink, reason: str) -> None:
         """Close a link whose other end has broken the protocol."""
