@@ -150,8 +150,9 @@ async def test_many_readers_share_one_fetch_and_get_chunks_while_it_arrives(
 
 
 async def test_chunk_with_another_hash_reaches_no_reader_and_no_file(node: Node) -> None:
-    value = node.put(b"a", LARGE)
-    node.values[node.rows[b"a"]] = value[:CHUNK_BYTES] + b"x" + value[CHUNK_BYTES + 1 :]
+    damaged = bytearray(node.put(b"a", LARGE))
+    damaged[CHUNK_BYTES] ^= 1
+    node.values[node.rows[b"a"]] = bytes(damaged)
     async with node.running():
         with closing(node.reads.open((SPACE, b"a"), node.rows[b"a"], 1)) as read:  # noqa: SIM117
             with pytest.raises(ValueUnavailable, match="does not match its hash"):
