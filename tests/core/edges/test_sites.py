@@ -295,3 +295,14 @@ def test_invalid_rights_say_why(rights: Rights, reason: str) -> None:
 def test_rights_have_one_form() -> None:
     rights = Rights(("b", "a", "c", "a"), ("c", "c"), ("e", "d")).normalized()
     assert (rights, rights.why_invalid()) == (Rights(("a", "b"), ("c",), ("d", "e")), "")
+
+
+def test_added_rights_keep_all_earlier_ones() -> None:
+    before = Rights(read=("menu", "stock"), write=("notes",), write_only=("a",), queue=("sales",))
+    added = Rights(read=("config",), write=("stock",), write_only=("b",), queue=("returns",))
+    assert before.joined(added) == Rights(
+        read=("config", "menu"),
+        write=("notes", "stock"),
+        write_only=("a", "b"),
+        queue=("returns", "sales"),
+    )
