@@ -30,6 +30,10 @@ def mend(sender: Node) -> None:
     sender.filter = lambda _, message: message
 
 
+def keys_in(push: Push) -> list[bytes]:
+    return [key for _, key, _, _ in decode_signed(push.signed, Delta).writes]
+
+
 def undone_change(world: World) -> Version:
     """Write `bad`, 400 kB of other keys, and `good`."""
     world.put(b"app/mode", b"bad")
@@ -286,15 +290,18 @@ def test_snapshot_from_a_member_that_is_catching_up_is_no_state_to_use() -> None
     assert (edge.value(b"app/mode"), Program(edge).used) == (b"bad", [])
 
 
-def test_edge_is_catching_up_after_a_stall_that_its_link_has_survived() -> None:
+@pytest.mark.parametrize("arrived", [1, 2, 8])
+def test_edge_skips_old_states_after_a_stall_that_its_link_has_survived(arrived: int) -> None:
     world, [edge] = closed_shop()
     program = Program(edge)
-    buffered: list[EdgeMessage] = []
+    world.opening_ms[world.member.url] = 60_000  # the stall also holds back a second link
+    buffered: list[Push] = []
     world.member.filter = lambda _, sent: buffered.append(sent) if isinstance(sent, Push) else sent
     world.run(3)
     undone_change(world)
     world.run(11)
-    for message in buffered[:4]:
+    first_write = next(at for at, sent in enumerate(buffered) if b"app/mode" in keys_in(sent))
+    for message in buffered[: first_write + arrived]:
         edge.deliver(edge.link_to(world.member), message)
     world.run(0.1)
     assert program.look() == [b"old"]

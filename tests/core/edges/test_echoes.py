@@ -151,10 +151,13 @@ def test_echo_keeps_its_place_among_the_deltas() -> None:
 def test_edge_that_lacks_a_piece_gets_the_delta_when_the_member_has_forgotten_it() -> None:
     world, (till,) = new_site(1)
     till.write(REPORT)
+    world.run_until(lambda: (REPORT,) in (sent.operations for sent in world.member.submitted))
     for link in till.machine.state.links.values():
         link.sent_pieces = SentPieces()
-    world.run_until(lambda: till.value(b"report"), 40)
+    world.run(1)
     assert till.got(Echo)
+    assert till.value(b"report") is None
+    world.run_until(lambda: till.value(b"report"), 40)
     assert not till.noticed("edge_link_rejected")
 
 
