@@ -12,6 +12,7 @@ from kvp2p.core.edges.messages import (
     EdgeProof,
     Goodbye,
     Prune,
+    Renew,
     UploadChunk,
     WriteRequest,
     WriteResponse,
@@ -161,6 +162,25 @@ def test_link_that_drains_in_vain_ends_and_its_write_is_unknown(end: str) -> Non
     assert (number in edge.links, submissions(world)) == (False, 1)
 
 
+def test_draining_link_ends_with_the_reason_for_which_the_edge_no_longer_believes_it() -> None:
+    world, edge, member = linked()
+    open_write(edge, member)
+    link = edge.machine.state.links[edge.link_to(member)]
+    edge.machine.links.leave_member(link, "it is far behind")
+    goodbyes: list[str] = []
+
+    def record(to: Node, sent: EdgeMessage) -> EdgeMessage:
+        if to is member and isinstance(sent, Goodbye):
+            goodbyes.append(sent.reason)
+        return sent
+
+    edge.filter = record
+    world.rotate_key()
+    world.run(2)
+    assert "it is far behind" not in goodbyes
+    assert goodbyes[0].endswith("a new signing key")
+
+
 # --- the member closes a link
 
 
@@ -244,10 +264,38 @@ def test_link_whose_round_trip_has_become_long_is_probed_only_once() -> None:
     assert (endings[1:], probes(member)) == ([Ending.ACKED] * 2, 1)
 
 
-def test_link_is_probed_again_when_its_round_trip_is_short_again() -> None:
+def test_link_is_probed_again_after_one_quick_write() -> None:
     world, edge, member = linked(writer=1, members=1)
-    for uplink_ms in [1_400] + [10] * 60:  # the clock of the member is read every ten minutes
+    counts = []
+    for uplink_ms in (1_400, 10, 10):
         world.uplink_ms = uplink_ms
         world.run(12)
         edge.outcome(edge.write(PUT))
-    assert probes(member) > 1
+        counts.append(probes(member))
+    assert counts == [1, 1, 2]
+
+
+def test_one_slow_renewal_does_not_end_the_probes_of_a_link() -> None:
+    world, edge, member = linked(writer=1, members=1)
+    world.uplink_ms = 1_100
+    edge.machine.links.renew_early()
+    world.run_until(lambda: member.got(Renew), 30)
+    world.uplink_ms = 20
+    world.run(3)
+    member.links.pop(member.link_to(edge))
+    assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
+
+
+@pytest.mark.parametrize(("round_trip_ms", "probe_count"), [(600, 1), (2_200, 0)])
+def test_new_link_is_probed_unless_a_single_round_trip_is_long(
+    round_trip_ms: int, probe_count: int
+) -> None:
+    world = World()
+    edge = world.add_site(2, is_writable=True)[1]
+    world.uplink_ms = round_trip_ms // 2
+    world.opening_ms = dict.fromkeys(world.nodes, 3 * round_trip_ms)  # also through a tunnel
+    edge.outcome(edge.write(PUT))
+    world.run_until(lambda: edge.machine.state.open_links(to_members=True), 20)
+    world.run(5)
+    assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
+    assert probes(world.member) == probe_count

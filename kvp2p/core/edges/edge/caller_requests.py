@@ -5,7 +5,8 @@ Keeps true
 * I10. A write is sent on this edge's own link to a member, and in the order of arrival. It is sent
   again only if that member says that it has not taken it. Its deadline on the member's clock is
   never later than the caller's. It is *unknown* only after that.
-* A link that has been silent for FRESH_NS gets a write only after it has answered a probe.
+* A link that has been silent for FRESH_NS gets a write only after it has answered a probe, unless
+  its line leaves no time for one.
 * A write does not wait for the chunks of others. A chunk has no deadline while its link moves.
 * The reply to an acknowledged write waits until readers of this edge see it, for a limited time.
   They never see a write to a write-only namespace, so its reply does not wait.
@@ -33,7 +34,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.edges.connection import MS, NOT_WRITABLE
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
-from kvp2p.core.edges.edge.links import Links
+from kvp2p.core.edges.edge.links import OPENING_ROUND_TRIPS, Links
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
@@ -63,7 +64,6 @@ PROBE: Final = WriteRequest(
     token=b"",
 )
 _CONNECT_NS: Final = 3_000 * MS  # how long a write waits for a link; guess
-_OPENING_ROUND_TRIPS: Final = 3  # of TCP, TLS and the websocket
 _PULL_NS: Final = 250 * MS  # a caller waits this long for the tree, and then between pulls; guess
 _LEADERLESS_NS: Final = 5_000 * MS  # for a missing leader, an edge changes its member this often
 _SENT_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX * 3 // 8  # of writes, and again of chunks
@@ -174,6 +174,7 @@ class CallerRequests:
         if passed is None or passed.link is not link:
             return
         self._forget(response.request)
+        link.trip_ms = min(link.trip_ms, (state.now_ns - passed.arrived_ns) // MS)
         if outcome.code == "no_leader":
             outcome = structs.replace(
                 outcome, message=f"the member {link.name} says: {outcome.message}"
@@ -260,7 +261,7 @@ class CallerRequests:
     def _connected_by(self, passed: _Passed) -> int:
         """Return until when a write waits for a link: longer if a slow handshake is under way."""
         answering = [
-            passed.deadline_ns - link.opening_ns // _OPENING_ROUND_TRIPS
+            passed.deadline_ns - link.opening_ns // OPENING_ROUND_TRIPS
             for link in self.state.links.values()
             if link.is_member and link.tls_key and not link.is_open
         ]

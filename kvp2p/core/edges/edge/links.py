@@ -66,6 +66,8 @@ from kvp2p.core.limits import (
 from kvp2p.core.places import Places
 from kvp2p.version import EDGE_PROTOCOLS
 
+OPENING_ROUND_TRIPS: Final = 3  # of TCP, TLS and the websocket
+
 # All of these are guesses.
 TURN_NS: Final = 1_000 * MS  # so that a handshake and its renewal can cross 32 kbit/s
 _RENEWAL_NS: Final = 3_600_000 * MS
@@ -499,6 +501,7 @@ class Links:
             if (link := state.links.get(event.link)) is not None:
                 link.tls_key = event.tls_key
                 link.opening_ns = state.now_ns - link.began_ns
+                link.trip_ms = link.opening_ns // OPENING_ROUND_TRIPS // MS
                 if link.is_member:  # on a full line, each of its round trips takes seconds
                     link.answer_due_ns = state.now_ns + HANDSHAKE_NS
                     self._opening_ns = link.opening_ns
@@ -693,8 +696,8 @@ class Links:
         link.is_open = True
         link.renew_sent_ns = 0
         link.answer_due_ns = NEVER
-        link.clocks_ns = renewal.mono_ns, state.now_ns
-        link.reading_ms = link.trip_ms = age_ms
+        link.clocks_ns, link.reading_ms = (renewal.mono_ns, state.now_ns), age_ms
+        link.trip_ms = min(link.trip_ms, age_ms)
         if epoch.id != state.epoch.id:
             self._distrust_others(link, "the cluster has begun a new epoch")
             if is_beyond_fork:

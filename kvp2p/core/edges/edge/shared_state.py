@@ -84,7 +84,7 @@ class EdgeLink:
     # --- the writes and linearizable reads of callers
     open_writes: int = 0  # sent, and without an outcome
     probed_ns: int | None = None  # when a probe was sent, if nothing has arrived since
-    trip_ms: int = 0  # the round trip of the last probe or reading
+    trip_ms: int = 0  # the round trip of its opening or last probe, or of a quicker answer since
     is_doubted: bool = False  # the answer to that probe is late
     is_drained: bool = False  # the member has closed the link, and ignored the open writes
     # --- what this edge gets
