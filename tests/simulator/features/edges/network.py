@@ -120,6 +120,7 @@ class End:
     number: int
     link: Link | None = None
     peer: End | None = None
+    dialled_ns: int = 0  # 0 at the end that has accepted the link
     arrival_ns: int = 0  # of the last event that is on its way to this end
     heard_ns: int = 0  # when bytes have last arrived here
     lost_since_ns: int | None = None  # when the first bytes for this end entered a dead link
@@ -152,13 +153,16 @@ def delay_ms(one: Endpoint, other: Endpoint) -> float:
 
 
 class EdgeNetwork:
-    """All links of edges. `on_sent` sees each message, with its sender's end."""
+    """All links of edges. `on_sent` sees each message, with its sender's end. `on_arrived` sees
+    each event of a link, with its receiver's end.
+    """
 
     def __init__(self, schedule: Schedule, random: Random) -> None:
         self.listeners: dict[str, Endpoint] = {}
         self.member_urls: list[str] = []
         self.drop_chance = 0.0  # for each Push
         self.on_sent: Callable[[End, EdgeMessage], None] = lambda _end, _message: None
+        self.on_arrived: Callable[[End, LinkEvent], None] = lambda _end, _event: None
         self._schedule = schedule
         self._random = random
         self._cuts: list[str] = []
@@ -173,7 +177,7 @@ class EdgeNetwork:
 
     def dial(self, node: Endpoint, dial: Dial) -> None:
         """Open a link. If nothing answers, the dial does not end."""
-        end = node.ends[dial.link] = End(node, dial.link)
+        end = node.ends[dial.link] = End(node, dial.link, dialled_ns=self._schedule.now_ns)
         target = self.listeners.get(dial.url)
         relay = None
         if dial.is_tunnel and target is not None and target.is_alive and target.lan == node.lan:
@@ -268,6 +272,7 @@ class EdgeNetwork:
         if not isinstance(item, bytes):
             if type(item) is LinkEnded:
                 del end.node.ends[end.number]
+            self.on_arrived(end, item)
             end.node.deliver(item)
             return
         try:
@@ -277,6 +282,7 @@ class EdgeNetwork:
             return
         self._flush(end)
         if event is not None:
+            self.on_arrived(end, event)
             end.node.deliver(event)
 
     def _progress(self, end: End) -> None:
