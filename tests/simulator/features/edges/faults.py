@@ -373,9 +373,7 @@ def copy_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     twin.tls_key = edge.tls_key
     twin.has_uplink = edge.has_uplink
     twin.clock_offset_ms = edge.clock_offset_ms
-    if edge in nemesis.inspector.blind:
-        nemesis.inspector.blind[twin] = 0
-    nemesis.inspector.unreliable.add(edge.name)
+    nemesis.inspector.on_copied(edge, twin)
     edges.append(twin)
     twin.start()
 

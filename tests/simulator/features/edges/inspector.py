@@ -149,6 +149,16 @@ class Inspector:
         self.unreliable.add(edge.name)
         self._seen.pop(edge, None)
 
+    def on_copied(self, edge: EdgeHost, twin: EdgeHost) -> None:
+        """Note that `twin` starts from a copy of the directory of an edge, and so has its past."""
+        self.unreliable.add(edge.name)
+        if edge in self.blind:
+            self.blind[twin] = 0
+        if seen := self._seen.get(edge):
+            self._seen[twin] = _Seen(seen.position, dict(seen.versions))
+        if edge in self._mixing_logs:
+            self._mixing_logs.add(twin)
+
     def _on_stored(self, edge: EdgeHost, batch: EdgeBatch) -> None:
         if edge.name not in self.unreliable:
             with edge.store.read() as txn:
