@@ -32,6 +32,7 @@ from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     chunk_id,
+    is_tombstone,
     is_value,
     row_chunks,
     row_expires_at,
@@ -439,9 +440,9 @@ def _rows_in(message: messages.EdgeMessage) -> Iterable[KeyedRow]:
 
 def _is_as_in(state: State, row_key: RowKey, row: bytes | None) -> bool:
     true = state.rows.get(row_key)
-    if row is not None and is_value(row):
+    if row is not None and not is_tombstone(row):
         return row == true
-    is_gone = true is None or not is_value(true) or row_key[0] not in state.titles
+    is_gone = true is None or is_tombstone(true) or row_key[0] not in state.titles
     return is_gone or 0 < row_expires_at(true or b"") <= state.purged_s
 
 
