@@ -19,7 +19,7 @@ from scripts.programs.bench.peers import protocols, servers, templates
 from scripts.programs.bench.peers.load_client import LoadClient
 from scripts.programs.bench.peers.protocols import Conversation, WrongResponseError
 from scripts.programs.bench.peers.templates import Address
-from scripts.programs.third_party.installing import has_node
+from scripts.programs.third_party.installing import has_new_node
 
 GRPC_HEADERS, GRPC_TRAILERS = b"\0\0\1\1\4\0\0\0\1h", b"\0\0\1\1\5\0\0\0\1t"
 GRPC_DATA = b"\0\0\3\0\0\0\0\0\1abc"
@@ -137,7 +137,7 @@ def test_each_goal_is_measured_if_its_servers_are_installed() -> None:
         to_etcd_JSON=to_etcd,
         to_etcd_gRPC=to_etcd,
         time_to_cheapest=12,
-        to_Miniflare=int(has_node()),
+        to_Miniflare=int(has_new_node()),
         to_native=3,
         to_other_checkout=2,
         p99_to_that_without=2,

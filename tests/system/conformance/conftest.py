@@ -4,8 +4,8 @@ The cluster has a bucket, and its caches hold only two small values. Each client
 on a namespace whose values above 1 KiB are objects. workerd and the newer SDK also run them on a
 local namespace, and the recipes use only local ones.
 
-On a machine without Node, pytest leaves out the tests of the JavaScript clients, and names them at
-the end. With CI=true it runs them, and they fail.
+On a machine with neither micromamba nor a new Node, pytest leaves out the tests of the JavaScript
+clients, and names them at the end. With CI=true it runs them, and they fail.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bucket import object_rows, set_storage
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.third_party.installing import NPM, has_node, installed
+from scripts.programs.third_party.installing import NODE_MAJOR_MIN, NPM, has_new_node, installed
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.case import Case
 from tests.system.conformance.running import Place, running_miniflare, running_workerd, write_worker
 
-IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
+IS_LEFT_OUT = not has_new_node() and os.environ.get("CI") != "true"
 WITH_NODE = [
     "test_binding.py",
     "test_logins.py",
@@ -63,7 +63,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Report the test files that were not collected."""
     if IS_LEFT_OUT:
         terminalreporter.write_line(
-            f"tests/system/conformance: not run without Node: {', '.join(WITH_NODE)}"
+            f"tests/system/conformance: not run without micromamba or Node {NODE_MAJOR_MIN}: "
+            + ", ".join(WITH_NODE)
         )
 
 

@@ -4,7 +4,7 @@ const { readFileSync } = require("node:fs");
 const { join } = require("node:path");
 
 const [modules, folder, port, compatibilityDate, urls] = process.argv.slice(2);
-const { Miniflare } = require(join(modules, "miniflare"));
+const { Miniflare } = require(join(modules, "miniflare-4"));
 
 const module_ = (name) => ({
   type: "ESModule",
@@ -15,6 +15,7 @@ const module_ = (name) => ({
 const miniflare = new Miniflare({
   host: "127.0.0.1",
   port: Number(port),
+  cf: false, // or Miniflare downloads an example of `request.cf`
   compatibilityDate,
   modules: [module_("probe.js"), module_("cases.js")],
   kvNamespaces: Object.fromEntries(

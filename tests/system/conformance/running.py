@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from scripts.programs.third_party.installing import workerd_program
+from scripts.programs.third_party.installing import node_folder, workerd_program
 from tests.programs import is_listening, running_program
 from tests.system.conformance.binding_cases import BINDING_GROUPS
 
@@ -116,7 +116,7 @@ def running_miniflare(
         COMPATIBILITY_DATE,
         json.dumps(urls),
     ]
-    with running(["node", *program], port) as url:
+    with running([str(node_folder() / "node"), *program], port) as url:
         yield url
 
 

@@ -22,7 +22,7 @@ from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.third_party.installing import NPM, installed, workerd_program
+from scripts.programs.third_party.installing import NPM, installed, with_node, workerd_program
 from tests.documents.test_documents import ROOT, run_shell, shell_environment
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.conftest import NAMESPACES
@@ -49,7 +49,7 @@ def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
     state = cluster.state
     ca_file = state.node(node).ca_file
     return {
-        **shell_environment(),
+        **with_node(shell_environment()),
         "KVP2P_URL": https_url(cluster, node),
         **dict.fromkeys(("KVP2P_TOKEN", "CLOUDFLARE_API_TOKEN"), state.token),
         "CLOUDFLARE_ACCOUNT_ID": state.account_id,

@@ -16,7 +16,7 @@ import pytest
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.bench.peers import templates
 from scripts.programs.bench.peers.templates import Address, Template
-from scripts.programs.third_party.installing import NPM, installed
+from scripts.programs.third_party.installing import NPM, installed, with_node
 from tests.system.conformance.running import (
     Place,
     running_workerd,
@@ -87,7 +87,7 @@ def recorder() -> Iterator[Recorder]:
 
 def run(*command: str | Path, cwd: Path, **variables: str) -> None:
     credentials = {"CLOUDFLARE_API_TOKEN": TOKEN, "CLOUDFLARE_ACCOUNT_ID": ACCOUNT}
-    environment = {**os.environ, **credentials, **variables}
+    environment = with_node({**os.environ, **credentials, **variables})
     subprocess.run(command, cwd=cwd, env=environment, timeout=SECONDS_MAX, check=True)
 
 

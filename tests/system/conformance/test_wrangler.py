@@ -13,7 +13,7 @@ from string import Template
 import pytest
 
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.third_party.installing import NPM, installed
+from scripts.programs.third_party.installing import NPM, installed, with_node
 from tests.programs import run_program
 from tests.system.conformance.case import Case
 from tests.system.conformance.conftest import NAMESPACES, check_objects
@@ -36,7 +36,7 @@ def wrangler(conformance_cluster: Cluster, tmp_path: Path) -> Run:
 
     def run(node: str, command: str) -> subprocess.CompletedProcess[str]:
         url = f"{conformance_cluster.node(node).url}/client/v4"
-        variables = {**environment, "CLOUDFLARE_API_BASE_URL": url}
+        variables = with_node({**environment, "CLOUDFLARE_API_BASE_URL": url})
         return run_program(["node", program, *shlex.split(command)], cwd=tmp_path, env=variables)
 
     return run

@@ -35,7 +35,7 @@ from scripts.programs.certificates import write_certificate
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
-from scripts.programs.third_party.installing import NPM, installed, workerd_program
+from scripts.programs.third_party.installing import NPM, installed, node_folder, workerd_program
 from tests.documents.test_documents import ROOT, code_blocks
 from tests.programs import KVP2P, output_of
 from tests.runtime.audit.logs import lines_of
@@ -440,7 +440,7 @@ def test_javascript_client_wrangler_and_sdk_take_a_base_url(
     assert site.run(installed("cloudflare-5") / "bin/python", "-c", SDK, **variables) == "a//b\n"
     wrangler = installed(NPM) / "node_modules/wrangler/bin/wrangler.js"
     put = ("kv", "key", "put", "by wrangler/../a", "v", "--namespace-id", space, "--remote")
-    site.run("node", wrangler, *put, **variables)
+    site.run(node_folder() / "node", wrangler, *put, **variables)
     assert {key.name for key in kv.list(space)} == {*KEYS, "by sdk//a", "by wrangler/../a"}
 
 

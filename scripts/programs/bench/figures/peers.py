@@ -23,7 +23,7 @@ from scripts.programs.bench.peers.namespaces import Namespace, Status, cluster_o
 from scripts.programs.bench.peers.servers import Server
 from scripts.programs.bench.results import Budget, Figure, Row, Spread, at_least, at_most
 from scripts.programs.load_generator import percentile
-from scripts.programs.third_party.installing import has_node
+from scripts.programs.third_party.installing import has_new_node
 
 SHARE_OF_SECONDS = 0.2  # of `--seconds`, for each of about 40 loads
 SYNCS = 200  # for the time of one sync
@@ -154,7 +154,7 @@ def measure(effort: Effort, checkout: Path | None = None) -> Figure:
                         others += stack.enter_context(start(directory, keys))
                 bench.gets(status, namespace, others)  # first: writes slow down later reads of etcd
                 bench.puts(1, namespace, others)
-            if has_node():
+            if has_new_node():
                 bench.worker_gets(directory, namespace)
             effort.show("peers: reads beside a bulk write")
             reads = namespace.load(templates.WORKER_GET, keys)
@@ -173,7 +173,7 @@ def measure(effort: Effort, checkout: Path | None = None) -> Figure:
         Row("one sync of this disk", {"ms": disk}),
     )
     method = _method(keys, seconds)
-    if missing := missing + ([] if has_node() else ["node"]):
+    if missing := missing + ([] if has_new_node() else ["node"]):
         method += f" Not installed here: {', '.join(missing)}."
     if not checkout:
         method += " The goal for bulk writes needs --against."

@@ -30,7 +30,14 @@ from scripts.programs.bench.peers.namespaces import Namespace, ask
 from scripts.programs.bench.peers.protocols import Conversation
 from scripts.programs.bench.peers.templates import random_numbers
 from scripts.programs.bench.results import CannotMeasure
-from scripts.programs.third_party.installing import NPM, REDIS, STORES, installed, workerd_program
+from scripts.programs.third_party.installing import (
+    NPM,
+    REDIS,
+    STORES,
+    installed,
+    node_folder,
+    workerd_program,
+)
 
 HOST = "127.0.0.1"
 START_SECONDS_MAX = 20.0
@@ -204,9 +211,10 @@ def workers(directory: Path, namespace: Namespace, keys: int) -> Iterator[dict[s
     config = directory / "config.capnp"
     config.write_text(_WORKERD_CONFIG.format(port=ours, **namespace.address._asdict()))
     program = _WORKER.with_name("miniflare_server.cjs")
+    miniflare = (node_folder() / "node", program, modules, theirs, directory)
     with (
         running((workerd_program(modules), "serve", str(config)), ours) as workerd,
-        running(("node", str(program), str(modules), str(theirs), str(directory)), theirs) as node,
+        running([*map(str, miniflare)], theirs) as node,
     ):
         few = min(keys, MINIFLARE_KEYS_MAX)
         ask(f"{HOST}:{theirs}", "PUT", f"/?keys={few}")

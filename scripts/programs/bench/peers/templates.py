@@ -150,7 +150,7 @@ X-Stainless-Package-Version: 7.3.0
 X-Stainless-OS: Linux
 X-Stainless-Arch: x64
 X-Stainless-Runtime: node
-X-Stainless-Runtime-Version: v20.20.2
+X-Stainless-Runtime-Version: v24.16.0
 authorization: Bearer {token}
 """
 TYPESCRIPT_GET: Final = Template(
@@ -165,13 +165,11 @@ TYPESCRIPT_PUT: Final = Template(
     f'--{_BOUNDARY}\nContent-Disposition: form-data; name="value"\n\n{{value}}\n--{_BOUNDARY}--\n',
 )
 
-_WRANGLER = _REST + _NODE + "Authorization: Bearer {token}\n"
-WRANGLER_GET: Final = Template(
-    _ESCAPED, f"GET {_WRANGLER}accept: */*\n{_FETCH}user-agent: undici\n{_GZIP}"
-)
+_WRANGLER = _REST + _NODE + "Authorization: Bearer {token}\nUser-Agent: wrangler/4.177.0\n"
+WRANGLER_GET: Final = Template(_ESCAPED, f"GET {_WRANGLER}accept: */*\n{_FETCH}{_GZIP}")
 WRANGLER_PUT: Final = Template(
     _ESCAPED,
-    f"PUT {_WRANGLER}User-Agent: wrangler/4.86.0\ncontent-type: text/plain;charset=UTF-8\n"
+    f"PUT {_WRANGLER}content-type: text/plain;charset=UTF-8\n"
     f"accept: */*\n{_FETCH}{_GZIP}content-length: {{length}}\n",
     "{value}",
 )
