@@ -57,7 +57,7 @@ _NO_ROUTE: Final = (
     "/metrics, /healthz and /readyz"
 )
 _NO_ENVELOPE: Final = (
-    "/proxy/{token}/{namespace} serves Miniflare's remote bindings, which send the header MF-URL; "
+    "/proxy/{token} serves Miniflare's remote bindings, which send the header MF-URL; "
     "WebSockets are not supported"
 )
 _NO_PROXY: Final = (
@@ -208,7 +208,7 @@ class Router:
             exchange.upload.begin()
             return None
         if route is Route.PROXY:
-            raise RequestError("bad_request", _NO_ENVELOPE)
+            raise exchange.error or RequestError("bad_request", _NO_ENVELOPE)
         if route is Route.NONE:
             raise RequestError("route_not_found", _NO_ROUTE)
         allow = b"Allow: %b\r\n" % b", ".join(

@@ -117,6 +117,8 @@ def _of_gateway(rest: Rest) -> Iterator[Example]:
             yield Example(method.decode(), target, {"X-KV-Namespace": "{namespace}"})
             envelope = {"MF-URL": f"https://fake-host{target}"}
             yield Example(method.decode(), "/proxy/{secret}/{namespace}", envelope)
+            named = {**envelope, "MF-Binding": "KV"}
+            yield Example(method.decode(), "/proxy/{secret}?KV={namespace}", named)
         else:
             yield Example(method.decode(), target)
 

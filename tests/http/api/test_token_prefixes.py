@@ -55,7 +55,7 @@ async def status_of(rest: Rest, example: Example, token: str, key: str) -> int:
         target += ("&" if "?" in target else "?") + "prefix={key}"
         is_wrapped = "MF-URL" in example.headers
         example = (
-            replace(example, headers={"MF-URL": target})
+            replace(example, headers={**example.headers, "MF-URL": target})
             if is_wrapped
             else replace(example, target=target)
         )

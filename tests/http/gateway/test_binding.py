@@ -594,6 +594,43 @@ async def test_requests_in_miniflares_envelope_are_served(short_tmp_path: Path) 
         )
 
 
+def of_binding(binding: str, after_token: str, method: str, body: bytes | None = None) -> bytes:
+    headers = {"MF-Binding": binding, "MF-URL": "https://fake-host/k?urlencoded=true"}
+    return request(method, f"/proxy/{ADMIN}{after_token}", body, token=None, headers=headers)
+
+
+async def test_header_of_miniflare_chooses_a_namespace_of_the_query(short_tmp_path: Path) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        assert (await wire.ask(request(PUT, "/v1/a%20b%26c", b""))).status == 201
+        query = f"?KV={TITLE}&%24KV=a+b%26c"
+        for binding in ("KV", "$KV"):
+            assert (await wire.ask(of_binding(binding, query, PUT, binding.encode()))).status == 200
+        for binding, title in (("KV", TITLE), ("$KV", "a%20b%26c")):
+            assert (await wire.ask(of_binding(binding, query, GET))).body == binding.encode()
+            assert (await wire.ask(request(GET, f"/v1/{title}/k"))).body == binding.encode()
+
+
+@pytest.mark.parametrize(
+    ("after_token", "count"),
+    [
+        ("", "no"),
+        ("?KV=", "no"),
+        (f"?kv={TITLE}&KV2={TITLE}", "no"),
+        (f"?KV={TITLE}&KV=other", "2"),
+        (f"/{TITLE}?KV=other", "2"),
+    ],
+)
+async def test_binding_of_miniflare_needs_exactly_one_namespace(
+    short_tmp_path: Path, after_token: str, count: str
+) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        for method, body in ((GET, None), (PUT, b"v"), (PUT, bytes(300_000))):
+            status, text = error_text(await wire.ask(of_binding("KV", after_token, method, body)))
+            assert status == 400
+            assert text.startswith(f"the proxy URL names {count} namespaces for the binding 'KV';")
+        assert (await wire.ask(request(GET, f"/v1/{TITLE}/k"))).status == 404
+
+
 async def test_websocket_of_miniflare_is_rejected(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         upgrade = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Key": "eA=="}

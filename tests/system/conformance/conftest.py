@@ -25,7 +25,13 @@ from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NODE_MAJOR_MIN, NPM, has_new_node, installed
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.case import Case
-from tests.system.conformance.running import Place, running_miniflare, running_workerd, write_worker
+from tests.system.conformance.running import (
+    Place,
+    running_miniflare,
+    running_miniflare_4,
+    running_workerd,
+    write_worker,
+)
 
 IS_LEFT_OUT = not has_new_node() and os.environ.get("CI") != "true"
 WITH_NODE = [
@@ -44,6 +50,7 @@ CLOCK_AHEAD_S = 61
 IN_THE_BUCKET = (
     "workerd-bucket",
     "miniflare",
+    "miniflare-4",
     "sdk-5-bucket",
     "cloudflare-4",
     "wrangler",
@@ -56,6 +63,7 @@ RUNNERS = {
     "workerd": running_workerd,
     "workerd-bucket": running_workerd,
     "miniflare": running_miniflare,
+    "miniflare-4": running_miniflare_4,
 }
 
 

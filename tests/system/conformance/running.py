@@ -11,10 +11,11 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlencode
 
 from scripts.programs.third_party.installing import node_folder, workerd_program
 from tests.programs import is_listening, running_program
@@ -99,25 +100,32 @@ const probe :Workerd.Worker = (
         yield url
 
 
-@contextmanager
 def running_miniflare(
     modules: Path, folder: Path, port: int, places: Mapping[str, Place]
-) -> Iterator[str]:
-    """Run the Worker in Miniflare, which sends the requests for its namespaces to the nodes."""
+) -> AbstractContextManager[str]:
+    """Run the Worker in Miniflare 5. It has only one URL, so all bindings use the first node."""
+    first = next(iter(places.values()))
+    query = urlencode({name: place.namespace for name, place in places.items()})
+    url = f"http://127.0.0.1:{first.data_port}/proxy/{first.token}?{query}"
+    return _miniflare(modules / "miniflare", folder, port, dict.fromkeys(places, url))
+
+
+def running_miniflare_4(
+    modules: Path, folder: Path, port: int, places: Mapping[str, Place]
+) -> AbstractContextManager[str]:
+    """Run the Worker in Miniflare 4, with a URL for each binding, as kvp2p 0.2 documented it."""
     urls = {
         name: f"http://127.0.0.1:{place.data_port}/proxy/{place.token}/{place.namespace}"
         for name, place in places.items()
     }
-    program = [
-        str(HERE / "miniflare.cjs"),
-        str(modules),
-        str(folder),
-        str(port),
-        COMPATIBILITY_DATE,
-        json.dumps(urls),
-    ]
-    with running([str(node_folder() / "node"), *program], port) as url:
-        yield url
+    return _miniflare(modules / "miniflare-4", folder, port, urls)
+
+
+def _miniflare(
+    package: Path, folder: Path, port: int, urls: Mapping[str, str]
+) -> AbstractContextManager[str]:
+    program = (node_folder() / "node", HERE / "miniflare.cjs", package, folder, port)
+    return running([*map(str, program), COMPATIBILITY_DATE, json.dumps(urls)], port)
 
 
 @contextmanager

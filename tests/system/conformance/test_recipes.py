@@ -176,15 +176,41 @@ const main :Workerd.Worker = (
             assert run_shell("kvp2p get texts theme", project, variables) == "Farbe"
 
 
+def run_miniflare(cluster: Cluster, project: Path, code: str) -> str:
+    """Run a program like the recipe for Miniflare, and return what it prints."""
+    code = code.replace("http://127.0.0.1:8787", https_url(cluster))
+    (project / "program.mjs").write_text(code.replace("=settings", "=recipes"))
+    return run_shell("node program.mjs", project, environment(cluster))
+
+
 @pytest.mark.long
-def test_miniflare_writes_to_a_node(conformance_cluster: Cluster, project: Path) -> None:
+@pytest.mark.parametrize("package", ["miniflare", "miniflare-4"])
+def test_two_bindings_of_miniflare_write_to_their_own_namespaces(
+    conformance_cluster: Cluster, project: Path, package: str
+) -> None:
     variables = environment(conformance_cluster)
-    code = recipe("Miniflare", "js").replace("http://127.0.0.1:8787", variables["KVP2P_URL"])
-    (project / "program.mjs").write_text(code.replace("/settings", "/recipes"))
-    run_shell("kvp2p put recipes theme light", project, variables)
-    assert (
-        run_shell("node program.mjs; kvp2p get recipes theme", project, variables) == "dark\ndark"
+    texts = f"texts-of-{package}"
+    run_shell(f"kvp2p namespace create {texts}; kvp2p put recipes theme light", project, variables)
+    code = recipe("Miniflare", "js").replace("=texts", f"={texts}")
+    if package == "miniflare-4":
+        code = code.replace(", convertV4MiniflareOptions", "")
+        code = code.replace("convertV4MiniflareOptions", "").replace('"miniflare"', f'"{package}"')
+    assert run_miniflare(conformance_cluster, project, code) == "dark\n"
+    assert run_shell("kvp2p get recipes theme", project, variables) == "dark"
+    assert run_shell(f"kvp2p get {texts} theme", project, variables) == "Farbe"
+
+
+@pytest.mark.long
+def test_binding_that_the_url_of_miniflare_does_not_name_throws(
+    conformance_cluster: Cluster, project: Path
+) -> None:
+    code = recipe("Miniflare", "js").replace("&TEXTS=texts", "")
+    code = code.replace('"Farbe")', '"Farbe").catch((error) => console.log(error.message))')
+    error, theme = run_miniflare(conformance_cluster, project, code).splitlines()
+    assert error.startswith(
+        "KV PUT failed: 400 the proxy URL names no namespaces for the binding 'TEXTS';"
     )
+    assert theme == "dark"
 
 
 @pytest.mark.exhaustive

@@ -53,7 +53,7 @@ class Route(Enum):
     NAMESPACES = auto()
     HEALTH = auto()
     READINESS = auto()
-    PROXY = auto()  # Miniflare's path, without its envelope
+    PROXY = auto()  # Miniflare's path, without its envelope or without a namespace
     BINDING_KEY = auto()
     BINDING_LIST = auto()
     BINDING_BULK = auto()
@@ -184,7 +184,7 @@ class Exchange:
     to_bucket = False  # whether its value is stored in the bucket
     # Submits the write. It is called when all earlier writes have ended.
     held_write: Callable[[], None] | None = None
-    error: RequestError | CloudflareError | None = None  # found while the body arrived
+    error: RequestError | CloudflareError | None = None  # found before the handler runs
     keys: Sequence[bytes] = ()  # the keys of a bulk get, or the keys that an atomic write puts
     deleted_keys: Sequence[bytes] = ()
     counters: Sequence[bytes] = ()  # the keys that an atomic write increments

@@ -42,7 +42,7 @@ _OPTIONS: Final = frozenset(
 _USUAL: Final = frozenset(
     b"host authorization content-length content-type connection x-kv-namespace cf-kv-metadata"
     b" mf-url mf-header-cf-kv-metadata x-auth-key x-auth-user-service-key last-event-id"
-    b" cache-control mf-header-kv-consistency mf-header-kv-min-version".split()
+    b" cache-control mf-binding mf-header-kv-consistency mf-header-kv-min-version".split()
 )
 # Headers that change what a write means, and that kvp2p does not implement, each with its advice.
 _UNSUPPORTED: Final = {

@@ -96,7 +96,7 @@ def resolve(method: bytes, target: bytes, fields: HeaderFields) -> Exchange:
             _read_native_query(exchange, query, {})
         return exchange
     if path.startswith(b"/proxy/") or path == b"/proxy":
-        return _unwrap(method, path, fields)
+        return _unwrap(method, path, rest, fields)
     if path.startswith(b"/client/v4/"):
         return Exchange(method, Route.REST_OTHER, fields)
     if path.startswith(b"/outbox/"):
@@ -166,16 +166,22 @@ def _binding(method: bytes, target: bytes, fields: HeaderFields, namespace: byte
     return Exchange(method, route, fields, namespace, key, query)
 
 
-def _unwrap(method: bytes, path: bytes, fields: HeaderFields) -> Exchange:
+def _unwrap(method: bytes, path: bytes, query: bytes, fields: HeaderFields) -> Exchange:
     """Take the inner request out of Miniflare's envelope.
 
-    The outer request has the inner URL in MF-URL, the inner headers in MF-Header-*, and token and
-    namespace in its path. A proxy may add the headers of a read to the outer request.
+    The outer request has the inner URL in MF-URL, the inner headers in MF-Header-*, and the token
+    in its path. A proxy may add the headers of a read to the outer request.
     """
-    token, _, namespace = path[len(b"/proxy/") :].partition(b"/")
+    token, _, in_path = path[len(b"/proxy/") :].partition(b"/")
     url = fields.values.get(b"mf-url")
-    if not (url and token and namespace):
+    if not (url and token):
         return Exchange(method, Route.PROXY, fields)
+    try:
+        namespace = _namespace_of(fields.values.get(b"mf-binding", b""), in_path, query)
+    except RequestError as error:
+        refused = Exchange(method, Route.PROXY, fields)
+        refused.error = error
+        return refused
     metadata = fields.values.get(b"mf-header-cf-kv-metadata")
     lines = [] if metadata is None else [b"cf-kv-metadata:" + metadata]
     for name in (b"kv-consistency", b"kv-min-version"):
@@ -185,3 +191,24 @@ def _unwrap(method: bytes, path: bytes, fields: HeaderFields) -> Exchange:
     exchange = _binding(method, url, inner, namespace)
     exchange.authorization = b"Bearer " + unquote_to_bytes(token)
     return exchange
+
+
+def _namespace_of(binding: bytes, in_path: bytes, query: bytes) -> bytes:
+    """Return the namespace that the URL of Miniflare names for a binding. Raises RequestError.
+
+    Miniflare 5 has one URL for all bindings of a Worker, so its query is `BINDING=NAMESPACE&...`.
+    Miniflare 4 has a URL for each binding, which may have the namespace in its path instead. Both
+    send the same bytes, and two bindings may share a namespace on purpose. So a namespace in the
+    path counts for every binding.
+    """
+    pairs = (part.partition(b"=") for part in query.replace(b"+", b"%20").split(b"&"))
+    named = [in_path, *(value for name, _, value in pairs if unquote_to_bytes(name) == binding)]
+    namespaces = [namespace for namespace in named if namespace]
+    if len(namespaces) != 1:
+        raise RequestError(
+            "bad_request",
+            f"the proxy URL names {len(namespaces) or 'no'} namespaces for the binding "
+            f"{binding[:80].decode(errors='replace')!r}; it must name one for each binding: "
+            "/proxy/TOKEN?BINDING=NAMESPACE&BINDING=NAMESPACE",
+        )
+    return namespaces[0]

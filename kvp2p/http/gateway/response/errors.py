@@ -69,7 +69,7 @@ def error_response_for(
     if isinstance(error, CloudflareError):
         lines = NO_STORE + (b"" if error.is_repeatable else b"x-should-retry: false\r\n")
         response = json_response(failure_body(error), error.status, lines)
-    elif exchange.route in BINDING:
+    elif exchange.route in BINDING or (exchange.route is Route.PROXY and exchange.error):
         status = ERROR_STATUSES[error.code].status
         response = text_response(
             400 if status in {404, 410} else status, hide_secrets(cloudflare_text(error))
