@@ -159,6 +159,19 @@ class Tally:
     def failed(self) -> int:
         return self.refused + self.unknown
 
+    def add(self, later: Tally) -> None:
+        """Count the outcomes of later writes, too."""
+        self.total += later.total
+        self.begun += later.begun
+        self.acked += later.acked
+        self.refused += later.refused
+        self.expiring += later.expiring
+        self.deleted_instead += later.deleted_instead
+        self.last_key = later.last_key or self.last_key
+        self.left_alone += later.left_alone
+        self.failures += later.failures
+        self.cut_short = self.cut_short or later.cut_short
+
 
 def expires_too_soon(expires_at: int | None) -> bool:
     """Return whether a node will probably refuse this expiry. The node uses its own clock."""
@@ -174,6 +187,7 @@ def write_all(
     *,
     last: Writes = (),
     is_atomic: bool = False,
+    is_shown: bool = True,
 ) -> Tally:
     """Send the writes of different keys, in batches or as one atomic write, and show the progress.
 
@@ -182,14 +196,14 @@ def write_all(
     one request at a time.
 
     The deletes in `last` are sent only if no other write has failed, or if a quota needs the room.
-    `spool` has the values.
+    `spool` has the values. A caller with its own progress line clears `is_shown`.
     """
     tally = Tally(len(writes) + len(last))
     if not tally.total:
         return tally
     try:
         with (
-            count_progress("writing", tally.total) as advance,
+            count_progress("writing", tally.total, is_shown=is_shown) as advance,
             session.client(RETRY_S) as client,
         ):
             sender = _KeySender(client, namespace, spool, tally, advance, is_atomic=is_atomic)

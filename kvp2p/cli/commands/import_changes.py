@@ -144,13 +144,13 @@ def compare(
             elif (
                 is_read and write.value is None
                 if stored is None
-                else _is_stored((impatient, client), namespace, write, stored)
+                else is_stored((impatient, client), namespace, write, stored)
             ):
                 changes.unchanged += 1
             else:
                 if replaces and write.value is not None:
                     write = write._replace(replaces=stored is not None)  # noqa: PLW2901
-                kind = _kind_of(write, exists=stored is not None) if is_read else "write"
+                kind = kind_of(write, exists=stored is not None) if is_read else "write"
                 changes.writes.append(write)
                 changes.kinds.append(kind)
                 if kind:
@@ -162,7 +162,8 @@ def compare(
     return changes
 
 
-def _kind_of(write: KeyWrite, *, exists: bool) -> ChangeKind | None:
+def kind_of(write: KeyWrite, *, exists: bool) -> ChangeKind | None:
+    """Return what a write does to its key, or None if it does nothing."""
     if _stores_value(write):
         return "overwrite" if exists else "create"
     return "delete" if exists and (write.value is None or write.replaces) else None
@@ -250,7 +251,7 @@ def _listed(
             return
 
 
-def _is_stored(clients: Sequence[Client], namespace: str, write: KeyWrite, key: KeyInfo) -> bool:
+def is_stored(clients: Sequence[Client], namespace: str, write: KeyWrite, key: KeyInfo) -> bool:
     """Return whether a key is as a write would leave it. A relative expiry renews it.
 
     A large value is read by the first of `clients`, which does not retry, and then by the second.
