@@ -1,5 +1,6 @@
 """The keys that begin with `.kvp2p/`. Commands keep their state there; nodes treat them as any key.
 
+    .kvp2p/cloudflare/ID/  the progress of an import from Cloudflare; its prefix follows
     .kvp2p/import/HASH     a large import has begun, and is not complete
     .kvp2p/rollout         the rollout that holds this namespace as a stage
     .kvp2p/saved/DIGEST    the plan of that rollout, and each value that it replaces
@@ -13,6 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 RESERVED_PREFIX: Final = ".kvp2p/"
+CLOUDFLARE_PREFIX: Final = f"{RESERVED_PREFIX}cloudflare/"
 IMPORT_PREFIX: Final = f"{RESERVED_PREFIX}import/"
 ROLLOUT_KEY: Final = f"{RESERVED_PREFIX}rollout"
 SAVED_PREFIX: Final = f"{RESERVED_PREFIX}saved/"

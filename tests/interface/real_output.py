@@ -24,6 +24,7 @@ from kvp2p.http.api.metrics import parse_sample
 from kvp2p.testing import LocalCluster
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
+from tests.cli.cloudflare_stand_in import SOURCE_ID, running_stand_in
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import add_result, json_type
 from tests.programs import KVP2P, running_program
@@ -45,13 +46,13 @@ class Recorder:
         self.facts = Facts()
         self._types: dict[str, type] = {}
 
-    def run(self, command: str, arguments: str = "", *, status: int = 0) -> Any:
+    def run(self, command: str, arguments: str = "", *, status: int = 0, **variables: str) -> Any:
         """Run a command with --json, and return its last document."""
         words = ["kvp2p", *command.split(), *shlex.split(arguments)]
         words += [] if command == "export" else ["--json"]  # an export is always JSON
         with (
             patch.object(sys, "argv", words),
-            patch.dict(os.environ, self.asked.environment),
+            patch.dict(os.environ, self.asked.environment, **variables),
             patch("kvp2p.cli.session.to_builtins", self._with_type),
         ):
             ended, text, remarks = _run_main()
@@ -153,6 +154,9 @@ def _use_keys(recorder: Recorder, folder: Path) -> None:
         run("delete", f"menu --prefix new {option}")
     for option in ("--dry-run", "--yes"):
         run("undo", f"menu --to {first} {option}")
+    with running_stand_in() as cloudflare:
+        source = f"--from-cloudflare {SOURCE_ID} --prefix moved/"
+        run("import", f"menu {source} --replace", status=0, **cloudflare.variables)
     (folder / "config").mkdir()
     (folder / "config/app.conf").touch()
     rollout = f"{folder}/config --stage secrets --bake 0 --check"

@@ -1,7 +1,7 @@
 """`kvp2p import` and `export`: copy a namespace from or to a file in Cloudflare's bulk format.
 
 Decides: when an import asks, and whether it is one atomic write. `import_changes.py` finds what it
-writes.
+writes. `from_cloudflare/` has the import from Cloudflare's API, except for the end of its dry run.
 Keeps true:
 * An import checks the whole file before the first write (`import_formats.py`).
 * An import sorts its entries in a spool. Its memory grows only with the keys it skips [I9].
@@ -43,6 +43,7 @@ from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
 from kvp2p.cli.commands.bucket import bucket_url
 from kvp2p.cli.commands.import_changes import (
+    ImportChanges,
     compare,
     fits_atomic_write,
     print_diff,
@@ -93,13 +94,13 @@ def import_file(
     session: Session,
     namespace: Namespace,
     file: Annotated[
-        Path,
+        Path | None,
         Argument(
             parser=file_or_dash,
             metavar="FILE",
             help="Directory or file; - is stdin.",
         ),
-    ],
+    ] = None,
     dump_format: Annotated[
         DumpFormat, Option("--format", help="The program that wrote the file.")
     ] = DumpFormat.KVP2P,
@@ -107,6 +108,20 @@ def import_file(
         str | None,
         Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
     ] = None,
+    from_cloudflare: Annotated[
+        str | None,
+        Option(metavar="NAMESPACE_ID", help="Read a namespace at Cloudflare, instead of a file."),
+    ] = None,
+    is_exact: Annotated[
+        bool, Option("--exact", help="From Cloudflare: read singly, and keep byte order marks.")
+    ] = False,
+    continues: Annotated[
+        bool, Option("--continue", help="From Cloudflare: continue an unfinished --replace.")
+    ] = False,
+    overwrites: Annotated[
+        bool,
+        Option("--overwrite", help="From Cloudflare: go on although others have written here."),
+    ] = False,
     parallel: Annotated[
         int, Option(help="Requests in flight: batches, or large values.", min=1, max=64)
     ] = PARALLEL_DEFAULT,
@@ -123,7 +138,7 @@ def import_file(
     site: Site = None,
     timeout: Timeout = None,
 ) -> None:
-    """Store the files of a directory, or the entries of a file.
+    """Store the files of a directory, the entries of a file, or a namespace of Cloudflare.
 
     Only keys that differ in value, metadata, headers or expiry are written. --dry-run shows them.
     An entry with expiration_ttl always differs. A token that may not read writes all entries.
@@ -167,6 +182,11 @@ def import_file(
     The whole file is checked and sorted before the first write. That needs up to twice its size in
     TMPDIR, and 100 bytes for each key.
 
+    --from-cloudflare needs CLOUDFLARE_API_TOKEN and CLOUDFLARE_ACCOUNT_ID, as wrangler does. It
+    copies 100 keys at a time, within the limit of Cloudflare's API. If it is interrupted, the same
+    command continues. For the cut-over, add --replace, which reads all keys again. It refuses a
+    namespace that others have written to. See docs/guides/use/move-from-cloudflare.md.
+
     Examples:
       kvp2p import settings ./config --replace
       kvp2p import settings ./config --replace --dry-run --exit-code
@@ -178,19 +198,53 @@ def import_file(
       etcdctl get --prefix /app/ -w json | kvp2p import settings - --format etcd
       kvp2p import features flags.flagd.json --format flagd
       kvp2p import settings .env --format env --prefix env/
+      kvp2p import sessions --from-cloudflare 0f2ac74b498b48028cb68387c421e279
     """
-    is_directory = file != DASH and os.path.isdir(file)  # noqa: PTH112  `is_dir` may raise
-    if is_directory and (dump_format is not DumpFormat.KVP2P or leases is not None):
-        usage(f"{file} is a directory; --format and --leases are only for a file")
-    if fails_on_difference and not is_dry_run:
-        usage("--exit-code is only for --dry-run")
+    # `is_dir` may raise
+    is_directory = file is not None and file != DASH and os.path.isdir(file)  # noqa: PTH112
+    has_format = dump_format is not DumpFormat.KVP2P or leases is not None
+    for message, is_wrong in {
+        "give either a FILE or --from-cloudflare ID": (file is None) == (from_cloudflare is None),
+        f"{file} is a directory; --format and --leases are only for a file": (
+            is_directory and has_format
+        ),
+        "--format and --leases are only for a file": file is None and has_format,
+        "--exact, --continue and --overwrite are only for --from-cloudflare": (
+            file is not None and (is_exact or continues or overwrites)
+        ),
+        "a dry run reads all keys, and writes none; remove --continue and --overwrite": (
+            is_dry_run and (continues or overwrites)
+        ),
+        "--continue is only for --replace; without that, the same command continues": (
+            continues and not replaces
+        ),
+        "--exit-code is only for --dry-run": fails_on_difference and not is_dry_run,
+    }.items():
+        if is_wrong:
+            usage(message)
     skipped = SkippedKeys()
     with open_spool() as spool:
-        if is_directory:
-            items = sorted_writes(read_directory(file, spool, skipped), spool)
-            writes = _with_prefix(items, prefix, spool)
-            if not writes:
-                usage(f"no path in {file} begins with {prefix!r}; --prefix only chooses among them")
+        if file is None:
+            from kvp2p.cli.from_cloudflare.move import MoveOptions, move, read_all
+            from kvp2p.cli.from_cloudflare.source import open_source
+
+            assert from_cloudflare is not None
+            with open_source(from_cloudflare, prefix, session.token, is_exact=is_exact) as source:
+                wait = plan_wait(session, namespace, site, timeout, waits=waits)
+                namespace = wait.namespace if wait else session.namespace_id(namespace)
+                if not is_dry_run:
+                    options = MoveOptions(
+                        replaces=replaces,
+                        continues=continues,
+                        overwrites=overwrites,
+                        yes=yes,
+                        parallel=parallel,
+                    )
+                    move(session, namespace, source, options, wait)
+                    return
+                writes = WriteList(spool, read_all(source, spool))
+        elif is_directory:
+            writes = _files_of(file, prefix, spool, skipped)
         else:
             items = read_items(file, dump_format, leases, prefix, time.time(), spool, skipped)
             writes = _with_prefix(items, prefix, spool)
@@ -215,11 +269,7 @@ def import_file(
             if not session.as_json:
                 print_changes = print_diff if is_directory else print_first_changes
                 print_changes(session, namespace, changes)
-            counts["first"] = [{"key": each.key, "change": kind} for each, kind in changes.first()]
-            if fails_on_difference and changes.totals:
-                message = f"the import would change {counted(changes.totals.total(), 'key')}"
-                raise Failure(NOT_WELL, "keys_differ", message, DRY_RUN_REMARK, counts)
-            report(session, counts, DRY_RUN_REMARK)
+            _end_dry_run(session, changes, counts, fails_on_difference=fails_on_difference)
             return
         if replaces and (gone := changes.totals["delete"]):
             say_first_keys((write.key for write, kind in changes if kind == "delete"), gone)
@@ -247,6 +297,28 @@ def import_file(
             "all its keys are stored, or none." if tally.unknown else "none of its keys is stored."
         )
     report_tally(session, tally, "import", advice, counts, wait)
+
+
+def _end_dry_run(
+    session: Session,
+    changes: ImportChanges,
+    counts: dict[str, object],
+    *,
+    fails_on_difference: bool,
+) -> None:
+    counts["first"] = [{"key": each.key, "change": kind} for each, kind in changes.first()]
+    if fails_on_difference and changes.totals:
+        message = f"the import would change {counted(changes.totals.total(), 'key')}"
+        raise Failure(NOT_WELL, "keys_differ", message, DRY_RUN_REMARK, counts)
+    report(session, counts, DRY_RUN_REMARK)
+
+
+def _files_of(directory: Path, prefix: str, spool: Spool, skipped: SkippedKeys) -> WriteList:
+    items = sorted_writes(read_directory(directory, spool, skipped), spool)
+    writes = _with_prefix(items, prefix, spool)
+    if not writes:
+        usage(f"no path in {directory} begins with {prefix!r}; --prefix only chooses among them")
+    return writes
 
 
 def _with_prefix(items: Iterable[KeyWrite], prefix: str, spool: Spool) -> WriteList:

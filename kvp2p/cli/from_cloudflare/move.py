@@ -1,0 +1,320 @@
+"""One run of `kvp2p import --from-cloudflare`: it lists all keys, and then copies 100 at a time.
+
+Decides: whether a run continues a pass (`pass_record.py` defines *pass* and *copy*), and when it
+refuses to write. A pass with `--replace` is meant for the cut-over. It removes the record at its
+end, so that a later run by mistake finds no copies, and is refused.
+Keeps true:
+* With `--replace`, only `--continue` skips keys, and only those of a pass with the same options.
+* A run that skips keys says so at its start and its end, with the age of their values.
+* Without `--overwrite`, a run stops when it finds a key that is no copy.
+* Keys that Cloudflare does not list are deleted last, and only if all others are stored.
+* Lists of keys wait in a spool, and so do the values of one group [I9].
+In and out: `move` prints the result, and raises Failure.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import groupby, islice
+from typing import TYPE_CHECKING
+
+from kvp2p.cli.bulk_reads import name_groups
+from kvp2p.cli.bulk_writes import RETRY_S, KeyWrite, Tally, report_tally, say_first_keys, write_all
+from kvp2p.cli.commands.import_changes import ChangeKind, is_stored, kind_of
+from kvp2p.cli.commands.import_mark import ImportMark
+from kvp2p.cli.commands.wait import PlannedWait
+from kvp2p.cli.failures import REFUSED, Failure, interrupted
+from kvp2p.cli.from_cloudflare.pass_record import PassRecord, PassState
+from kvp2p.cli.from_cloudflare.source import CloudflareSource, ListedKey
+from kvp2p.cli.output import confirm, say, shown
+from kvp2p.cli.reserved_keys import is_reserved
+from kvp2p.cli.session import Session, failure_for
+from kvp2p.cli.spool import Spool, SpooledList, open_spool
+from kvp2p.client import KeyInfo, OutcomeUnknown, RequestFailed
+from kvp2p.client.status.wording import counted, shown_duration, shown_time
+from kvp2p.core.limits import BATCH_OPERATIONS_MAX
+
+if TYPE_CHECKING:
+    from kvp2p.client.client import Client
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MoveOptions:
+    """The options of the command."""
+
+    replaces: bool
+    continues: bool
+    overwrites: bool
+    yes: bool
+    parallel: int
+
+
+@dataclass(slots=True)
+class _Survey:
+    """The names at Cloudflare compared with the stored ones."""
+
+    listed: SpooledList[ListedKey]
+    unread: SpooledList[ListedKey]  # those that a continued pass must still read
+    unlisted: SpooledList[str]
+    no_copies: SpooledList[str]
+    newest_version: str = ""
+
+
+def read_all(source: CloudflareSource, spool: Spool) -> Iterator[KeyWrite]:
+    """Yield all keys with their values in order, as from a file. This is for a dry run."""
+    for group in source.groups(source.list_keys(spool)):
+        yield from (write for write in source.read(group, spool) if write.value is not None)
+
+
+def move(
+    session: Session,
+    namespace: str,
+    source: CloudflareSource,
+    options: MoveOptions,
+    wait: PlannedWait | None,
+) -> None:
+    """Begin or continue a pass into the namespace with this id."""
+    with session.client(RETRY_S) as client, open_spool() as spool:
+        run = _MoveRun(session, client, namespace, source, options)
+        run.copy(*run.prepare(spool))
+    run.report(wait)
+
+
+class _MoveRun:
+    """The steps of a run, and its counts."""
+
+    def __init__(
+        self,
+        session: Session,
+        client: Client,
+        namespace: str,
+        source: CloudflareSource,
+        options: MoveOptions,
+    ) -> None:
+        self._session = session
+        self._client = client
+        self._namespace = namespace
+        self._source = source
+        self._options = options
+        self._record = PassRecord(client, namespace, source.namespace_id, source.prefix)
+        self._mark = ImportMark(
+            session, namespace, source.prefix, [self._record.key], replaces=options.replaces
+        )
+        self._is_marked = False
+        self._tally = Tally(0)
+        self._kinds: Counter[ChangeKind | None] = Counter()
+        self._unchanged = self._gone = self._listed = self._read_before = 0
+        self._continued = self._pass_to_continue()
+
+    def _pass_to_continue(self) -> PassState | None:
+        state, options = self._record.state, self._options
+        if state is None or state.is_complete or not state.done:
+            return None
+        if state.is_exact != self._source.is_exact or options.replaces > state.replaces:
+            say("The unfinished pass had other options, so all keys are read again.")
+            return None
+        if options.replaces and not options.continues:
+            say(
+                f"All keys are read again. To continue the pass of {_age_of(state)} instead, "
+                "press Ctrl-C, and add --continue."
+            )
+            return None
+        return state
+
+    def prepare(self, spool: Spool) -> tuple[SpooledList[ListedKey], Iterable[str]]:
+        """Ask all questions, and store the record. Return the keys to read and to delete."""
+        source, options = self._source, self._options
+        survey = self._survey(spool)
+        self._listed = len(survey.listed)
+        say(f"Cloudflare lists {counted(self._listed, 'key')}.")
+        if count := len(survey.no_copies):
+            say(f"This namespace has {counted(count, 'key')} that may be newer than Cloudflare's:")
+            say_first_keys(survey.no_copies, count)
+            if not options.overwrites:
+                raise _in_use("nothing was imported, because the namespace may be in use")
+            self._continued = None
+        if options.replaces and (count := len(survey.unlisted)):
+            if not survey.listed:
+                message = "nothing was imported, because --replace would delete all keys"
+                raise Failure(REFUSED, "refused", message, "Check the id, and --prefix.")
+            say(f"--replace deletes {counted(count, 'key')} that Cloudflare does not list:")
+            say_first_keys(survey.unlisted, count)
+            if not options.yes:
+                confirm("Import from Cloudflare, and delete these keys?", "nothing was imported")
+        earlier = self._continued
+        self._record.store(
+            PassState(
+                began_ms=earlier.began_ms if earlier else time.time_ns() // 1_000_000,
+                replaces=options.replaces,
+                is_exact=source.is_exact,
+                done=earlier.done if earlier else "",
+                accepted=survey.newest_version,
+            )
+        )
+        keys = survey.unread if earlier else survey.listed
+        self._read_before = self._listed - len(keys)
+        if earlier:
+            say(f"Continuing the pass of {_age_of(earlier)}, with {counted(len(keys), 'key')}.")
+        return keys, survey.unlisted if options.replaces else ()
+
+    def _survey(self, spool: Spool) -> _Survey:
+        listed = self._source.list_keys(spool)
+        survey = _Survey(listed, SpooledList(spool), SpooledList(spool), SpooledList(spool))
+        done = self._continued.done if self._continued else ""
+        stored = self._client.list(self._namespace, self._source.prefix, linearizable=True)
+        both: Iterable[ListedKey | KeyInfo] = heapq.merge(listed, stored, key=_name_of)
+        for name, found in groupby(both, _name_of):
+            first, *others = found
+            if is_reserved(name):
+                continue
+            if isinstance(key := others[0] if others else first, KeyInfo):
+                survey.newest_version = max(survey.newest_version, key.version)
+                if not self._record.is_copy(key):
+                    survey.no_copies.append(name)
+            if isinstance(first, KeyInfo):
+                survey.unlisted.append(name)
+            elif name > done or not others:
+                survey.unread.append(first)
+        return survey
+
+    def copy(self, keys: SpooledList[ListedKey], unlisted: Iterable[str]) -> None:
+        """Read and write until the pass is complete, or the tally has the reason why it is not."""
+        tally = self._tally
+        try:
+            if self._copy_keys(keys) and self._delete(unlisted):
+                self._record.update(is_complete=True)
+        except Failure as failure:
+            tally.cut_short = failure
+        except (RequestFailed, OutcomeUnknown) as error:
+            tally.cut_short = failure_for(error)
+        except KeyboardInterrupt:
+            tally.cut_short = interrupted()
+        self._mark.end(tally)
+        if self._options.replaces and self._is_well():
+            self._record.remove()
+
+    def _copy_keys(self, keys: SpooledList[ListedKey]) -> bool:
+        with closing(self._source.groups(keys)) as groups:
+            for group in groups:
+                with open_spool() as spool:
+                    writes = self._source.read(group, spool)
+                    self._gone += sum(write.value is None for write in writes)
+                    if not self._options.replaces:
+                        writes = [write for write in writes if write.value is not None]
+                    if not self._write(writes, spool):
+                        return False
+                assert self._record.state is not None
+                self._record.update(done=max(self._record.state.done, group[-1][0]), writing=None)
+        return True
+
+    def _delete(self, names: Iterable[str]) -> bool:
+        deletes = map(KeyWrite, names)
+        with open_spool() as spool:
+            while group := list(islice(deletes, BATCH_OPERATIONS_MAX)):
+                if not self._write(group, spool):
+                    return False
+        return True
+
+    def _write(self, writes: list[KeyWrite], spool: Spool) -> bool:
+        """Send those of the sorted writes that change something. Return whether all are stored."""
+        changes = list(self._changes_among(writes))
+        if not changes:
+            return True
+        if not self._is_marked:
+            self._mark.put()
+            self._is_marked = True
+        if puts := [write.key for write, _ in changes if write.value is not None]:
+            self._record.update(writing=(puts[0], puts[-1]))
+        writes = [write for write, _ in changes]
+        parallel = self._options.parallel
+        self._tally.add(
+            write_all(self._session, self._namespace, writes, spool, parallel, is_shown=False)
+        )
+        self._kinds.update(kind for _, kind in changes)
+        return self._is_well()
+
+    def _changes_among(
+        self, writes: list[KeyWrite]
+    ) -> Iterator[tuple[KeyWrite, ChangeKind | None]]:
+        by_name = {write.key: write for write in writes}
+        for names in name_groups(by_name):
+            found = self._client.get_many(
+                self._namespace, names, large_values=False, linearizable=True
+            )
+            for name in names:
+                write, key = by_name[name], found.get(name)
+                if key is None:
+                    if write.value is not None:
+                        yield write, kind_of(write, exists=False)
+                elif not (self._options.overwrites or self._record.is_copy(key)):
+                    raise _in_use(f"another program has just written the key {shown(name)}")
+                elif is_stored([self._client], self._namespace, write, key):
+                    self._unchanged += 1
+                else:
+                    replaces = self._options.replaces and write.value is not None
+                    write = write._replace(replaces=replaces)
+                    yield write, kind_of(write, exists=True)
+
+    def _is_well(self) -> bool:
+        return self._tally.cut_short is None and not self._tally.failed
+
+    def report(self, wait: PlannedWait | None) -> None:
+        """Print the result. Raises Failure unless the pass is complete."""
+        source, kinds, tally = self._source, self._kinds, self._tally
+        calls = counted(source.api.calls, "call")
+        say(f"Read {source.keys_read} of {counted(self._listed, 'key')} in {calls}.")
+        if self._is_well():
+            say(
+                f"Created: {kinds['create']}, overwritten: {kinds['overwrite']}, "
+                f"deleted: {kinds['delete']}, unchanged: {self._unchanged}."
+            )
+        if self._gone:
+            say(f"Expired or deleted at Cloudflare since the list: {self._gone}")
+        if self._continued:
+            say(
+                f"Not read again: {counted(self._read_before, 'key')}. They lack the changes at "
+                f"Cloudflare since an earlier run of the pass of {_age_of(self._continued)}."
+            )
+        if self._is_well() and not self._options.replaces:
+            say(
+                "For the cut-over, stop the writes at Cloudflare, and run this command with "
+                f"--replace. That reads all keys again, and removes {shown(self._record.key)}."
+            )
+        counts: dict[str, object] = {
+            **{kind: kinds[kind] for kind in ("create", "overwrite", "delete")},
+            "unchanged": self._unchanged,
+            "listed": self._listed,
+            "read_before": self._read_before,
+            "gone": self._gone,
+            "calls": source.api.calls,
+        }
+        how = " with --continue" if self._options.replaces else ""
+        advice = f"Run the command again{how} for the other keys."
+        if tally.refused and tally.cut_short is None:
+            advice = f"A pass does not skip a refused key, so remove the cause. {advice}"
+        if (failure := tally.cut_short) is not None and not tally.begun:
+            advice = f"{failure.advice} {advice}".strip()
+            raise Failure(failure.status, failure.code, failure.message, advice, counts)
+        report_tally(self._session, tally, "import", advice, counts, wait)
+
+
+def _name_of(key: ListedKey | KeyInfo) -> str:
+    return key.name if isinstance(key, KeyInfo) else key[0]
+
+
+def _age_of(state: PassState) -> str:
+    age_ms = max(time.time_ns() // 1_000_000 - state.began_ms, 0)
+    return f"{shown_time(state.began_ms)} ({shown_duration(age_ms)} ago)"
+
+
+def _in_use(message: str) -> Failure:
+    advice = (
+        "The import would undo what programs have written or deleted here, for example after the "
+        "cut-over. If Cloudflare's data should win, add --overwrite."
+    )
+    return Failure(REFUSED, "namespace_in_use", message, advice)
