@@ -23,7 +23,7 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed, with_node, workerd_program
-from tests.documents.test_documents import ROOT, run_shell, shell_environment
+from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.conftest import NAMESPACES
 from tests.system.conformance.running import COMPATIBILITY_DATE, running, wrangler_variables
@@ -263,29 +263,30 @@ for await (const listed of client.accounts.list()) console.log(listed.id === acc
 
 
 @pytest.mark.long
-def test_moved_namespace_keeps_metadata_and_expiry(
-    conformance_cluster: Cluster, tmp_path: Path
+def test_way_back_to_cloudflare_keeps_values_metadata_and_expiry(
+    conformance_cluster: Cluster, project: Path
 ) -> None:
-    variables = {
-        **environment(conformance_cluster),
-        # Send the requests to a node, not to Cloudflare.
-        "CLOUDFLARE_BASE_URL": f"{https_url(conformance_cluster)}/client/v4",
-    }
-    (tmp_path / "move.py").write_text(recipe("Moving your data", "python"))
-    run_shell(
-        "kvp2p put recipes moving here --metadata '[1]' --expires-at 4000000000",
-        tmp_path,
-        variables,
-    )
-    odd = [{"key": key, "value": key} for key in ("a/../b", "a%20b ?#é+", "/", "a//./")]
-    odd.append({"key": "empty", "value": ""})
-    (tmp_path / "odd.json").write_text(json.dumps(odd))
-    commands = recipe("Moving your data").replace("settings", "moved")
-    commands = commands.replace("python ", f"{installed('cloudflare-5')}/bin/python ")
-    run_shell(f"kvp2p import recipes odd.json\n{commands}", tmp_path, variables)
-    moved = json.loads(run_shell("kvp2p export moved", tmp_path, variables))
-    assert {"key": "moving", "value": "here", "metadata": [1], "expiration": 4_000_000_000} in moved
-    assert [entry for entry in odd if entry not in moved] == []
+    """A node plays Cloudflare. It also refuses an expiry within 60 s."""
+    variables = environment(conformance_cluster) | wrangler_variables(project)
+    variables["CLOUDFLARE_API_BASE_URL"] = f"{https_url(conformance_cluster)}/client/v4"
+    kept = [
+        {"key": "a/b é", "value": "text", "metadata": [1], "expiration": 4_000_000_000},
+        {"key": "binary", "value": "/wA=", "base64": True},
+    ]
+    soon = {"key": "soon", "value": "gone", "expiration_ttl": 59}
+    (project / "keys.json").write_text(json.dumps([*kept, soon]))
+    prepare = """
+        kvp2p namespace create leaving >&2
+        kvp2p import leaving keys.json
+        kvp2p put leaving .kvp2p/rollout '{}' >&2
+        kvp2p namespace create returned --json
+    """
+    returned = json.loads(run_shell(prepare, project, variables))["id"]
+    guide = DOCUMENT.with_name("move-from-cloudflare.md")
+    (commands,) = code_blocks(guide, "The way back")
+    commands = commands.replace("export sessions", "export leaving").replace("NEW_ID", returned)
+    run_shell(commands, project, variables)
+    assert json.loads(run_shell("kvp2p export returned", project, variables)) == kept
 
 
 # --- the examples
