@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -25,14 +26,14 @@ from kvp2p.cli.delivery.followed_keys import (
     FollowedKeys,
     StateRefused,
 )
-from kvp2p.cli.delivery.hooks import reap_orphans, require_unix
-from kvp2p.cli.delivery.reports import Reporter
+from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, run_on_folder
+from kvp2p.cli.delivery.reports import Reporter, SyncReport
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Token, Url, session_of
+from kvp2p.cli.session import Session, Token, Url, session_of
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.runtime.log_stream import stderr_without_waiting
 
@@ -52,6 +53,22 @@ QuietMs = Annotated[
         help="Wait until no key has changed for this time, but at most ten times as long.",
         min=0,
         max=60_000,
+    ),
+]
+Reports = Annotated[
+    str | None,
+    Option(metavar="NAMESPACE", help="Write a report for `kvp2p rollout` to this namespace."),
+]
+ReportName = Annotated[
+    str | None, Option(help="Key of the report. It must be unique. Default: HOSTNAME:DIRECTORY.")
+]
+ReportLifetime = Annotated[
+    int,
+    Option(
+        metavar="SECONDS",
+        help="The report is renewed three times within its lifetime.",
+        min=3,
+        max=DAY_S,
     ),
 ]
 
@@ -119,23 +136,9 @@ def sync(
             max=DAY_S,
         ),
     ] = 30,
-    reports: Annotated[
-        str | None,
-        Option(metavar="NAMESPACE", help="Write a report for `kvp2p rollout` to this namespace."),
-    ] = None,
-    name: Annotated[
-        str | None,
-        Option(help="Key of the report. It must be unique. Default: HOSTNAME:DIRECTORY."),
-    ] = None,
-    report_lifetime: Annotated[
-        int,
-        Option(
-            metavar="SECONDS",
-            help="The report is renewed three times within its lifetime.",
-            min=3,
-            max=DAY_S,
-        ),
-    ] = 60,
+    reports: Reports = None,
+    name: ReportName = None,
+    report_lifetime: ReportLifetime = 60,
     url: Url = None,
     token: Token = None,
 ) -> None:
@@ -189,31 +192,23 @@ def sync(
         has_only_templates=has_only_templates,
         allows_empty=allows_empty,
         check=check,
-        reload=reload,
+        reload=partial(run_on_folder, reload, to.absolute(), timeout),
         timeout_s=timeout,
     )
     has_mode = click.get_current_context().get_parameter_source("mode") != ParameterSource.DEFAULT
     modes = FileModes(
         mode=int(mode, 8), executable=executable or (), keeps_present=is_in_place and not has_mode
     )
-    layout = FilesInPlace(state or default_state_folder()) if is_in_place else LinkedFiles()
+    layout = FilesInPlace(state or default_state_folder("sync")) if is_in_place else LinkedFiles()
     directory = SyncedDirectory(to, layout, modes, prefix)
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())
         if not is_once:  # a log that is not read must not keep the files old
             stack.enter_context(stderr_without_waiting())
-        try:
-            has_lock = stack.enter_context(directory.locked())
-        except (OSError, StateRefused) as error:
-            raise Failure(REFUSED, "bad_directory", f"cannot use {to}: {error}") from error
+        has_lock = stack.enter_context(locked(directory))
         if templates and not has_only_templates and modes.mode & 0o044 and not directory.manifest:
             say("Note: each key also becomes a file that others can read. See --templates-only.")
-        reporter = None
-        if reports is not None:
-            # A client of its own, because at an older node all reads wait for the last write.
-            writer = stack.enter_context(session.client())
-            name = name or f"{socket.gethostname()}:{directory.path}"
-            reporter = Reporter(writer, reports, name, report_lifetime)
+        reporter = reporter_for(stack, session, directory, reports, name, report_lifetime)
         client = stack.enter_context(session.client(min(timeout, READ_RETRY_S)))
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
         syncer = Syncer(keys, directory, options)
@@ -223,20 +218,52 @@ def sync(
                 has_last_state = directory.has_whole_state_of(namespaces)
                 _sync_once(keys, syncer, reporter, timeout, has_last_state=has_last_state)
             else:
-                _sync_while(has_lock, syncer, reporter)
+                sync_while(has_lock, syncer.step, reporter)
                 message = f"{to} was removed or replaced"
                 raise Failure(REFUSED, "bad_directory", message, "Start `kvp2p sync` again.")
         except KeyboardInterrupt:
             raise SystemExit(INTERRUPTED) from None  # the usual end needs no message
 
 
-def _sync_while(has_lock: Callable[[], bool], syncer: Syncer, reporter: Reporter | None) -> None:
+@contextmanager
+def locked(directory: SyncedDirectory) -> Iterator[Callable[[], bool]]:
+    """Lock a directory as `SyncedDirectory.locked` does. Raises Failure if that is not possible."""
+    with ExitStack() as stack:
+        try:
+            has_lock = stack.enter_context(directory.locked())
+        except (OSError, StateRefused) as error:
+            message = f"cannot use {directory.path}: {error}"
+            raise Failure(REFUSED, "bad_directory", message) from error
+        yield has_lock
+
+
+def reporter_for(
+    stack: ExitStack,
+    session: Session,
+    directory: SyncedDirectory,
+    namespace: str | None,
+    name: str | None,
+    lifetime_s: int,
+) -> Reporter | None:
+    """Return the reporter for the options, if they ask for one. Its client closes with `stack`."""
+    if namespace is None:
+        return None
+    # A client of its own, because at an older node all reads wait for the last write.
+    writer = stack.enter_context(session.client())
+    name = name or f"{socket.gethostname()}:{directory.path}"
+    return Reporter(writer, namespace, name, lifetime_s)
+
+
+def sync_while(
+    has_lock: Callable[[], bool], step: Callable[[], SyncReport], reporter: Reporter | None
+) -> None:
+    """Repeat a step and send its report, until the directory is lost or a signal comes."""
     try:
         while has_lock():
-            syncer.step()
+            report = step()
             reap_orphans()
             if reporter is not None:
-                reporter.update(syncer.report)
+                reporter.update(report)
     except (KeyboardInterrupt, SystemExit):  # only a signal is a clean end
         if reporter is not None:
             reporter.end()

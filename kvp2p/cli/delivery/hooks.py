@@ -8,12 +8,14 @@ In and out: a command in; how it has failed out, with the end of its output.
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from kvp2p.cli.failures import usage
@@ -26,6 +28,13 @@ def require_unix(command: str) -> None:
     """Raise Failure on Windows."""
     if os.name != "posix":
         usage(f"`{command}` needs the links and signals of Unix, so it does not run on Windows")
+
+
+def run_on_folder(command: str | None, folder: Path, timeout_s: float) -> str:
+    """Run a command, if there is one, with the folder in place of {}. Return as `run_hook` does."""
+    if command is None:
+        return ""
+    return run_hook(command.replace("{}", shlex.quote(str(folder))), timeout_s)
 
 
 def run_hook(

@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-import shlex
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 from kvp2p.cli.bulk_reads import VersionGone
 from kvp2p.cli.delivery.directory.synced_directory import NewState, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import FollowedKeys, KeyState, StateRefused
-from kvp2p.cli.delivery.hooks import run_hook
+from kvp2p.cli.delivery.hooks import run_on_folder
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport
 from kvp2p.cli.delivery.safe_names import require_paths
 from kvp2p.cli.output import count_progress, say, shown
@@ -42,15 +41,18 @@ _STEP_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncOptions:
-    """The options of the command. `timeout_s` limits each hook."""
+    """The options of the command. `timeout_s` limits the check.
+
+    `reload` makes the program load the shown files. It returns how that has failed, or "".
+    """
 
     namespaces: Sequence[str]
-    templates: Sequence[FileTemplate]
-    has_only_templates: bool
-    allows_empty: bool
-    check: str | None
-    reload: str | None
-    timeout_s: float
+    reload: Callable[[], str]
+    templates: Sequence[FileTemplate] = ()
+    has_only_templates: bool = False
+    allows_empty: bool = False
+    check: str | None = None
+    timeout_s: float = 0
 
 
 class _Superseded(Exception):
@@ -93,8 +95,8 @@ class Syncer:
             self._undo_unfinished_switch()
             self._reload_if_due()
 
-    def step(self) -> None:
-        """Wait a moment for a new state, and apply it.
+    def step(self) -> SyncReport:
+        """Wait a moment for a new state, apply it, and return the report.
 
         Raises RequestFailed only if a node refuses the first watch of a namespace.
         """
@@ -115,6 +117,7 @@ class Syncer:
             time.sleep(_STEP_S)
         else:
             self._note_waiting(self._keys.problem)
+        return self.report
 
     def _try(self, state: KeyState, *, is_due: bool) -> None:
         if state.keys:
@@ -201,19 +204,19 @@ class Syncer:
                 self._check(directory.files_path())
         except _CheckFailed:
             say("Took the new files back, because the check has failed with them in their place.")
-            if not self._run(check, directory.files_path()):
+            if not run_on_folder(check, directory.files_path(), self._options.timeout_s):
                 self._interval_s = math.inf  # the old state passes, so the new one is at fault
             raise
 
     def _check(self, folder: Path) -> None:
-        if problem := self._run(self._options.check, folder):
+        if problem := run_on_folder(self._options.check, folder, self._options.timeout_s):
             raise _CheckFailed(f"the check {problem}")
 
     def _reload_if_due(self) -> None:
         directory = self._directory
         if not directory.is_reload_due:
             return
-        reload = partial(self._run, self._options.reload, directory.path)
+        reload = self._options.reload
         if not (problem := reload()):
             directory.confirm()
             return
@@ -223,11 +226,6 @@ class Syncer:
                 directory.confirm()
                 self._interval_s = math.inf  # the old state loads, so the new one is at fault
         raise StateRefused(f"the reload {problem}")
-
-    def _run(self, command: str | None, folder: Path) -> str:
-        if command is None:
-            return ""
-        return run_hook(command.replace("{}", shlex.quote(str(folder))), self._options.timeout_s)
 
     @contextmanager
     def _noting_outcome(self) -> Iterator[None]:

@@ -30,11 +30,11 @@ from kvp2p.cli.delivery.safe_names import CURRENT_FOLDER, DATA_LINK, OWN_PREFIX
 from kvp2p.cli.output import say
 
 
-def default_state_folder() -> Path:
+def default_state_folder(command: str) -> Path:
     """Return the folder that systemd gives to the service, or else that of the XDG standard."""
     if of_service := os.environ.get("STATE_DIRECTORY"):
         return Path(of_service.partition(":")[0], "state")
-    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "kvp2p/sync").expanduser()
+    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "kvp2p", command).expanduser()
 
 
 class FilesInPlace:
