@@ -4,7 +4,7 @@ Keeps true:
 * I10. A write that may have been applied gets 504, and no other request does.
 * For a Worker, a 404 or a 410 means that the key has no value: it receives null. So a missing
   namespace and a lost version are 400. Error texts are in the reason phrase, in ASCII: workerd
-  drops other texts.
+  drops other texts. `KV-Applied` shows that an error is from a node, and not from a proxy.
 The statuses are in `http/error_statuses.py`.
 """
 
@@ -72,7 +72,9 @@ def error_response_for(
     elif exchange.route in BINDING or (exchange.route is Route.PROXY and exchange.error):
         status = ERROR_STATUSES[error.code].status
         response = text_response(
-            400 if status in {404, 410} else status, hide_secrets(cloudflare_text(error))
+            400 if status in {404, 410} else status,
+            hide_secrets(cloudflare_text(error)),
+            b"KV-Applied: %b\r\n" % (b"unknown" if status == 504 else b"no"),
         )
     elif exchange.route in EVALUATIONS:
         code = "INVALID_CONTEXT" if error.code == "bad_context" else "GENERAL"
