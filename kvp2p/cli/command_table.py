@@ -34,6 +34,13 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
     "config": ListedCommand("local_node.config", only_reads=True, needs_server=True),
     "deploy": ListedCommand("local_node.deploy", only_reads=True),
     "dev": ListedCommand("dev.dev"),
+    "worker": ListedGroup(
+        "Build a Workers application, and serve it on your own machines.",
+        {
+            "build": ListedCommand("worker.build", only_reads=True),
+            "serve": ListedCommand("worker.serve", only_reads=True),
+        },
+    ),
     "local": ListedGroup(
         "Run a cluster with faults on this machine, to try kvp2p or to test a program.",
         {

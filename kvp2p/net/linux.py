@@ -9,12 +9,17 @@ Keeps true: no other file uses such a name (`tests/test_house_rules.py`).
 from __future__ import annotations
 
 import os
+import signal
+import sys
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 # From the headers of Linux. They are the same on all processors.
 IP_FREEBIND: Final = 15
 TCP_NOTSENT_LOWAT: Final = 25
 _MFD_CLOEXEC: Final = 1
+_PR_SET_PDEATHSIG: Final = 1
 
 
 def create_memory_file(name: str) -> int:
@@ -28,3 +33,15 @@ def create_memory_file(name: str) -> int:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return descriptor
+
+
+def ending_with_parent() -> Callable[[], object] | None:
+    """Return a `preexec_fn` by which a child is killed when the thread that starts it ends.
+
+    This is for foreign programs, which watch no pipe. Other systems than Linux get None.
+    """
+    if sys.platform != "linux":
+        return None
+    import ctypes
+
+    return partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))

@@ -77,7 +77,7 @@ def test_missing_workerd_or_nodejs_is_reported_with_advice(
     programs.mkdir()
     monkeypatch.setenv("PATH", str(programs))
     without_node = kvp2p("dev", worker)
-    assert (without_node.status, "Install Node.js 20 or newer" in without_node.err) == (3, True)
+    assert (without_node.status, "install Node.js" in without_node.err) == (3, True)
     (programs / "npm").write_text("")
     (programs / "npm").chmod(0o755)
     without_workerd = kvp2p("dev", worker)
@@ -90,7 +90,7 @@ def test_missing_workerd_or_nodejs_is_reported_with_advice(
 def test_wrong_usage_is_refused_before_anything_is_created(
     kvp2p: Run, node: Node, worker: str
 ) -> None:
-    assert "there is no file nowhere.js" in kvp2p("dev", "nowhere.js").err
+    assert "there is no file or folder nowhere.js" in kvp2p("dev", "nowhere.js").err
     for binding in ("1x=settings", "KV", "KV="):
         refused = kvp2p("dev", worker, "--bind", binding, "--print-config")
         assert (refused.status, "invalid --bind" in refused.err) == (2, True)
@@ -111,7 +111,7 @@ def test_token_is_deleted_from_the_disk_when_the_command_ends(
 ) -> None:
     workerd = tmp_path / "workerd"
     workerd.write_text(
-        f'#!/bin/sh\necho "$3" >{tmp_path}/told.new\n'
+        f'#!/bin/sh\ntest "$1" = serve || exit\necho "$PWD/config.capnp" >{tmp_path}/told.new\n'
         f"mv {tmp_path}/told.new {tmp_path}/told\nexec sleep 60\n"
     )
     workerd.chmod(0o755)

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.commands.dev import _trusted
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.session import Session, _address, _advice
+from kvp2p.cli.workers.workerd_config import _tls_options
 from tests.cli.conftest import TOKEN, FakeNode
 from tests.net.tls.connections import AUTHORITY
 
@@ -41,4 +41,4 @@ def test_worker_trusts_a_ca_file_without_its_last_newline(tmp_path: Path) -> Non
     file = tmp_path / "ca.pem"
     file.write_text(AUTHORITY.certificate.strip())
     session = Session(("https://127.0.0.1:8787",), None, as_json=False, ca_file=str(file))
-    assert _trusted(session).count("BEGIN CERTIFICATE") == 1
+    assert _tls_options(session).count("BEGIN CERTIFICATE") == 1

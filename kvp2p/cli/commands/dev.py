@@ -1,218 +1,246 @@
-"""`kvp2p dev`: run a Worker on this machine, with its KV bindings on a node.
+"""`kvp2p dev`: run a Worker or a project on this machine, with its KV bindings on a node.
 
-Decides: the configuration of workerd. For each binding, workerd sends requests to the node, and
-adds headers with the namespace and the token.
-Keeps true: only the user can read the file with the token, and the file is deleted when workerd
-ends.
-Source: `workerd.capnp`, fields `external`, `injectRequestHeaders` and `kvNamespace`.
+Decides: each change of the source makes a release, which runs as under `kvp2p worker serve`.
+Keeps true: after a build or a start that fails, the last good release goes on.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
-import re
 import shlex
 import shutil
-import signal
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
-from urllib.parse import urlsplit
+from typing import Annotated, Any, Final, NoReturn
 
+from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.failures import REFUSED, Failure, refused, usage
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Token, Url, session_of
-from kvp2p.cli.standard_streams import ENDING_SIGNALS
+from kvp2p.cli.session import Token, Url, session_of
+from kvp2p.cli.standard_streams import exiting_on_signals
+from kvp2p.cli.workers import options
+from kvp2p.cli.workers.building import build_release
+from kvp2p.cli.workers.host import WorkerHost
+from kvp2p.cli.workers.release import MODULES, WorkerModule, WorkerRelease, write_manifest
+from kvp2p.cli.workers.workerd import find_workerd
+from kvp2p.cli.workers.workerd_config import COMPATIBILITY_DATE, MachineSettings, plain_config
+from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import LOOPBACK
-from kvp2p.net.free_ports import check_port
 
-COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
-SOURCE: Final = "source"
-_BINDING: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
-_PEM_END: Final = "-----END CERTIFICATE-----"
-# workerd sends the requests of a binding to http://fake-host/KEY. A proxy needs its own host name
-# and path, so this Worker changes the URL.
-_TO_PROXY: Final = """export default {
-  fetch: (request, env) =>
-    env.PROXY.fetch(request.url.replace(/^\\w+:\\/\\/[^/?]*\\/?/, () => `${env.URL}/`), request),
-};"""
-_ESCAPES: Final = {code: f"\\x{code:02x}" for code in range(32)} | {
-    ord('"'): '\\"',
-    ord("\\"): "\\\\",
-}
+_LOOK_S: Final = 0.25  # at the times of the source files; guess
+_NOT_WATCHED: Final = ("node_modules", ".git", ".wrangler", ".next", ".venv")
 
 
 def dev(
     worker: Annotated[
-        Path, Argument(parser=path_only, metavar="WORKER", help="The Worker: one ES module.")
+        Path,
+        Argument(
+            parser=path_only,
+            metavar="WORKER",
+            help="A folder with wrangler's configuration, or one ES module.",
+        ),
     ],
     bind: Annotated[
         list[str] | None,
         Option(
             metavar="NAME=NAMESPACE",
             help="KV binding `env.NAME`, with the id or title of a namespace. A new title creates "
-            "a namespace. Repeatable. [default: KV=<name of the file>]",
+            "a namespace. Repeatable. [default: those of the project, or KV=<name of the file>]",
         ),
     ] = None,
     port: Annotated[int, Option(help="Port of the Worker on 127.0.0.1.", min=1, max=65_535)] = 8080,
-    var: Annotated[
-        list[str] | None,
-        Option(metavar="NAME=TEXT", help="Text variable `env.NAME`. Repeatable."),
-    ] = None,
+    environment: options.Environment = None,
+    without: options.Without = None,
+    var: options.Variables = None,
     compatibility_date: Annotated[
-        str, Option(help="The Worker's compatibility date.")
+        str, Option(help="The compatibility date of one module.")
     ] = COMPATIBILITY_DATE,
     compatibility_flag: Annotated[
         list[str] | None,
-        Option(metavar="FLAG", help="For example nodejs_compat. Repeatable."),
+        Option(metavar="FLAG", help="For one module, such as nodejs_compat. Repeatable."),
     ] = None,
-    workerd: Annotated[
-        str | None,
-        Option(help="Path of workerd. [default: in the nearest node_modules, or on PATH]"),
-    ] = None,
+    linearizable: options.Linearizable = None,
+    is_behind_proxy: options.BehindProxy = False,
+    networks: options.Networks = None,
+    allowed_flags: options.AllowedFlags = None,
+    workerd: options.WorkerdPath = None,
     print_config: Annotated[
         bool,
-        Option("--print-config", help="Print workerd's configuration, with the token, and exit."),
+        Option(
+            "--print-config",
+            help="For one module: print a configuration of workerd, with the token, and exit.",
+        ),
     ] = False,
     url: Url = None,
     token: Token = None,
 ) -> None:
-    """Run a Cloudflare Worker with namespaces as KV bindings.
+    """Run a Cloudflare Worker with namespaces as KV bindings, and reload it when it changes.
 
-    This needs workerd: `npm install workerd`. The Worker is one JavaScript module, and is
-    reloaded when the file changes. wrangler builds such a module from several files or TypeScript:
-      npx wrangler deploy --dry-run --outdir dist
+    A project needs its wrangler (`npm install`), and the build of its framework if it has one. Its
+    modules, variables, assets and bindings come from its configuration, and its secrets from
+    .dev.vars. A KV binding gets the namespace with its name: env.SESSIONS gets `sessions`, which is
+    created if it is missing. One module needs only workerd: `npm install workerd`.
 
     Examples:
-      kvp2p dev worker.js --bind FLAGS=flags --bind TEXTS=texts
-      kvp2p dev dist/index.js --var GREETING=hello --compatibility-flag nodejs_compat
+      kvp2p dev ./my-app
+      kvp2p dev . --env staging --bind SESSIONS=test-sessions --without IMAGES
+      kvp2p dev worker.js --bind FLAGS=flags --var GREETING=hello --compatibility-flag nodejs_compat
       kvp2p dev worker.js --print-config > config.capnp
     """
-    if not worker.is_file():
-        usage(f"there is no file {worker}")
-    program = "" if print_config else find_workerd(worker, workerd)
+    is_project = worker.is_dir()
+    if not is_project and not worker.is_file():
+        usage(f"there is no file or folder {worker}")
+    has_settings = compatibility_flag or compatibility_date != COMPATIBILITY_DATE
+    if is_project and (print_config or has_settings):
+        usage("--print-config and the compatibility options are only for one module")
+    if not is_project and (environment or without):
+        usage("--env and --without are only for a project; name its folder")
+    program = None if print_config else find_workerd(worker, workerd)
     session = session_of(url, token, as_json=False)
     if not session.token:
         usage("the bindings need a token: use --token or KVP2P_TOKEN")
-    if not print_config:
-        check_port("Worker", "--port", LOOPBACK, port)
-    variables = dict(_named("--var", "GREETING=hello", option) for option in var or [])
-    wanted = dict(
-        _named("--bind", "KV=settings", option) for option in bind or [f"KV={worker.stem}"]
+    default_binding = [] if is_project else [f"KV={worker.stem}"]
+    given = MachineSettings(
+        session=session,
+        namespaces=options.named_values("--bind", "KV=settings", bind or default_binding),
+        linearizable=linearizable or (),
+        variables=options.named_values("--var", "GREETING=hello", var),
+        networks=options.checked_networks(networks),
+        allowed_flags=allowed_flags or (),
+        is_behind_proxy=is_behind_proxy,
     )
-    settings = WorkerSettings(
-        # workerd expects a path relative to the configuration file. A printed configuration is
-        # meant to be saved in the current folder.
-        os.path.relpath(worker) if print_config else f"{SOURCE}/{worker.name}",
-        port,
-        variables,
-        compatibility_date,
-        compatibility_flag or [],
+    of_module = WorkerRelease(
+        compatibility_date=compatibility_date,
+        compatibility_flags=compatibility_flag or [],
+        modules=[WorkerModule(worker.name, "esModule")],
+        bindings={},
     )
-    url, bindings = _namespaces(session, wanted)
-    session = replace(session, urls=(url,))
-    text = workerd_config(settings, bindings, session)
-    if print_config:
-        sys.stdout.write(text)
+    if program is None:
+        machine = _with_namespaces(given, [])
+        machine = replace(machine, session=replace(session, urls=(session.url,)))
+        # workerd expects a path relative to the configuration, which is for the current folder.
+        folder = os.path.relpath(worker.parent)
+        sys.stdout.write(plain_config(of_module, machine, folder, f"{LOOPBACK}:{port}"))
         return
-    # Only the user can enter this folder, so no other user can read the token in the file.
-    with tempfile.TemporaryDirectory(prefix="kvp2p-dev-") as directory:
-        config = Path(directory) / "config.capnp"
-        config.write_text(text, encoding="utf-8")
-        # Link to the folder of the Worker and not to its file, because workerd does not notice when
-        # a linked file changes.
-        (Path(directory) / SOURCE).symlink_to(worker.absolute().parent)
+    require_unix("kvp2p dev")
+    with ExitStack() as stack:
+        stack.enter_context(suppress(KeyboardInterrupt, SystemExit))  # a signal is the usual end
+        stack.enter_context(exiting_on_signals())
+        listener = stack.enter_context(options.listen("--port", LOOPBACK, port))
+        state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvp2p-dev-")))
+        host = WorkerHost(program, listener, state)
+        stack.enter_context(host.running())
+        watched = [worker]
+
+        def load() -> bool:
+            shutil.rmtree(built := state / "built", ignore_errors=True)
+            (built / MODULES).mkdir(parents=True)
+            if not is_project:
+                shutil.copyfile(worker, built / MODULES / worker.name)
+                write_manifest(of_module, built)
+                return _load(host, built, of_module, given, {})
+            say("Bundling with wrangler.")
+            upload = bundle(worker, environment)
+            watched[:] = _sources_of(worker, upload.config)
+            release = build_release(upload, built, without or ())
+            return _load(host, built, release, given, upload.dev_secrets)
+
+        times = _times_of(watched)
+        load()
         say(
-            f"{worker.name} runs on http://{LOOPBACK}:{port}, with {', '.join(bindings)} on "
-            f"{session.urls[0]}. It reloads when the file changes. Stop it with Ctrl-C."
+            f"{worker.resolve().name} runs on http://{LOOPBACK}:{port}, with its KV bindings on "
+            f"{session.url}. It reloads when a file changes. Stop it with Ctrl-C."
         )
-        status = _run([program, "serve", "--watch", str(config)])
-    raise SystemExit(status)
+        _reload_forever(watched, load, times)
 
 
-def _run(command: list[str]) -> int:
-    """Run a program until it ends, and return its exit code, or 0 after Ctrl-C."""
-    process: subprocess.Popen[bytes] | None = None
-    is_stopped = False
-
-    def stop(_number: int, _frame: object) -> None:
-        nonlocal is_stopped
-        is_stopped = True
-        if process is not None:
-            process.terminate()
-
-    # SIGHUP arrives when the terminal is closed. If nohup started this process, SIGHUP is already
-    # ignored, and must stay ignored.
-    for signal_number in (signal.SIGINT, *ENDING_SIGNALS):
-        if signal.getsignal(signal_number) is not signal.SIG_IGN:
-            signal.signal(signal_number, stop)
-    process = subprocess.Popen(command)
-    if is_stopped:  # the signal came while the program started
-        process.terminate()
-    status = process.wait()
-    if is_stopped:
-        return 0
-    # A negative status is the number of the signal that ended the program. Return 128 + this
-    # number, as shells do.
-    return status if status >= 0 else 128 - status
+def _load(
+    host: WorkerHost,
+    folder: Path,
+    release: WorkerRelease,
+    given: MachineSettings,
+    secrets: dict[str, str],
+) -> bool:
+    """Run the release in a folder. Return whether it differs from the last one. Raises Failure."""
+    machine = _with_namespaces(given, release.names_of("kv"))
+    machine = replace(machine, variables={**secrets, **given.variables})
+    options.require_bound(machine.linearizable, machine.namespaces)
+    for name in set(release.names_of("secret")) - set(machine.variables):
+        usage(f"the project needs the secret {name}; add it to .dev.vars")
+    try:
+        return host.load(folder, (_digest_of(folder), secrets), machine)
+    except StateRefused as error:
+        raise Failure(REFUSED, "not_started", str(error), "") from error
 
 
-def find_workerd(worker: Path, given: str | None) -> str:
-    """Return the path of workerd. Raises Failure with advice how to install it."""
-    places = [given] if given else [*_installed_above(worker), "workerd"]
-    for place in places:
-        if found := shutil.which(place):
-            return found
-    what = (
-        f"{given} is not a program"
-        if given
-        else f"workerd is neither in a node_modules folder above {worker} nor on PATH"
-    )
-    advice = "Install it in the folder of the Worker: npm install workerd"
-    if shutil.which("npm") is None:
-        advice = f"Install Node.js 20 or newer, which includes npm. {advice}"
-    raise Failure(REFUSED, "no_workerd", what, advice)
+def _sources_of(project: Path, config: Mapping[str, Any]) -> list[Path]:
+    """Return what to watch. A custom build writes into the project, so it names its own sources."""
+    if not config["build"].get("command"):
+        return [project]
+    folders = config["build"]["watch_dir"]
+    names = [folders] if isinstance(folders, str) else folders
+    return [project / name for name in (*names, config["configPath"], ".dev.vars")]
 
 
-def _installed_above(worker: Path) -> Iterator[str]:
-    """Yield the paths where npm may have installed workerd for this Worker.
+def _reload_forever(
+    watched: Sequence[Path], load: Callable[[], bool], loaded: dict[Path, int]
+) -> NoReturn:
+    """Load again whenever the times of the files differ from those before the last load."""
+    seen = loaded
+    while True:
+        time.sleep(_LOOK_S)
+        before, seen = seen, _times_of(watched)
+        if seen == loaded or seen != before:  # a framework may still be writing
+            continue
+        loaded = seen
+        try:
+            if load():
+                say("Reloaded.")
+        except Failure as failure:
+            say(f"The last good code goes on, because {failure.message}\n{failure.advice}".strip())
+        except OSError as error:
+            say(f"The last good code goes on, because a file cannot be copied: {error}")
 
-    In each folder, the program comes before the script in `.bin` that starts it. A workerd that
-    was started by the script would continue to run after the script is stopped.
-    """
-    for folder in worker.absolute().parents:
-        modules = folder / "node_modules"
-        yield from map(str, modules.glob("@cloudflare/workerd-*/bin/workerd"))
-        yield str(modules / ".bin/workerd")
+
+def _times_of(sources: Sequence[Path]) -> dict[Path, int]:
+    """Return when each file was changed, also in the folders."""
+    paths = [source for source in sources if not source.is_dir()]
+    for folder, inner, names in chain.from_iterable(map(os.walk, sources)):
+        inner[:] = [name for name in inner if name not in _NOT_WATCHED]
+        paths += [Path(folder, name) for name in names if not name.endswith(".log")]
+    times = {}
+    for path in paths:
+        with suppress(OSError):
+            times[path] = path.stat().st_mtime_ns
+    return times
 
 
-def _named(option: str, example: str, text: str) -> tuple[str, str]:
-    name, equals, value = text.partition("=")
-    if not _BINDING.fullmatch(name) or not equals or (option == "--bind" and not value):
-        usage(
-            f"invalid {option} {text!r}; it must look like {example}, with a valid JavaScript name"
-        )
-    return name, value
+def _digest_of(folder: Path) -> dict[Path, bytes]:
+    files = filter(Path.is_file, folder.rglob("*"))
+    return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
 
-def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[str, str]]:
-    """Return the node that answers, and the id of the namespace of each binding.
-
-    Missing namespaces are created.
-    """
-    with session.client() as client:
+def _with_namespaces(given: MachineSettings, of_project: Sequence[str]) -> MachineSettings:
+    """Return the settings with the id of a namespace for each binding. Create missing ones."""
+    with given.session.client() as client:
         known = {
             key: namespace
             for namespace in client.namespaces()
             for key in (namespace.id, namespace.title)
         }
+        wanted = {name: name if name in known else name.lower() for name in of_project}
+        wanted.update(given.namespaces)
         for wished in wanted.values():
             if wished not in known and LOOKS_LIKE_ID.fullmatch(wished):
                 raise refused("namespace_not_found", f"there is no namespace with the id {wished}")
@@ -222,88 +250,8 @@ def _namespaces(session: Session, wanted: Mapping[str, str]) -> tuple[str, dict[
         }
     for name, found in namespaces.items():
         if found.created:
-            say(
-                f"Created the namespace {found.title!r} for env.{name}, because it did not exist. "
-                f"If the name is a typo: kvp2p namespace delete {shlex.quote(found.title)}"
-            )
-    return client.url, {name: found.id for name, found in namespaces.items()}
-
-
-class WorkerSettings(NamedTuple):
-    """The settings of a Worker. `source` is its path, relative to the configuration file."""
-
-    source: str
-    port: int
-    variables: Mapping[str, str]
-    compatibility_date: str
-    compatibility_flags: Sequence[str]
-
-
-def workerd_config(worker: WorkerSettings, bindings: Mapping[str, str], session: Session) -> str:
-    """Return workerd's configuration in Cap'n Proto. `bindings` maps names to namespace ids."""
-    url = urlsplit(session.urls[0])
-    protocol, end = "http = (", ")"
-    if url.scheme == "https":
-        trusted = f", trustedCertificates = [{_trusted(session)}]" if session.ca_file else ""
-        protocol = "https = (options = ("
-        host = _quoted(url.hostname or "")
-        # Without `certificateHost`, workerd connects without TLS (found with 1.20260426).
-        end = f"), tlsOptions = (trustBrowserCas = true{trusted}), certificateHost = {host})"
-    services = "".join(
-        f"""
-    (name = "kv-{name}", external = (address = "{url.netloc}", {protocol}
-      injectRequestHeaders = [
-        (name = "Authorization", value = "Bearer {session.token}"),
-        (name = "X-KV-Namespace", value = "{namespace}"),
-      ]{end})),"""
-        for name, namespace in bindings.items()
-    )
-    first = "proxy" if session.is_behind_proxy else "kv"
-    services += "".join(
-        f"""
-    (name = "proxy-{name}", worker = (
-      modules = [(name = "proxy.js", esModule = {_quoted(_TO_PROXY)})],
-      compatibilityDate = "{COMPATIBILITY_DATE}",
-      bindings = [
-        (name = "PROXY", service = "kv-{name}"), (name = "URL", text = {_quoted(url.geturl())}),
-      ])),"""
-        for name in bindings
-        if first == "proxy"
-    )
-    bound = [f'(name = "{name}", kvNamespace = "{first}-{name}")' for name in bindings]
-    bound += [
-        f'(name = "{name}", text = {_quoted(text)})' for name, text in worker.variables.items()
-    ]
-    separator = ",\n    "
-    return f"""using Workerd = import "/workerd/workerd.capnp";
-
-const config :Workerd.Config = (
-  services = [
-    (name = "main", worker = .main),{services}
-  ],
-  sockets = [(name = "http", address = "{LOOPBACK}:{worker.port}", http = (), service = "main")],
-);
-
-const main :Workerd.Worker = (
-  modules = [
-    (name = {_quoted(Path(worker.source).name)}, esModule = embed {_quoted(worker.source)}),
-  ],
-  compatibilityDate = {_quoted(worker.compatibility_date)},
-  compatibilityFlags = [{", ".join(map(_quoted, worker.compatibility_flags))}],
-  bindings = [
-    {separator.join(bound)},
-  ],
-);
-"""
-
-
-def _trusted(session: Session) -> str:
-    """Return the certificates in the CA file, each as a string of Cap'n Proto."""
-    text = Path(session.ca_file or "").read_text(encoding="ascii")
-    return ", ".join(
-        _quoted(f"{certificate}{_PEM_END}\n") for certificate in text.split(_PEM_END)[:-1]
-    )
-
-
-def _quoted(text: str) -> str:
-    return f'"{text.translate(_ESCAPES)}"'
+            why = "because it did not exist."
+            if name in given.namespaces:
+                why += f" If the name is a typo: kvp2p namespace delete {shlex.quote(found.title)}"
+            say(f"Created the namespace {found.title!r} for env.{name}, {why}")
+    return replace(given, namespaces={name: found.id for name, found in namespaces.items()})

@@ -789,8 +789,11 @@ class Addresses {
   #all;
   #best = 0;
   #alternativesDueAt = -Infinity;
+  #keepAlive;
 
-  constructor(urls) {
+  // `keepAlive` gets the promise of all work in the background. workerd would cancel it otherwise.
+  constructor(urls, keepAlive = () => {}) {
+    this.#keepAlive = keepAlive;
     const [notedAt, knownUntil, probedAt, avoidedUntil] = Array(4).fill(-Infinity);
     const times = { notedAt, knownUntil, probedAt, avoidedUntil };
     this.#all = urls.map((url) => ({ url, state: UNKNOWN, ...times }));
@@ -822,7 +825,7 @@ class Addresses {
       if (now >= address.knownUntil) {
         hasProbed = true;
         alternativesUntil = now + Math.max(alternativesMs, ALTERNATIVES_MS);
-        this.#probe(node);
+        this.#keepAlive(this.#probe(node));
         if (now >= address.probedAt + SILENT_MS) this.#note(node, SILENT);
       } else if (
         address.state !== LAGGING ||
@@ -894,14 +897,15 @@ class Addresses {
   }
 
   #probeAlternatives(node) {
-    for (const other of this.#alternativesOf(node)) this.#probe(other);
+    for (const other of this.#alternativesOf(node)) this.#keepAlive(this.#probe(other));
   }
 
   #probeAlternativesSoon() {
     if (performance.now() < this.#alternativesDueAt) return;
     if (this.#alternativesOf(this.#best).length === 0) return;
     this.#alternativesDueAt = performance.now() + PROBE_DELAY_MS;
-    setTimeout(() => this.#probeAlternatives(this.#best), PROBE_DELAY_MS).unref?.();
+    const delay = new Promise((resolve) => setTimeout(resolve, PROBE_DELAY_MS).unref?.());
+    this.#keepAlive(delay.then(() => this.#probeAlternatives(this.#best)));
   }
 
   async #probe(node) {

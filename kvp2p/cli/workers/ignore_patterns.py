@@ -1,0 +1,50 @@
+"""Patterns in the format of `.gitignore`, as in `.assetsignore` and in the settings of Sites.
+
+Source: gitignore(5). Like wrangler, this ignores the case of letters.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+_TOKEN: Final = re.compile(r"(?<![^/])\*\*(?:/|\Z)|\\.|\[[!^]?[^\]/]+\]|.")
+_WILDCARDS: Final = {"**/": "(?:.*/)?", "**": ".+", "*": "[^/]*", "?": "[^/]"}
+
+
+class IgnorePatterns:
+    """The lines of such a file."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        stripped = (re.sub(r"(?<!\\)\s+\Z", "", line) for line in lines)
+        self._rules = [
+            (not line.startswith("!"), _compiled(line.removeprefix("!")))
+            for line in stripped
+            if line and not line.startswith("#")
+        ]
+
+    def matches(self, path: str) -> bool:
+        """Return whether a relative path or a folder above it matches. A folder ends in `/`."""
+        folder = path.removesuffix("/").rpartition("/")[0]
+        if folder and self.matches(f"{folder}/"):
+            return True
+        return next(
+            (is_match for is_match, rule in self._rules[::-1] if rule.fullmatch(path)), False
+        )
+
+
+def _compiled(pattern: str) -> re.Pattern[str]:
+    body = pattern.removesuffix("/")
+    start = "" if "/" in body else _WILDCARDS["**/"]
+    end = "/" if pattern.endswith("/") else "/?"
+    middle = "".join(map(_translated, _TOKEN.findall(body.removeprefix("/"))))
+    return re.compile(f"{start}{middle}(?<!/){end}", re.IGNORECASE | re.DOTALL)
+
+
+def _translated(token: str) -> str:
+    if token.startswith("[") and len(token) > 1:
+        negation = "^/" if token[1] in "!^" else ""
+        members = token[2:-1] if negation else token[1:-1]
+        return f"[{negation}{'-'.join(map(re.escape, members.split('-')))}]"
+    return _WILDCARDS.get(token) or re.escape(token[-1])

@@ -1,0 +1,218 @@
+"""The program workerd: where it is, and one process of it.
+
+Keeps true:
+* A process gets none of our variables but `_VARIABLES`. On Linux, it ends when this process does.
+* Its configuration has the token and the secrets. That file is deleted after the start.
+In and out: a folder with a release and a listening socket in; its output goes to stderr.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import IO, Final, NamedTuple
+
+from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.delivery.hooks import describe_exit
+from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.output import shown_lines
+from kvp2p.cli.workers.workerd_config import CONTROL_SOCKET, PUBLIC_SOCKET, flags_config
+from kvp2p.net.addresses import LOOPBACK
+from kvp2p.net.linux import ending_with_parent
+
+# The oldest workerd whose services `assets` and `cache` were tried. They are experimental.
+VERSION_MIN: Final = "2026-11-29"
+START_S_MAX: Final = 30.0  # Cloudflare allows a Worker 1 s; a guess for a busy machine
+_VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR", "LD_LIBRARY_PATH")
+_CONFIG: Final = "config.capnp"
+_LINE_BYTES_MAX: Final = 65_536
+_LINES_KEPT: Final = 8  # for the report of a failed start
+_MESSAGE_CHARS_MAX: Final = 1_000
+
+
+class Workerd(NamedTuple):
+    """The program. `version` is the newest compatibility date that it knows."""
+
+    path: str
+    version: str
+
+    @property
+    def has_assets_and_cache(self) -> bool:
+        return self.version >= VERSION_MIN
+
+    def require_stable_flags(self, date: str, flags: Sequence[str], folder: Path) -> None:
+        """Raise StateRefused if a flag is experimental. Only workerd knows which ones are."""
+        if not flags:
+            return
+        (folder / "flags.capnp").write_text(flags_config(date, flags), encoding="utf-8")
+        done = _run([self.path, "test", str(folder / "flags.capnp")])
+        if done.returncode:
+            advice = "; the machine can allow it with --allow-flag" * (
+                "experimental" in done.stdout
+            )
+            why = re.sub(r" To use this flag.*", "", _one_line(done.stdout.splitlines()))
+            raise StateRefused(f"workerd refuses a compatibility setting{advice}: {why}")
+
+
+def find_workerd(project: Path, given: str | None) -> Workerd:
+    """Return the workerd that the user has named, or the nearest one. Raises Failure."""
+    places = [given] if given else [*_installed_above(project), "workerd"]
+    for place in places:
+        if found := shutil.which(place):
+            path = os.path.abspath(_behind_script(Path(found)))  # noqa: PTH100  keeps links
+            version = re.search(r"\d{4}-\d\d-\d\d", _run([path, "--version"]).stdout)
+            return Workerd(path, version[0] if version else "unknown")
+    what = (
+        f"{given} is not a program"
+        if given
+        else f"workerd is neither in a node_modules folder above {project} nor on PATH"
+    )
+    advice = "Install it in the folder of the Worker: npm install workerd"
+    if shutil.which("npm") is None:
+        advice = (
+            "Copy the program workerd to this machine, and name it with --workerd. Or install "
+            "Node.js, which includes npm, and run: npm install workerd"
+        )
+    raise Failure(REFUSED, "no_workerd", what, advice)
+
+
+def _installed_above(project: Path) -> Iterator[str]:
+    """Yield the paths where npm or pnpm may have installed workerd, the one of wrangler too."""
+    for folder in (project.absolute(), *project.absolute().parents):
+        modules = folder / "node_modules"
+        of_wrangler = [modules / "wrangler/node_modules", (modules / "wrangler").resolve().parent]
+        programs = [inner / "workerd/bin/workerd" for inner in (modules, *of_wrangler)]
+        yield from map(str, filter(Path.is_file, programs))
+
+
+def _behind_script(path: Path) -> Path:
+    """Return the real program for npm's script, which needs Node.js and passes no socket on."""
+    package = path.resolve().parents[1]
+    if (package / "package.json").is_file():
+        for modules in (package / "node_modules", package.parent):
+            for program in modules.glob("@cloudflare/workerd-*/bin/workerd"):
+                return program
+    return path
+
+
+def _run(command: list[str]) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(
+            command,
+            env=_environment(),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            timeout=START_S_MAX,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return subprocess.CompletedProcess(command, 1, str(error))
+
+
+def _environment() -> dict[str, str]:
+    return {name: os.environ[name] for name in _VARIABLES if name in os.environ}
+
+
+def _one_line(lines: Sequence[str]) -> str:
+    return " ".join(" ".join(lines).split())[:_MESSAGE_CHARS_MAX]
+
+
+class WorkerdProcess:
+    """A process that serves the release in a folder. It shares `listener` with others.
+
+    The thread that creates it must outlive it. `versions` are its last writes that are known here.
+    """
+
+    def __init__(
+        self, workerd: Workerd, folder: Path, config: str, listener: socket.socket
+    ) -> None:
+        self.folder = folder
+        self.versions: dict[str, str] = {}
+        self.started_at = self.answered_at = time.monotonic()
+        self._last_lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        (folder / _CONFIG).write_text(config, encoding="utf-8", errors="surrogateescape")
+        with socket.create_server((LOOPBACK, 0)) as control:
+            self._control_port: int = control.getsockname()[1]
+            sockets = {PUBLIC_SOCKET: listener.fileno(), CONTROL_SOCKET: control.fileno()}
+            options = [f"--socket-fd={name}={number}" for name, number in sockets.items()]
+            options += ["--experimental"] * workerd.has_assets_and_cache
+            self._process = subprocess.Popen(
+                [workerd.path, "serve", *options, _CONFIG],
+                cwd=folder,
+                env=_environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                pass_fds=list(sockets.values()),
+                start_new_session=True,  # Ctrl-C is for this process, which lets workerd drain
+                preexec_fn=ending_with_parent(),  # noqa: PLW1509  it takes no lock
+            )
+        self._printer = threading.Thread(
+            target=self._print, args=[self._process.stdout], daemon=True
+        )
+        self._printer.start()
+
+    def _print(self, output: IO[bytes]) -> None:
+        with output:
+            while line := output.readline(_LINE_BYTES_MAX).decode(errors="replace"):
+                if not line.startswith("Listening on "):
+                    self._last_lines.append(line)
+                    sys.stderr.write(shown_lines(line))
+
+    def wait_until_ready(self) -> None:
+        """Wait until the process serves. Otherwise kill it, and raise StateRefused."""
+        try:
+            if self.answers(START_S_MAX):
+                return
+        except BaseException:
+            self.kill()
+            raise
+        finally:
+            (self.folder / _CONFIG).unlink()
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(1)  # the socket closes a moment before the process has ended
+        how = self.ending or f"did not answer within {START_S_MAX:g} s"
+        self.kill()
+        self._printer.join(1)
+        raise StateRefused(f"workerd {how}: {_one_line(self._last_lines) or 'it printed nothing'}")
+
+    def answers(self, timeout_s: float) -> bool:
+        """Return whether the process answers a request in time. This updates `versions`."""
+        connection = http.client.HTTPConnection(LOOPBACK, self._control_port, timeout=timeout_s)
+        try:
+            with closing(connection):
+                connection.request("GET", "/")
+                self.versions = json.load(connection.getresponse())
+        except (OSError, ValueError, http.client.HTTPException):
+            return False
+        self.answered_at = time.monotonic()
+        return True
+
+    @property
+    def ending(self) -> str:
+        """How the process has ended, such as "exited with 1", or "" while it runs."""
+        status = self._process.poll()
+        return "" if status is None else describe_exit(status) or "exited with 0"
+
+    def drain(self) -> None:
+        """Let the process stop accepting connections, finish its requests, and end."""
+        self._process.terminate()
+
+    def kill(self) -> None:
+        """End the process at once."""
+        self._process.kill()
+        self._process.wait()

@@ -1,0 +1,116 @@
+"""Runs the wrangler of a project, which reads its configuration and bundles its code.
+
+Keeps true: wrangler needs no account, and uploads nothing.
+In and out: a project in; what `wrangler deploy` would upload out. Raises Failure.
+Source: `wrangler deploy --dry-run --outfile`, which writes the multipart body of the upload.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from kvp2p.cli.failures import REFUSED, Failure, usage
+
+_VARIABLES: Final = {
+    "WRANGLER_SEND_METRICS": "false",
+    "WRANGLER_SEND_ERROR_REPORTS": "false",
+    "WRANGLER_HIDE_BANNER": "true",  # the banner asks npm for a newer version
+    "FORCE_COLOR": "0",
+    "OPEN_NEXT_DEPLOY": "true",  # or wrangler starts OpenNext's command, which uploads the cache
+}
+_COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
+
+
+class UploadPart(NamedTuple):
+    """A module, or the file of a binding."""
+
+    content_type: str
+    content: bytes
+
+
+class WranglerUpload(NamedTuple):
+    """A bundled project.
+
+    `config` has the fields of `wrangler.jsonc`, and `configPath`. `metadata` is that of
+    Cloudflare's API for scripts. `dev_secrets` are from `.dev.vars` or `.env`.
+    """
+
+    config: dict[str, Any]
+    metadata: dict[str, Any]
+    parts: dict[str, UploadPart]
+    dev_secrets: dict[str, str]
+
+
+def bundle(project: Path, environment: str | None) -> WranglerUpload:
+    """Bundle the project in a folder, for an environment of its configuration."""
+    node, package = _find_programs(project)
+    with tempfile.TemporaryDirectory(prefix="kvp2p-build-") as folder:
+        settings, body = Path(folder, "project.json"), Path(folder, "upload")
+        reader = Path(__file__).with_name("read_project.cjs")
+        _run(project, node, reader, package, settings, *([environment] if environment else []))
+        found = json.loads(settings.read_bytes())
+        if not found["config"].get("configPath"):
+            usage(f"{project} has no wrangler.toml, wrangler.json or wrangler.jsonc")
+        deploy = ("deploy", "--dry-run", "--outfile", body)
+        options = ["--env", environment] if environment else []
+        _run(project, node, package / "bin/wrangler.js", *deploy, *options)
+        parts = _parts_of(body.read_bytes())
+    metadata = json.loads(parts.pop("metadata").content)
+    return WranglerUpload(found["config"], metadata, parts, found["devSecrets"])
+
+
+def _find_programs(project: Path) -> tuple[str, Path]:
+    """Return Node.js, and the folder of wrangler's package: the project's, or that on PATH."""
+    if (node := shutil.which("node")) is None:
+        advice = "Install Node.js 22 or newer. Only building needs it, not `kvp2p worker serve`."
+        raise Failure(REFUSED, "no_wrangler", "wrangler needs `node` on PATH", advice)
+    folder = project.resolve()
+    places = [above / "node_modules/wrangler" for above in (folder, *folder.parents)]
+    if on_path := shutil.which("wrangler"):
+        places.append(Path(on_path).resolve().parents[1])
+    for place in places:
+        if (place / "bin/wrangler.js").is_file():
+            return node, place
+    message = f"wrangler is neither in a node_modules folder of {project} or above, nor on PATH"
+    advice = "Run `npm install` in the project, or `npm install --save-dev wrangler`."
+    raise Failure(REFUSED, "no_wrangler", message, advice)
+
+
+def _run(project: Path, *command: str | Path) -> None:
+    done = subprocess.run(
+        command,
+        cwd=project,
+        env={**os.environ, **_VARIABLES},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        check=False,
+    )
+    if done.returncode:
+        output = _COLOUR.sub("", done.stdout.decode(errors="replace")).strip()
+        advice = (
+            "If the project uses a framework, run its build first, as before `wrangler deploy`."
+        )
+        raise Failure(REFUSED, "build_failed", f"wrangler has failed:\n{output}", advice)
+
+
+def _parts_of(body: bytes) -> dict[str, UploadPart]:
+    """Return the parts of a multipart body by their names. Its first line is the boundary."""
+    boundary, _, rest = body.partition(b"\r\n")
+    parts = {}
+    for part in rest.split(b"\r\n" + boundary)[:-1]:
+        head, _, content = part.partition(b"\r\n\r\n")
+        fields = dict(
+            re.findall(
+                r'(?:; |^)(name|Content-Type)(?:="|: )([^"\r]*)', head.decode(), re.MULTILINE
+            )
+        )
+        parts[fields["name"]] = UploadPart(fields.get("Content-Type", ""), content)
+    return parts
