@@ -91,9 +91,11 @@ def serving_config(
     ]
     bindings = {name: _binding(found, front) for name, found in release.bindings.items()}
     bindings |= {name: f"text = {_quoted(text)}" for name, text in machine.variables.items()}
+    # A script in the old syntax has no modules, so workerd would not find `direct_reads.js`.
+    is_script = any(module.type == "serviceWorkerScript" for module in release.modules)
     for name, namespace in machine.namespaces.items():
         is_linearizable = name in machine.linearizable
-        if is_linearizable or not _is_on_this_machine(machine.session.urls[0]):
+        if is_linearizable or is_script or not _is_on_this_machine(machine.session.urls[0]):
             bindings[name] = _with_failover(namespace, linearizable=is_linearizable)
         else:
             services.append(_node(f"kv-{name}", namespace, machine.session))
