@@ -93,7 +93,7 @@ class Cluster {
         throw new Error("no node answers there");
       }
       [isSent, call.isSpent] = [true, call.isStreamed];
-      const target = request.url.replace(/^\w+:\/\/[^/?]*\/?/, () => `${url}/`);
+      const target = withLeastTtl(request.url).replace(/^\w+:\/\/[^/?]*\/?/, () => `${url}/`);
       const init = { method: request.method, headers, body: bodyOf(call), redirect: "manual" };
       const sizeMs = largeMs(call.isStreamed ? 25 * 2 ** 20 : (call.bytes?.byteLength ?? 0));
       response = await this.#unlessSilent(node, fetchWhole(target, init), TIMEOUT_MS + sizeMs);
@@ -164,6 +164,12 @@ class Cluster {
       clearTimeout(timer);
     }
   }
+}
+
+// On Cloudflare, the clock stands still while a Worker computes, but in workerd it runs. So a TTL
+// of 60 s can become 59 on its way through a Date. That failed 3 of 300 logins with OpenAuth.
+function withLeastTtl(url) {
+  return url.replace(/(?<=[?&]expiration_ttl=)59(?=&|$)/, "60");
 }
 
 function unknown(message) {
