@@ -39,7 +39,10 @@ def _compiled(pattern: str) -> re.Pattern[str]:
     start = "" if "/" in body else _WILDCARDS["**/"]
     end = "/" if pattern.endswith("/") else "/?"
     middle = "".join(map(_translated, _TOKEN.findall(body.removeprefix("/"))))
-    return re.compile(f"{start}{middle}(?<!/){end}", re.IGNORECASE | re.DOTALL)
+    try:
+        return re.compile(f"{start}{middle}(?<!/){end}", re.IGNORECASE | re.DOTALL)
+    except re.error:  # a range such as [z-a] has no characters
+        return re.compile("(?!)")
 
 
 def _translated(token: str) -> str:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvp2p.cli.failures import REFUSED, Failure, usage
+from kvp2p.cli.output import say
 
 _VARIABLES: Final = {
     "WRANGLER_SEND_METRICS": "false",
@@ -25,6 +26,7 @@ _VARIABLES: Final = {
     "FORCE_COLOR": "0",
     "OPEN_NEXT_DEPLOY": "true",  # or wrangler starts OpenNext's command, which uploads the cache
 }
+_VERSION_MIN: Final = (3, 114)  # the oldest that was tried
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -75,9 +77,18 @@ def _find_programs(project: Path) -> tuple[str, Path]:
     places = [above / "node_modules/wrangler" for above in (folder, *folder.parents)]
     if on_path := shutil.which("wrangler"):
         places.append(Path(on_path).resolve().parents[1])
+    too_old = ""
     for place in places:
         if (place / "bin/wrangler.js").is_file():
-            return node, place
+            version = json.loads((place / "package.json").read_bytes())["version"]
+            if tuple(map(int, version.split(".")[:2])) >= _VERSION_MIN:
+                if too_old:
+                    say(f"{too_old}. Using {version} in {place}.")
+                return node, place
+            too_old = too_old or f"wrangler {version} in {place} is too old"
+    if too_old:
+        advice = "Run `npm install --global wrangler`. The project can stay as it is."
+        raise Failure(REFUSED, "no_wrangler", too_old, advice)
     message = f"wrangler is neither in a node_modules folder of {project} or above, nor on PATH"
     advice = "Run `npm install` in the project, or `npm install --save-dev wrangler`."
     raise Failure(REFUSED, "no_wrangler", message, advice)
@@ -95,9 +106,8 @@ def _run(project: Path, *command: str | Path) -> None:
     )
     if done.returncode:
         output = _COLOUR.sub("", done.stdout.decode(errors="replace")).strip()
-        advice = (
-            "If the project uses a framework, run its build first, as before `wrangler deploy`."
-        )
+        lacks_files = re.search("was not found|does not exist|Missing entry-point", output)
+        advice = "If the project uses a framework, run its build first." if lacks_files else ""
         raise Failure(REFUSED, "build_failed", f"wrangler has failed:\n{output}", advice)
 
 
