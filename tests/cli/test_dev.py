@@ -77,13 +77,13 @@ def test_missing_workerd_or_nodejs_is_reported_with_advice(
     programs.mkdir()
     monkeypatch.setenv("PATH", str(programs))
     without_node = kvp2p("dev", worker)
-    assert (without_node.status, "install Node.js" in without_node.err) == (3, True)
+    assert (without_node.status, "Install Node.js" in without_node.err) == (3, True)
     (programs / "npm").write_text("")
     (programs / "npm").chmod(0o755)
     without_workerd = kvp2p("dev", worker)
     assert without_workerd.status == 3
     assert "workerd is neither in a node_modules folder above" in without_workerd.err
-    assert "Install it in the folder of the Worker: npm install workerd" in without_workerd.err
+    assert "Run `npm install workerd`, or name the program with --workerd" in without_workerd.err
     assert node.requests == []
 
 

@@ -118,7 +118,6 @@ def dev(
         variables=options.named_values("--var", "GREETING=hello", var),
         networks=options.checked_networks(networks),
         allowed_flags=allowed_flags or (),
-        is_behind_proxy=is_behind_proxy,
     )
     of_module = WorkerRelease(
         compatibility_date=compatibility_date,
@@ -139,7 +138,7 @@ def dev(
         stack.enter_context(exiting_on_signals())
         listener = stack.enter_context(options.listen("--port", LOOPBACK, port))
         state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvp2p-dev-")))
-        host = WorkerHost(program, listener, state)
+        host = WorkerHost(program, listener, state, is_behind_proxy=is_behind_proxy)
         stack.enter_context(host.running())
         watched = [worker]
 

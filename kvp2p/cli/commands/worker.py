@@ -43,7 +43,7 @@ from kvp2p.cli.workers import options
 from kvp2p.cli.workers.building import build_release
 from kvp2p.cli.workers.host import WorkerHost
 from kvp2p.cli.workers.release import BINDING_NAME, MANIFEST
-from kvp2p.cli.workers.workerd import START_S_MAX, VERSION_MIN, find_workerd
+from kvp2p.cli.workers.workerd import START_S_MAX, find_workerd
 from kvp2p.cli.workers.workerd_config import MachineSettings
 from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.client import RequestFailed, Unavailable
@@ -80,7 +80,7 @@ def build(
     Examples:
       kvp2p worker build ./my-app --to ./release
       kvp2p worker build . --to ../release --env production --without IMAGES
-      kvp2p import my-app ./release --replace
+      kvp2p namespace create my-app && kvp2p import my-app ./release --replace
     """
     if not project.is_dir():
         usage(f"there is no folder {project}")
@@ -175,7 +175,6 @@ def serve(
         variables=options.named_values("--var", "GREETING=hello", var) | _secrets(secret or []),
         networks=options.checked_networks(networks),
         allowed_flags=allowed_flags or (),
-        is_behind_proxy=is_behind_proxy,
     )
     options.require_bound(machine.linearizable, machine.namespaces)
     if namespace in (reports, *machine.namespaces.values()):
@@ -183,8 +182,7 @@ def serve(
     host_and_port = _parse_address(listen)
     program = find_workerd(Path(), workerd)
     if not program.has_assets_and_cache:
-        message = f"{program.path} is workerd {program.version}; this needs {VERSION_MIN} or newer"
-        raise Failure(REFUSED, "no_workerd", message, "Install it with: npm install workerd@latest")
+        raise Failure(REFUSED, "no_workerd", program.why_too_old)
     state = state or default_state_folder("worker") / quote(namespace, safe="").replace(".", "%2E")
     with suppress(OSError):  # `locked` reports it
         state.mkdir(mode=0o700, parents=True)
@@ -194,7 +192,7 @@ def serve(
         stack.enter_context(stderr_without_waiting())
         has_lock = stack.enter_context(locked(directory))
         listener = stack.enter_context(options.listen("--listen", *host_and_port))
-        host = WorkerHost(program, listener, state)
+        host = WorkerHost(program, listener, state, is_behind_proxy=is_behind_proxy)
         stack.enter_context(host.running())
         reporter = reporter_for(stack, session, directory, reports, name, report_lifetime)
         client = stack.enter_context(session.client(READ_RETRY_S))

@@ -25,9 +25,13 @@ export default function withDirectReads({ KV, CHECKED, DIRECT }) {
     async function (key, options) {
       if (typeof key === "string" && !isWithin(WRITTEN_MS, writtenAt.get(key))) {
         try {
-          if (isWithin(LEASE_MS, leasedAt)) return await unlessSilent(DIRECT[name](key, options));
-          // Other reads wait for no check: they take the usual way meanwhile.
-          if (!isWithin(LEASE_MS, checkedAt)) {
+          if (isWithin(LEASE_MS, leasedAt)) {
+            const found = await unlessSilent(DIRECT.getWithMetadata(key, options));
+            // Only a node sends this. The 404 of a proxy must not look like a missing key.
+            if (found.cacheStatus) return name === "get" ? found.value : found;
+            leasedAt = -Infinity;
+          } else if (!isWithin(LEASE_MS, checkedAt)) {
+            // Other reads do not wait for this check. They take the usual way meanwhile.
             const began = (checkedAt = now());
             const result = await CHECKED[name](key, options);
             leasedAt = began;

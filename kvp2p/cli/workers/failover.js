@@ -13,6 +13,7 @@ const TIMEOUT_MS = 30_000;
 const LOOK_MS = 500; // at a node whose response is late
 // A larger body is streamed, so its transfer is not repeated when it breaks. Guess.
 const BUFFERED_BYTES_MAX = 2 ** 20;
+const WITH_HEAD_BYTES = 512; // such a body arrives in the packet of its head
 const VERSION_LOST = "will never reach this node"; // a binding has no error codes
 const MAY_BE_APPLIED = "the write may or may not have been applied";
 
@@ -45,7 +46,7 @@ class Cluster {
   // node is the best one, and does not lag: `direct_reads.js` then reads from it for a moment.
   async serve(request, { namespace, linearizable, onlyFirst }) {
     const isWrite = request.method === "PUT" || request.method === "DELETE";
-    const length = Number(request.headers.get("Content-Length") ?? Infinity);
+    const length = request.body ? Number(request.headers.get("Content-Length") ?? Infinity) : 0;
     const isStreamed = request.method === "PUT" && length > BUFFERED_BYTES_MAX;
     const bytes = request.method === "GET" || isStreamed ? null : await request.arrayBuffer();
     const call = { request, namespace, linearizable, isWrite, isStreamed, bytes };
@@ -77,7 +78,8 @@ class Cluster {
   async #sendTo(node, call) {
     const { request, namespace, linearizable, isWrite } = call;
     const url = this.#urls[node];
-    const headers = new Headers(request.headers);
+    const headers = new Headers(request.method === "GET" ? undefined : request.headers);
+    if (call.bytes) headers.delete("Content-Length"); // see `bodyOf`
     headers.set("Authorization", `Bearer ${this.#token}`);
     headers.set("X-KV-Namespace", namespace);
     const own = isWrite || linearizable ? "" : this.#versionFor(namespace);
@@ -148,7 +150,7 @@ class Cluster {
     const silence = new Promise((_, reject) => {
       const deadline = performance.now() + limitMs;
       const look = async () => {
-        await this.#addresses.choose([node]); // probes the node if it has not answered lately
+        await this.#addresses.choose([node], {}); // probes the node if it has not answered lately
         if (this.#addresses.isSilent(node)) reject(new Error("it is silent"));
         if (performance.now() >= deadline) reject(new Error(`silent for ${limitMs / 1000} s`));
         if (!isWaiting) return;
@@ -188,7 +190,7 @@ function bodyOf({ request, isWrite, isStreamed, bytes }) {
 async function fetchWhole(url, init) {
   const response = await fetch(url, init);
   const length = Number(response.headers.get("Content-Length") ?? Infinity);
-  if (length > BUFFERED_BYTES_MAX || !response.body) return response;
+  if (length <= WITH_HEAD_BYTES || length > BUFFERED_BYTES_MAX || !response.body) return response;
   return new Response(await response.arrayBuffer(), response);
 }
 

@@ -1,10 +1,11 @@
 """Keeps one release running on a socket, for `kvp2p dev` and `kvp2p worker serve`.
 
 Decides:
-* A new release starts beside the old one, on the same socket. Only then does the old one drain.
+* The *front* is a workerd that has the socket. A release runs in another one, in one of two slots.
+* A new release starts beside the old one. Then the front switches, and the old one drains.
 * A process that has ended, or that has not answered for SILENT_S, is replaced.
 Keeps true:
-* A release that does not start changes nothing. While no process runs, each visitor gets a 503.
+* A release that does not start changes nothing. A switch closes no visitor's connection.
 * Each process has its own links to the files, so a switch changes nothing for one that drains.
 In and out: the folders of releases in; processes, lines on stderr and `problem` out.
 """
@@ -23,25 +24,30 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import say
 from kvp2p.cli.workers.release import ASSETS, SITE, WorkerRelease, read_release
-from kvp2p.cli.workers.workerd import VERSION_MIN, Workerd, WorkerdProcess
-from kvp2p.cli.workers.workerd_config import RELEASE, MachineSettings, serving_config
+from kvp2p.cli.workers.workerd import START_S_MAX, Workerd, WorkerdProcess
+from kvp2p.cli.workers.workerd_config import (
+    RELEASE,
+    SLOTS,
+    MachineSettings,
+    front_config,
+    release_config,
+)
 
 # Guesses, except the first: on Cloudflare, a request may use 30 s of processor time.
 SILENT_S: Final = 30.0
 DRAIN_S: Final = 30.0
 DRAINING_MAX: Final = 8  # processes; beyond that, the oldest is killed
 STABLE_S: Final = 10.0  # a crash is reported until the next process has run for this long
+FIRST_RELEASE_S: Final = 10.0  # until then, visitors wait for a release. Later, they get 503
 RESTART_PAUSE_S_MAX: Final = 5.0
 CACHE_BYTES_MAX: Final = 2**30
 _TRIM_EVERY_S: Final = 10.0
 _ASK_EVERY_S: Final = 1.0
 _LOOK_S: Final = 0.05
-_UNAVAILABLE: Final = (
-    b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 16\r\n\r\n"
-    b"No release runs\n"
-)
+_SETTLE_S: Final = 0.2  # for requests that are on their way from the front to the old release
 
 
 class _Loaded(NamedTuple):
@@ -59,13 +65,18 @@ class WorkerHost:
     `problem` says why no process runs, or that one has just crashed.
     """
 
-    def __init__(self, workerd: Workerd, listener: socket.socket, state: Path) -> None:
+    def __init__(
+        self, workerd: Workerd, listener: socket.socket, state: Path, *, is_behind_proxy: bool
+    ) -> None:
         self.problem = ""
         self._workerd = workerd
         self._listener = listener
+        self._is_behind_proxy = is_behind_proxy
         self._running = state.absolute() / "running"
         self._cache = state.absolute() / "cache"
         self._lock = threading.Lock()  # guards the fields below
+        self._front: WorkerdProcess | None = None
+        self._slot = ""  # of `_process`
         self._loaded: _Loaded | None = None
         self._process: WorkerdProcess | None = None
         self._draining: dict[WorkerdProcess, float] = {}  # with the time at which each is killed
@@ -77,29 +88,41 @@ class WorkerHost:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Watch the processes during the block. After it, let them drain."""
-        shutil.rmtree(self._running, ignore_errors=True)
-        self._running.mkdir(mode=0o700)
-        self._cache.mkdir(mode=0o700, exist_ok=True)
+        """Watch the processes during the block. After it, let them drain. Raises Failure."""
+        try:
+            shutil.rmtree(self._running, ignore_errors=True)
+            (self._running / "front").mkdir(parents=True)
+            self._running.chmod(0o700)
+            self._cache.mkdir(mode=0o700, exist_ok=True)
+        except OSError as error:
+            raise Failure(
+                REFUSED, "bad_directory", f"cannot use {self._running}: {error}"
+            ) from error
+        self._restart_at = time.monotonic() + FIRST_RELEASE_S
         for work in (self._watch, self._trim_cache):
             threading.Thread(target=work, daemon=True).start()
         try:
             yield
         finally:
+            self._end()
+
+    def _end(self) -> None:
+        try:
             with self._lock:
                 self._is_ending.set()
-                self._listener.close()
-                self._retire_process()
+                self._switch_to("", None)
             self._wait_for_drain()
-
-    def _wait_for_drain(self) -> None:
-        try:
-            while self._draining:
-                time.sleep(_LOOK_S)
+            with self._lock:  # it may still be sending a response
+                self._drain(self._front)
+            self._wait_for_drain()
         finally:  # also after a second Ctrl-C
-            for process in list(self._draining):
+            for process in filter(None, (self._front, self._process, *self._draining)):
                 process.kill()
             shutil.rmtree(self._running, ignore_errors=True)
+
+    def _wait_for_drain(self) -> None:
+        while self._draining:
+            time.sleep(_LOOK_S)
 
     def load(self, files: Path, identity: object, machine: MachineSettings) -> bool:
         """Switch to the release in a folder, unless one with an equal `identity` is loaded.
@@ -119,6 +142,8 @@ class WorkerHost:
         finally:
             with self._lock:
                 self._remove_unless_used(folder)
+                if self._front is None:
+                    self._restart_at = 0.0
         return True
 
     def _prepare(self, files: Path, folder: Path, machine: MachineSettings) -> WorkerRelease:
@@ -127,42 +152,57 @@ class WorkerHost:
         for name in (ASSETS, SITE):  # an empty folder has no key
             (folder / RELEASE / name).mkdir(exist_ok=True)
         if release.assets and not self._workerd.has_assets_and_cache:
-            raise StateRefused(
-                f"assets need workerd {VERSION_MIN} or newer, but {self._workerd.path} is "
-                f"{self._workerd.version}; run `npm install workerd@latest`"
-            )
+            raise StateRefused(self._workerd.why_too_old)
         flags = [flag for flag in release.compatibility_flags if flag not in machine.allowed_flags]
         self._workerd.require_stable_flags(release.compatibility_date, flags, folder)
         return release
 
+    def _start_front(self) -> None:
+        config = front_config(self._slot, is_behind_proxy=self._is_behind_proxy)
+        front = WorkerdProcess(self._workerd, self._running / "front", config, self._listener)
+        front.wait_until_ready()
+        self._front = front
+
     def _start(self, loaded: _Loaded) -> None:
-        """Start a process, and retire the present one when the new one serves."""
+        """Start a process in the free slot, and switch to it when it serves."""
         if self._process is not None:
-            self._ask(self._process)
+            self._ask_versions(self._process)
         self._authorities = _authorities_of(loaded.machine)
-        config = serving_config(
+        slot = SLOTS[self._slot == SLOTS[0]]
+        config = release_config(
             loaded.release,
             loaded.machine,
             folder=loaded.folder,
+            slot=slot,
             cache=self._cache if self._workerd.has_assets_and_cache else None,
             versions=self._versions,
         )
-        process = WorkerdProcess(self._workerd, loaded.folder, config, self._listener)
+        (self._running / slot).unlink(missing_ok=True)
+        process = WorkerdProcess(self._workerd, loaded.folder, config)
         process.wait_until_ready()
-        self._retire_process()
-        earlier, self._loaded, self._process = self._loaded, loaded, process
+        earlier, self._loaded = self._loaded, loaded
+        self._switch_to(slot, process)
         if earlier is not None:
             self._remove_unless_used(earlier.folder)
 
-    def _ask(self, process: WorkerdProcess) -> None:
-        if process.answers(_ASK_EVERY_S):
-            self._versions = process.versions
+    def _switch_to(self, slot: str, process: WorkerdProcess | None) -> None:
+        old, self._slot, self._process = self._process, slot, process
+        if self._front is not None and self._front.ask(f"/?slot={slot}", START_S_MAX) is None:
+            self._front.kill()  # its successor gets the slot
+        if old is not None:
+            # On SIGTERM, workerd closes each connection whose request it has not begun to read.
+            time.sleep(_SETTLE_S)
+            old.ask("/", _ASK_EVERY_S)
+            self._drain(old)
 
-    def _retire_process(self) -> None:
-        if self._process is not None:
-            self._process.drain()
-            self._draining[self._process] = time.monotonic() + DRAIN_S
-            self._process = None
+    def _drain(self, process: WorkerdProcess | None) -> None:
+        if process is not None:
+            process.drain()
+            self._draining[process] = time.monotonic() + DRAIN_S
+
+    def _ask_versions(self, process: WorkerdProcess) -> None:
+        if (versions := process.ask("/", _ASK_EVERY_S)) is not None:
+            self._versions = versions
 
     def _remove_unless_used(self, folder: Path) -> None:
         if all(user is None or user.folder != folder for user in (self._loaded, *self._draining)):
@@ -174,9 +214,9 @@ class WorkerHost:
             with self._lock:
                 self._end_drained()
                 if not self._is_ending.is_set():
+                    self._check_front()
                     self._check_process()
                     self._restart_if_due()
-                    self._turn_visitors_away()
             time.sleep(_LOOK_S)
 
     def _end_drained(self) -> None:
@@ -188,11 +228,16 @@ class WorkerHost:
                 del self._draining[process]
                 self._remove_unless_used(process.folder)
 
+    def _check_front(self) -> None:
+        if self._front is not None and (how := self._front.ending):
+            self._front = None
+            self._note_failure(f"the workerd in front {how}")
+
     def _check_process(self) -> None:
         if (process := self._process) is None:
             return
         if (asked_at := time.monotonic()) >= process.answered_at + _ASK_EVERY_S:
-            self._ask(process)
+            self._ask_versions(process)
         how = process.ending
         if not how and asked_at >= process.answered_at + SILENT_S:
             how = f"has not answered for {SILENT_S:g} s; a request may be in an endless loop"
@@ -200,7 +245,7 @@ class WorkerHost:
             process.kill()
             self._process = None
             self._note_failure(f"workerd {how}")
-        elif asked_at >= process.started_at + STABLE_S:
+        elif self._front is not None and asked_at >= self._restart_at + STABLE_S:
             self.problem, self._pause_s = "", 0.0
 
     def _note_failure(self, problem: str) -> None:
@@ -210,24 +255,19 @@ class WorkerHost:
         self._pause_s = min(2 * self._pause_s or 0.25, RESTART_PAUSE_S_MAX)
 
     def _restart_if_due(self) -> None:
-        """Start the loaded release again if its process is gone, or if the CA file has changed."""
-        if (loaded := self._loaded) is None or time.monotonic() < self._restart_at:
+        """Start each process again that is gone. A new CA file also needs a new process."""
+        if time.monotonic() < self._restart_at:
             return
-        if self._process is None or self._authorities != _authorities_of(loaded.machine):
-            try:
+        loaded = self._loaded
+        try:
+            if self._front is None:
+                self._start_front()
+            if loaded and (
+                not self._process or self._authorities != _authorities_of(loaded.machine)
+            ):
                 self._start(loaded)
-            except (StateRefused, OSError, UnicodeError) as error:
-                self._note_failure(str(error))
-
-    def _turn_visitors_away(self) -> None:
-        """Without a process, connections would wait in silence. A balancer must see a failure."""
-        deadline = time.monotonic() + _LOOK_S
-        with suppress(OSError):  # also when no connection is left
-            while self._process is None and time.monotonic() < deadline:
-                with self._listener.accept()[0] as visitor:
-                    visitor.settimeout(_LOOK_S)
-                    visitor.recv(65_536)  # or closing would reset the connection
-                    visitor.send(_UNAVAILABLE)
+        except (StateRefused, OSError, UnicodeError) as error:
+            self._note_failure(str(error))
 
     def _trim_cache(self) -> None:
         while not self._is_ending.wait(_TRIM_EVERY_S):

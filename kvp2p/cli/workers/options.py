@@ -90,14 +90,12 @@ def require_bound(linearizable: Iterable[str], bound: Collection[str]) -> None:
 
 
 def listen(option: str, host: str, port: int) -> socket.socket:
-    """Return a listening socket that does not block. Raises ConfigError."""
+    """Return a listening socket. Raises ConfigError."""
     check_port("Worker", option, host, port)
     is_ipv6 = ":" in host
-    listener = socket.create_server(
+    return socket.create_server(
         (host, port),
         family=socket.AF_INET6 if is_ipv6 else socket.AF_INET,
         backlog=_BACKLOG,
         dualstack_ipv6=is_ipv6,
     )
-    listener.setblocking(False)
-    return listener

@@ -3,7 +3,7 @@
 Keeps true:
 * A process gets none of our variables but `_VARIABLES`. On Linux, it ends when this process does.
 * Its configuration has the token and the secrets. That file is deleted after the start.
-In and out: a folder with a release and a listening socket in; its output goes to stderr.
+In and out: a folder and a configuration in; its output goes to stderr.
 """
 
 from __future__ import annotations
@@ -37,13 +37,15 @@ VERSION_MIN: Final = "2026-11-29"
 START_S_MAX: Final = 30.0  # Cloudflare allows a Worker 1 s; a guess for a busy machine
 _VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR", "LD_LIBRARY_PATH")
 _CONFIG: Final = "config.capnp"
+# Addresses within the program, and the repetitions of an exception that lack its stack.
+_NOISE: Final = re.compile(r"Listening on |stack: |details: 0x|workerd/.*ncaught exception.*jsg\.")
 _LINE_BYTES_MAX: Final = 65_536
 _LINES_KEPT: Final = 8  # for the report of a failed start
 _MESSAGE_CHARS_MAX: Final = 1_000
 
 
 class Workerd(NamedTuple):
-    """The program. `version` is the newest compatibility date that it knows."""
+    """The program. `version` is the newest compatibility date that it knows, or ""."""
 
     path: str
     version: str
@@ -51,6 +53,14 @@ class Workerd(NamedTuple):
     @property
     def has_assets_and_cache(self) -> bool:
         return self.version >= VERSION_MIN
+
+    @property
+    def why_too_old(self) -> str:
+        return (
+            f"{self.path} has the version {self.version or 'unknown'}, but assets and the cache "
+            f"need workerd {VERSION_MIN} or newer; run `npm install --global workerd`, or name a "
+            "newer one with --workerd"
+        )
 
     def require_stable_flags(self, date: str, flags: Sequence[str], folder: Path) -> None:
         """Raise StateRefused if a flag is experimental. Only workerd knows which ones are."""
@@ -67,24 +77,28 @@ class Workerd(NamedTuple):
 
 
 def find_workerd(project: Path, given: str | None) -> Workerd:
-    """Return the workerd that the user has named, or the nearest one. Raises Failure."""
-    places = [given] if given else [*_installed_above(project), "workerd"]
-    for place in places:
+    """Return the workerd that the user has named, or else the nearest one that is new enough.
+
+    If all are too old, return the nearest. Raises Failure if there is none.
+    """
+    old = []
+    for place in [given] if given else [*_installed_above(project), "workerd"]:
         if found := shutil.which(place):
             path = os.path.abspath(_behind_script(Path(found)))  # noqa: PTH100  keeps links
             version = re.search(r"\d{4}-\d\d-\d\d", _run([path, "--version"]).stdout)
-            return Workerd(path, version[0] if version else "unknown")
+            if (workerd := Workerd(path, version[0] if version else "")).has_assets_and_cache:
+                return workerd
+            old.append(workerd)
+    if old:
+        return old[0]
     what = (
         f"{given} is not a program"
         if given
-        else f"workerd is neither in a node_modules folder above {project} nor on PATH"
+        else f"workerd is neither in a node_modules folder above {project.absolute()} nor on PATH"
     )
-    advice = "Install it in the folder of the Worker: npm install workerd"
+    advice = "Run `npm install workerd`, or name the program with --workerd."
     if shutil.which("npm") is None:
-        advice = (
-            "Copy the program workerd to this machine, and name it with --workerd. Or install "
-            "Node.js, which includes npm, and run: npm install workerd"
-        )
+        advice = f"Install Node.js, which includes npm. {advice}"
     raise Failure(REFUSED, "no_workerd", what, advice)
 
 
@@ -132,23 +146,24 @@ def _one_line(lines: Sequence[str]) -> str:
 
 
 class WorkerdProcess:
-    """A process that serves the release in a folder. It shares `listener` with others.
+    """A process that runs in a folder. Only the front has a `listener`.
 
-    The thread that creates it must outlive it. `versions` are its last writes that are known here.
+    The thread that creates it must outlive it.
     """
 
     def __init__(
-        self, workerd: Workerd, folder: Path, config: str, listener: socket.socket
+        self, workerd: Workerd, folder: Path, config: str, listener: socket.socket | None = None
     ) -> None:
         self.folder = folder
-        self.versions: dict[str, str] = {}
-        self.started_at = self.answered_at = time.monotonic()
+        self.answered_at = time.monotonic()
         self._last_lines: deque[str] = deque(maxlen=_LINES_KEPT)
         (folder / _CONFIG).write_text(config, encoding="utf-8", errors="surrogateescape")
         with socket.create_server((LOOPBACK, 0)) as control:
             self._control_port: int = control.getsockname()[1]
-            sockets = {PUBLIC_SOCKET: listener.fileno(), CONTROL_SOCKET: control.fileno()}
+            sockets = {CONTROL_SOCKET: control.fileno()}
+            sockets |= {PUBLIC_SOCKET: listener.fileno()} if listener else {}
             options = [f"--socket-fd={name}={number}" for name, number in sockets.items()]
+            options += [] if listener else ["--verbose"]  # logs the exceptions of the application
             options += ["--experimental"] * workerd.has_assets_and_cache
             self._process = subprocess.Popen(
                 [workerd.path, "serve", *options, _CONFIG],
@@ -169,14 +184,14 @@ class WorkerdProcess:
     def _print(self, output: IO[bytes]) -> None:
         with output:
             while line := output.readline(_LINE_BYTES_MAX).decode(errors="replace"):
-                if not line.startswith("Listening on "):
+                if not _NOISE.match(line):
                     self._last_lines.append(line)
                     sys.stderr.write(shown_lines(line))
 
     def wait_until_ready(self) -> None:
         """Wait until the process serves. Otherwise kill it, and raise StateRefused."""
         try:
-            if self.answers(START_S_MAX):
+            if self.ask("/", START_S_MAX) is not None:
                 return
         except BaseException:
             self.kill()
@@ -190,17 +205,17 @@ class WorkerdProcess:
         self._printer.join(1)
         raise StateRefused(f"workerd {how}: {_one_line(self._last_lines) or 'it printed nothing'}")
 
-    def answers(self, timeout_s: float) -> bool:
-        """Return whether the process answers a request in time. This updates `versions`."""
+    def ask(self, path: str, timeout_s: float) -> dict[str, str] | None:
+        """Return the answer of the entrypoint `control`, or None if there is none in time."""
         connection = http.client.HTTPConnection(LOOPBACK, self._control_port, timeout=timeout_s)
         try:
             with closing(connection):
-                connection.request("GET", "/")
-                self.versions = json.load(connection.getresponse())
+                connection.request("GET", path)
+                answer: dict[str, str] = json.load(connection.getresponse())
         except (OSError, ValueError, http.client.HTTPException):
-            return False
+            return None
         self.answered_at = time.monotonic()
-        return True
+        return answer
 
     @property
     def ending(self) -> str:

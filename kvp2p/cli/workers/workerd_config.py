@@ -1,8 +1,4 @@
-"""The configuration of workerd for a release on one machine.
-
-    socket --> entry.js --> assets --> the application --> direct_reads.js --> the first node
-                                            |                     |
-                                     cache, internet         failover.js --> any node
+"""The configurations of workerd: for the front, and for a release on one machine.
 
 Decides: what the application can reach. The release only chooses among what the machine offers.
 Keeps true: each text of a release is quoted, and each of its files is below its own folder.
@@ -30,6 +26,7 @@ from kvp2p.cli.workers.release import ASSETS, MODULES, SITE, WorkerBinding, Work
 
 RELEASE: Final = "release"  # its folder, beside the configuration
 PUBLIC_SOCKET: Final = "http"
+SLOTS: Final = ("a", "b")  # unix sockets beside the folders of all processes
 CONTROL_SOCKET: Final = "control"
 COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April 2025
 
@@ -37,6 +34,8 @@ _HERE: Final = Path(__file__).parent
 _CLIENT: Final = _HERE.parents[1] / "client/js/kvp2p.js"
 # The package of the client does not export these.
 _CLIENT_PARTS: Final = "export { Addresses, OwnWrites, Rounds, healthAt, lagOf, largeMs, sleep };"
+# From the front to a release, a request keeps its whole URL and `request.cf`.
+_BETWEEN: Final = 'http = (style = proxy, cfBlobHeader = "CF-Visitor-Properties")'
 _DIRECT_READS: Final = "kvp2p:direct-reads"
 _FILE_FIELDS: Final = {"text_file": "text", "data_file": "data", "wasm_file": "wasmModule"}
 _PEM_END: Final = "-----END CERTIFICATE-----"
@@ -66,14 +65,28 @@ class MachineSettings:
     variables: Mapping[str, str] = field(default_factory=dict)
     networks: Sequence[str] = ()
     allowed_flags: Collection[str] = ()
-    is_behind_proxy: bool = False
 
 
-def serving_config(
+def front_config(first_slot: str, *, is_behind_proxy: bool) -> str:
+    """Return the configuration for `front.js`. `first_slot` is "" if no release runs."""
+    bindings = {slot: f'service = "{slot}"' for slot in SLOTS}
+    bindings["FIRST_SLOT"] = f'text = "{first_slot}"'
+    bindings["IS_BEHIND_PROXY"] = f"json = {_json(is_behind_proxy)}"
+    services = [
+        _own_worker("front", {"front.js": _script("front.js")}, bindings),
+        *(f'(name = "{at}", external = (address = "unix:../{at}", {_BETWEEN}))' for at in SLOTS),
+    ]
+    proto = 'forwardedProtoHeader = "X-Forwarded-Proto"' if is_behind_proxy else ""
+    public = f'(name = "{PUBLIC_SOCKET}", http = ({proto}), service = "front")'
+    return _config(services, [public, _control_socket("front")])
+
+
+def release_config(
     release: WorkerRelease,
     machine: MachineSettings,
     *,
     folder: Path,
+    slot: str,
     cache: Path | None,
     versions: Mapping[str, str],
 ) -> str:
@@ -82,14 +95,13 @@ def serving_config(
     `versions` are the last writes of the process before, as `failover.js` reports them.
     """
     _require_bindings(release, machine)
-    front = "assets" if release.assets else "main"
+    first = "assets" if release.assets else "main"
     allowed = f"allow = {_list(map(_quoted, ['public', *machine.networks]))}"
     services = [
-        _entry(front, machine),
         f'(name = "internet", network = ({allowed}, tlsOptions = (trustBrowserCas = true)))',
         *_failover(machine, versions),
     ]
-    bindings = {name: _binding(found, front) for name, found in release.bindings.items()}
+    bindings = {name: _binding(found, first) for name, found in release.bindings.items()}
     bindings |= {name: f"text = {_quoted(text)}" for name, text in machine.variables.items()}
     # A script in the old syntax has no modules, so workerd would not find `direct_reads.js`.
     is_script = any(module.type == "serviceWorkerScript" for module in release.modules)
@@ -110,11 +122,9 @@ def serving_config(
         services.append(_assets(release, folder / RELEASE / ASSETS))
     if release.names_of("site"):
         services.append(f'(name = "site", disk = (path = "{RELEASE}/{SITE}"))')
-    proto = 'forwardedProtoHeader = "X-Forwarded-Proto"' if machine.is_behind_proxy else ""
-    control = '(name = "failover", entrypoint = "control")'
     sockets = [
-        f'(name = "{PUBLIC_SOCKET}", http = ({proto}), service = "entry")',
-        f'(name = "{CONTROL_SOCKET}", http = (), service = {control})',
+        f'(name = "slot", address = "unix:../{slot}", {_BETWEEN}, service = "{first}")',
+        _control_socket("failover"),
     ]
     module = f'name = "{_DIRECT_READS}", internal = true, esModule = {_script("direct_reads.js")}'
     return _config(services, sockets, f"\n  extensions = [(modules = [({module})])],")
@@ -192,7 +202,7 @@ def _application(release: WorkerRelease, folder: str, bindings: Mapping[str, str
     return f"\n      {code},\n      {settings},\n      bindings = {_bindings(bindings)}"
 
 
-def _binding(binding: WorkerBinding, front: str) -> str:
+def _binding(binding: WorkerBinding, first: str) -> str:
     """Return the value of a binding. Those of the types `kv` and `secret` are replaced later."""
     value = _quoted(binding.value)
     if binding.type in _FILE_FIELDS:
@@ -202,7 +212,7 @@ def _binding(binding: WorkerBinding, front: str) -> str:
         return (
             f'service = (name = "main", entrypoint = {value})'
             if binding.value
-            else f'service = "{front}"'
+            else f'service = "{first}"'
         )
     return {
         "assets": 'service = (name = "assets", entrypoint = "AssetWorker")',
@@ -223,12 +233,9 @@ def _assets(release: WorkerRelease, folder: Path) -> str:
     return f'(name = "assets", assets = ({fields}))'
 
 
-def _entry(front: str, machine: MachineSettings) -> str:
-    bindings = {
-        "APPLICATION": f'service = "{front}"',
-        "IS_BEHIND_PROXY": f"json = {_json(machine.is_behind_proxy)}",
-    }
-    return _own_worker("entry", {"entry.js": _script("entry.js")}, bindings)
+def _control_socket(worker: str) -> str:
+    service = f'(name = "{worker}", entrypoint = "control")'
+    return f'(name = "{CONTROL_SOCKET}", http = (), service = {service})'
 
 
 def _failover(machine: MachineSettings, versions: Mapping[str, str]) -> list[str]:
