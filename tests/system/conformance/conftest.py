@@ -29,6 +29,7 @@ from tests.system.conformance.running import (
     Place,
     running_miniflare,
     running_miniflare_4,
+    running_worker_serve,
     running_workerd,
     write_worker,
 )
@@ -49,6 +50,7 @@ CLOCK_AHEAD_S = 61
 # keys.
 IN_THE_BUCKET = (
     "workerd-bucket",
+    "worker-serve",
     "miniflare",
     "miniflare-4",
     "sdk-5-bucket",
@@ -62,6 +64,7 @@ NAMESPACES = {title: NamespaceId(title.encode().ljust(16, b"-")) for title in TI
 RUNNERS = {
     "workerd": running_workerd,
     "workerd-bucket": running_workerd,
+    "worker-serve": running_worker_serve,
     "miniflare": running_miniflare,
     "miniflare-4": running_miniflare_4,
 }

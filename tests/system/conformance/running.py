@@ -17,9 +17,15 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
+import httpx
+import msgspec
+
+from kvp2p import Client
+from kvp2p.cli.workers.release import MANIFEST, MODULES, WorkerModule, WorkerRelease
 from scripts.programs.third_party.installing import node_folder, workerd_program
-from tests.programs import is_listening, running_program
+from tests.programs import KVP2P, is_listening, running_program
 from tests.system.conformance.binding_cases import BINDING_GROUPS
+from tests.waiting import WAIT_S, wait_until
 
 HERE: Final = Path(__file__).resolve().parent
 COMPATIBILITY_DATE: Final = "2025-05-01"
@@ -98,6 +104,32 @@ const probe :Workerd.Worker = (
     )
     with running([workerd_program(modules), "serve", str(config)], port) as url:
         yield url
+
+
+@contextmanager
+def running_worker_serve(
+    modules: Path, folder: Path, port: int, places: Mapping[str, Place]
+) -> Iterator[str]:
+    """Run the Worker with `kvp2p worker serve`. All bindings use the node of the first one."""
+    first = next(iter(places.values()))
+    url = f"http://127.0.0.1:{first.data_port}"
+    sources = ("probe.js", "cases.js")
+    release = WorkerRelease(
+        compatibility_date=COMPATIBILITY_DATE,
+        compatibility_flags=[],
+        modules=[WorkerModule(name, "esModule") for name in sources],
+        bindings={},
+    )
+    files = {f"{MODULES}/{name}": (folder / name).read_bytes() for name in sources}
+    options = ["--url", url, "--token", first.token, "--workerd", workerd_program(modules)]
+    options += ["--listen", f"127.0.0.1:{port}", "--state", str(folder / "state")]
+    options += [f"--bind={name}={place.namespace}" for name, place in places.items()]
+    with Client(url, first.token) as kv:
+        kv.create_namespace("probe")
+        kv.put_many("probe", {**files, MANIFEST: msgspec.json.encode(release)})
+    with running([*KVP2P, "worker", "serve", "probe", *options], port) as worker_url:
+        wait_until(lambda: httpx.get(worker_url, trust_env=False, timeout=WAIT_S).is_success)
+        yield worker_url
 
 
 def running_miniflare(
