@@ -16,6 +16,7 @@ figures:
     watch           1000 watchers: from a write until the last one has it, and what each one costs
     flags           evaluations against GETs; from a write until a page in Chromium shows it
     delivery        from a write to the files of `sync`; the undo of a rollout to 200 machines
+    workers         `worker serve`: KV.get against a plain binding; from an import to new code
     edges           1000 edges or sites at one member; waits; thin lines; what an edge costs
     outbox          a queued write against a PUT; 100 000 of them drain; 200 edges return at once
     history         overwrites with the history of keys, against a node that keeps none
@@ -90,6 +91,7 @@ from scripts.programs.bench.figures import (
     round_trip,
     start,
     watch,
+    workers,
 )
 from scripts.programs.bench.results import Figure, document_head
 from scripts.programs.command_line import interrupt_on, program_parser
@@ -109,6 +111,7 @@ FIGURES: dict[str, Measure] = {
     "watch": watch.measure,
     "flags": flags.measure,
     "delivery": delivery.measure,
+    "workers": workers.measure,
     "edges": edges.measure,
     "outbox": outbox.measure,
     "history": history.measure,
