@@ -10,6 +10,7 @@ FOLDER: Final = Path(__file__).parent
 FILES: Final = {
     "kvp2p.service": "systemd unit for one node",
     "kvp2p-sync.service": "systemd unit for `kvp2p sync`, without root",
+    "kvp2p-worker.service": "systemd unit for `kvp2p worker serve`, without root",
     "Containerfile": "builds a container image from a wheel",
     "kubernetes.yaml": "a cluster of three nodes in Kubernetes",
     "alerts.yml": "alert rules for Prometheus",

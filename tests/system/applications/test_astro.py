@@ -13,6 +13,7 @@ from playwright.sync_api import Page, expect
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.certificates import write_certificate
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link
+from tests.documents.test_documents import DOCS, code_blocks
 from tests.programs import is_listening, running_program
 from tests.system.applications.project import Project
 from tests.system.delivery.rig import Fleet
@@ -30,12 +31,7 @@ http {
         listen 127.0.0.1:PORT ssl;
         ssl_certificate proxy.pem;
         ssl_certificate_key proxy.pem;
-        location / {
-            proxy_pass APPLICATION;
-            proxy_set_header Host $http_host;
-            proxy_set_header X-Forwarded-Proto $scheme;
-            proxy_set_header X-Forwarded-For $remote_addr;
-        }
+        LOCATION
     }
 }
 """
@@ -43,11 +39,13 @@ http {
 
 @contextmanager
 def behind_nginx(application: str, top: Path) -> Iterator[str]:
-    """Run nginx in front of the application at a URL, and yield the URL for visitors."""
+    """Run nginx as documented in front of the application at a URL. Yield the URL for visitors."""
     (port,) = choose_ports(1)
     (folder := top / f"nginx-{port}").mkdir()
     write_certificate(folder / "proxy.pem")
-    text = NGINX.replace("PORT", str(port)).replace("APPLICATION", application)
+    (location,) = code_blocks(DOCS / "guides/use/workers.md", "Behind a proxy", "nginx")
+    location = location.replace("http://127.0.0.1:8080", application)
+    text = NGINX.replace("PORT", str(port)).replace("LOCATION", location)
     (folder / "nginx.conf").write_text(text)
     command = (PROGRAMS["nginx"] or "nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf")
     with running_program(command, is_ready=partial(is_listening, port)):
