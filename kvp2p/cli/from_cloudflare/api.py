@@ -76,8 +76,10 @@ class CloudflareApi:
             if not isinstance(response, Response):
                 problem = response.reason
             else:
-                # A value may look like an error.
+                # A value may look like an error, but never has the type of one.
+                is_json = header_of(response, b"content-type").startswith("application/json")
                 is_value = response.status == 200 and path.startswith("/values/")
+                is_value &= not (is_json and error_of(response)[0] == _THROTTLED)
                 code, text = (None, "") if is_value else error_of(response)
                 problem = f"Cloudflare has answered {response.status}{text}"
                 if code == _DAILY_LIMIT:

@@ -61,7 +61,7 @@ class _Survey:
     listed: SpooledList[ListedKey]
     unread: SpooledList[ListedKey]  # those that a continued pass must still read
     unlisted: SpooledList[str]
-    no_copies: SpooledList[str]
+    foreign_keys: SpooledList[str]
     newest_version: str = ""
 
 
@@ -132,9 +132,9 @@ class _MoveRun:
         survey = self._survey(spool)
         self._listed = len(survey.listed)
         say(f"Cloudflare lists {counted(self._listed, 'key')}.")
-        if count := len(survey.no_copies):
+        if count := len(survey.foreign_keys):
             say(f"This namespace has {counted(count, 'key')} that may be newer than Cloudflare's:")
-            say_first_keys(survey.no_copies, count)
+            say_first_keys(survey.foreign_keys, count)
             if not options.overwrites:
                 raise _in_use("nothing was imported, because the namespace may be in use")
             self._continued = None
@@ -175,7 +175,7 @@ class _MoveRun:
             if isinstance(key := others[0] if others else first, KeyInfo):
                 survey.newest_version = max(survey.newest_version, key.version)
                 if not self._record.is_copy(key):
-                    survey.no_copies.append(name)
+                    survey.foreign_keys.append(name)
             if isinstance(first, KeyInfo):
                 survey.unlisted.append(name)
             elif name > done or not others:
