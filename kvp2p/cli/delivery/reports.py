@@ -121,6 +121,10 @@ class Reporter:
                 headers={"content-type": "application/json"},
                 expires_in_s=_ENDED_LIFETIME_S if ends_in_rollout else self._lifetime_s,
             )
+        except RuntimeError:  # the command has given up its last report, and closed the client
+            if not report.has_ended:
+                raise
+            return False
         except (RequestFailed, OutcomeUnknown) as error:
             if not self._is_failing:
                 say(f"Warning: the report {self._name} cannot be written: {error}")
