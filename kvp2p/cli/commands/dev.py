@@ -38,7 +38,7 @@ from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import LOOPBACK
 
-_LOOK_S: Final = 0.25  # at the times of the source files; guess
+_POLL_S: Final = 0.25  # for changes of the source files; guess
 _NOT_WATCHED: Final = ("node_modules", ".git", ".wrangler", ".next", ".venv")
 
 
@@ -198,7 +198,7 @@ def _reload_forever(
     """Load again whenever the times of the files differ from those before the last load."""
     seen = loaded
     while True:
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
         before, seen = seen, _times_of(watched)
         if seen == loaded or seen != before:  # a framework may still be writing
             continue
@@ -207,9 +207,9 @@ def _reload_forever(
             if load():
                 say("Reloaded.")
         except Failure as failure:
-            say(f"The last good code goes on, because {failure.message}\n{failure.advice}".strip())
+            say(f"Not reloaded, because {failure.message}\n{failure.advice}".strip())
         except OSError as error:
-            say(f"The last good code goes on, because a file cannot be copied: {error}")
+            say(f"Not reloaded, because a file cannot be copied: {error}")
 
 
 def _times_of(sources: Sequence[Path]) -> dict[Path, int]:

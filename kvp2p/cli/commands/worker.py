@@ -85,7 +85,11 @@ def build(
     if not project.is_dir():
         usage(f"there is no folder {project}")
     to = to.resolve()
-    if to.exists() and not (to / MANIFEST).is_file() and (to.is_file() or any(to.iterdir())):
+    try:
+        is_used = to.exists() and not (to / MANIFEST).is_file() and any(to.iterdir())
+    except OSError as error:
+        usage(f"cannot use {to}: {error.strerror}")
+    if is_used:
         usage(f"{to} is neither empty nor a release; name another directory")
     say("Bundling with wrangler.")
     upload = bundle(project, environment)

@@ -198,7 +198,7 @@ def _write_modules(upload: WranglerUpload, folder: Path) -> list[WorkerModule]:
 
 def _write_assets(source: Path, folder: Path, not_assets: Sequence[Path]) -> None:
     rules = source / ".assetsignore"
-    lines = rules.read_text(encoding="utf-8-sig").splitlines() if rules.is_file() else []
+    lines = rules.read_text("utf-8-sig", "replace").splitlines() if rules.is_file() else []
     # Cloudflare reads these two files even if they are ignored.
     ignored = IgnorePatterns([*_NOT_IN_ASSETS, *lines, "!/_headers", "!/_redirects"])
     for name, path in _files_in(source, ignored, not_assets):

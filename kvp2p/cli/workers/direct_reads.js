@@ -17,13 +17,14 @@ const SILENT_MS = 1_000;
 const writtenAt = new Map();
 
 // KV passes `failover.js`. So does CHECKED, which fails unless the first node is the best one.
+// A linearizable binding has only KV. Its writes still count for the other bindings.
 export default function withDirectReads({ KV, CHECKED, DIRECT }) {
   let checkedAt = -Infinity;
   let leasedAt = -Infinity;
 
   const reading = (name, withFailover) =>
     async function (key, options) {
-      if (typeof key === "string" && !isWithin(WRITTEN_MS, writtenAt.get(key))) {
+      if (DIRECT && typeof key === "string" && !isWithin(WRITTEN_MS, writtenAt.get(key))) {
         try {
           if (isWithin(LEASE_MS, leasedAt)) {
             const found = await unlessSilent(DIRECT.getWithMetadata(key, options));

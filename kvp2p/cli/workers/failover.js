@@ -10,7 +10,7 @@ import { Addresses, KvError, OwnWrites, Rounds, healthAt, lagOf, largeMs, sleep 
 // The defaults of the clients.
 const RETRY_MS = 10_000;
 const TIMEOUT_MS = 30_000;
-const LOOK_MS = 500; // at a node whose response is late
+const LATE_MS = 500; // while a response is this late, its node is probed
 // A larger body is streamed, so its transfer is not repeated when it breaks. Guess.
 const BUFFERED_BYTES_MAX = 2 ** 20;
 const WITH_HEAD_BYTES = 512; // such a body arrives in the packet of its head
@@ -107,12 +107,10 @@ class Cluster {
     }
     const { status, ok } = response;
     const version = response.headers.get("KV-Version");
-    const isMissingKey = status === 404 && response.headers.has("CF-Cache-Status");
-    const isPage = !version && response.headers.get("Content-Type")?.startsWith("text/");
-    if (isMissingKey || (ok && !isPage)) {
+    if ((ok || status === 404) && isResultOfNode(request.method, response.headers)) {
       this.#addresses.noteAnswer(node, lagOf(response.headers));
       const isLast = this.#written.newest === earlier;
-      if (isWrite && version) this.#written.note(version, namespace, isLast);
+      if (isWrite) this.#written.note(version, namespace, isLast);
       return response;
     }
     const error = await this.#errorOf(node, response, isWrite);
@@ -155,9 +153,9 @@ class Cluster {
         if (performance.now() >= deadline) reject(new Error(`silent for ${limitMs / 1000} s`));
         if (!isWaiting) return;
         this.#addresses.noteRequest(node);
-        timer = setTimeout(look, LOOK_MS);
+        timer = setTimeout(look, LATE_MS);
       };
-      timer = setTimeout(look, LOOK_MS);
+      timer = setTimeout(look, LATE_MS);
     });
     try {
       return await Promise.race([work, silence]);
@@ -172,6 +170,12 @@ class Cluster {
 // of 60 s can become 59 on its way through a Date. That failed 3 of 300 logins with OpenAuth.
 function withLeastTtl(url) {
   return url.replace(/(?<=[?&]expiration_ttl=)59(?=&|$)/, "60");
+}
+
+// Another program at the address may also answer with 200 or 404.
+function isResultOfNode(method, headers) {
+  if (method === "POST") return headers.get("Content-Type")?.startsWith("application/json");
+  return headers.has(method === "GET" ? "CF-Cache-Status" : "KV-Version");
 }
 
 function unknown(message) {

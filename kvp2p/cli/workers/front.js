@@ -4,18 +4,24 @@
 //
 // Keeps true: a forwarded header counts only if the operator has said that there is a proxy.
 
-const OF_CLOUDFLARE = /^cf-(connecting-|ip|pseudo-|access-auth|region|ray|visitor|worker)/;
-// X-Forwarded-Host never counts: most proxies pass on what the visitor has sent.
-const FORGEABLE = /^(x-forwarded-(?!for$)|forwarded$|true-client-ip$)/;
+// Of Cloudflare's headers, a page sends only that of Turnstile. X-Forwarded-Host never counts: most
+// proxies pass on what the visitor has sent.
+const FORGEABLE = /^(cf-(?!turnstile-)|x-forwarded-(?!for$)|forwarded$|true-client-ip$)/;
+const HOST = /^([\w.-]+|\[[\da-f:.]+\])(:\d{1,5})?$/i;
 
 let chosenSlot = null;
 
 export default {
   async fetch(original, env) {
+    // workerd joins the host and the path. So the host `a/admin?` would pass the rules of a proxy.
+    const host = original.headers.get("Host") ?? "";
+    if (!HOST.test(host) || original.url.split("/")[2] !== host || !URL.canParse(original.url)) {
+      return new Response("The host or the path is invalid\n", { status: 400 });
+    }
     const request = new Request(original);
     const { headers } = request;
     for (const name of original.headers.keys()) {
-      if (OF_CLOUDFLARE.test(name) || FORGEABLE.test(name)) headers.delete(name);
+      if (FORGEABLE.test(name)) headers.delete(name);
     }
     // The proxy has added the last address. The visitor may have sent the earlier ones.
     const last = env.IS_BEHIND_PROXY && headers.get("X-Forwarded-For")?.split(",").at(-1).trim();
@@ -34,10 +40,11 @@ export default {
   },
 };
 
-// For the parent process: `?slot=` names the slot that gets the requests from now on, or none.
+// For the parent process: `slot` gets the requests from now on. "" is none.
 export const control = {
-  fetch(request) {
-    chosenSlot = new URL(request.url).searchParams.get("slot") ?? chosenSlot;
+  fetch(request, env) {
+    const query = new URL(request.url).searchParams;
+    if (query.get("password") === env.PASSWORD) chosenSlot = query.get("slot");
     return Response.json({});
   },
 };

@@ -13,12 +13,13 @@ In and out: the folders of releases in; processes, lines on stderr and `problem`
 from __future__ import annotations
 
 import os
+import secrets
 import shutil
 import socket
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -36,9 +37,9 @@ from kvp2p.cli.workers.workerd_config import (
     release_config,
 )
 
-# Guesses, except the first: on Cloudflare, a request may use 30 s of processor time.
-SILENT_S: Final = 30.0
-DRAIN_S: Final = 30.0
+SILENT_S: Final = 30.0  # on Cloudflare, a request may use this much processor time
+DRAIN_S: Final = 30.0  # as for `waitUntil` on Cloudflare
+# Guesses.
 DRAINING_MAX: Final = 8  # processes; beyond that, the oldest is killed
 STABLE_S: Final = 10.0  # a crash is reported until the next process has run for this long
 FIRST_RELEASE_S: Final = 10.0  # until then, visitors wait for a release. Later, they get 503
@@ -46,7 +47,7 @@ RESTART_PAUSE_S_MAX: Final = 5.0
 CACHE_BYTES_MAX: Final = 2**30
 _TRIM_EVERY_S: Final = 10.0
 _ASK_EVERY_S: Final = 1.0
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 _SETTLE_S: Final = 0.2  # for requests that are on their way from the front to the old release
 
 
@@ -74,9 +75,11 @@ class WorkerHost:
         self._is_behind_proxy = is_behind_proxy
         self._running = state.absolute() / "running"
         self._cache = state.absolute() / "cache"
+        self._password = secrets.token_hex()  # each user of the machine can reach the control port
         self._lock = threading.Lock()  # guards the fields below
         self._front: WorkerdProcess | None = None
         self._slot = ""  # of `_process`
+        self._is_loading = False  # a new release is starting in the other slot
         self._loaded: _Loaded | None = None
         self._process: WorkerdProcess | None = None
         self._draining: dict[WorkerdProcess, float] = {}  # with the time at which each is killed
@@ -122,7 +125,9 @@ class WorkerHost:
 
     def _wait_for_drain(self) -> None:
         while self._draining:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
+            with self._lock:
+                self._end_drained()
 
     def load(self, files: Path, identity: object, machine: MachineSettings) -> bool:
         """Switch to the release in a folder, unless one with an equal `identity` is loaded.
@@ -135,12 +140,17 @@ class WorkerHost:
         try:
             loaded = _Loaded(identity, self._prepare(files, folder, machine), machine, folder)
             with self._lock:
-                self._start(loaded)
+                self._is_loading = True
+                process = self._spawn(loaded, slot := self._other_slot)
+            process.wait_until_ready()  # meanwhile, the old release is still watched
+            with self._lock:
+                self._take_over(loaded, slot, process)
                 self.problem, self._pause_s = "", 0.0
         except OSError as error:
             raise StateRefused(f"workerd cannot be started: {error}") from error
         finally:
             with self._lock:
+                self._is_loading = False
                 self._remove_unless_used(folder)
                 if self._front is None:
                     self._restart_at = 0.0
@@ -158,17 +168,18 @@ class WorkerHost:
         return release
 
     def _start_front(self) -> None:
-        config = front_config(self._slot, is_behind_proxy=self._is_behind_proxy)
+        config = front_config(self._slot, self._password, is_behind_proxy=self._is_behind_proxy)
         front = WorkerdProcess(self._workerd, self._running / "front", config, self._listener)
         front.wait_until_ready()
         self._front = front
 
-    def _start(self, loaded: _Loaded) -> None:
-        """Start a process in the free slot, and switch to it when it serves."""
+    @property
+    def _other_slot(self) -> str:
+        return SLOTS[1] if self._slot == SLOTS[0] else SLOTS[0]
+
+    def _spawn(self, loaded: _Loaded, slot: str) -> WorkerdProcess:
         if self._process is not None:
             self._ask_versions(self._process)
-        self._authorities = _authorities_of(loaded.machine)
-        slot = SLOTS[self._slot == SLOTS[0]]
         config = release_config(
             loaded.release,
             loaded.machine,
@@ -178,8 +189,10 @@ class WorkerHost:
             versions=self._versions,
         )
         (self._running / slot).unlink(missing_ok=True)
-        process = WorkerdProcess(self._workerd, loaded.folder, config)
-        process.wait_until_ready()
+        return WorkerdProcess(self._workerd, loaded.folder, config)
+
+    def _take_over(self, loaded: _Loaded, slot: str, process: WorkerdProcess) -> None:
+        self._authorities = _authorities_of(loaded.machine)
         earlier, self._loaded = self._loaded, loaded
         self._switch_to(slot, process)
         if earlier is not None:
@@ -187,13 +200,16 @@ class WorkerHost:
 
     def _switch_to(self, slot: str, process: WorkerdProcess | None) -> None:
         old, self._slot, self._process = self._process, slot, process
-        if self._front is not None and self._front.ask(f"/?slot={slot}", START_S_MAX) is None:
+        if self._front is not None and not self._tell_slot(self._front, START_S_MAX):
             self._front.kill()  # its successor gets the slot
         if old is not None:
             # On SIGTERM, workerd closes each connection whose request it has not begun to read.
             time.sleep(_SETTLE_S)
-            old.ask("/", _ASK_EVERY_S)
+            old.ask("/", _ASK_EVERY_S)  # a busy process reads those requests before it answers
             self._drain(old)
+
+    def _tell_slot(self, front: WorkerdProcess, timeout_s: float = _ASK_EVERY_S) -> bool:
+        return front.ask(f"/?password={self._password}&slot={self._slot}", timeout_s) is not None
 
     def _drain(self, process: WorkerdProcess | None) -> None:
         if process is not None:
@@ -214,10 +230,9 @@ class WorkerHost:
             with self._lock:
                 self._end_drained()
                 if not self._is_ending.is_set():
-                    self._check_front()
-                    self._check_process()
+                    self._check_processes()
                     self._restart_if_due()
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
 
     def _end_drained(self) -> None:
         for process, deadline in list(self._draining.items()):
@@ -228,24 +243,14 @@ class WorkerHost:
                 del self._draining[process]
                 self._remove_unless_used(process.folder)
 
-    def _check_front(self) -> None:
-        if self._front is not None and (how := self._front.ending):
+    def _check_processes(self) -> None:
+        if self._front and (how := _failure_of(self._front, self._tell_slot)):
             self._front = None
             self._note_failure(f"the workerd in front {how}")
-
-    def _check_process(self) -> None:
-        if (process := self._process) is None:
-            return
-        if (asked_at := time.monotonic()) >= process.answered_at + _ASK_EVERY_S:
-            self._ask_versions(process)
-        how = process.ending
-        if not how and asked_at >= process.answered_at + SILENT_S:
-            how = f"has not answered for {SILENT_S:g} s; a request may be in an endless loop"
-        if how:
-            process.kill()
+        if self._process and (how := _failure_of(self._process, self._ask_versions)):
             self._process = None
             self._note_failure(f"workerd {how}")
-        elif self._front is not None and asked_at >= self._restart_at + STABLE_S:
+        if self._front and self._process and time.monotonic() >= self._restart_at + STABLE_S:
             self.problem, self._pause_s = "", 0.0
 
     def _note_failure(self, problem: str) -> None:
@@ -258,20 +263,33 @@ class WorkerHost:
         """Start each process again that is gone. A new CA file also needs a new process."""
         if time.monotonic() < self._restart_at:
             return
-        loaded = self._loaded
         try:
             if self._front is None:
                 self._start_front()
-            if loaded and (
-                not self._process or self._authorities != _authorities_of(loaded.machine)
-            ):
-                self._start(loaded)
-        except (StateRefused, OSError, UnicodeError) as error:
+            if (loaded := self._loaded) is None:
+                return
+            has_new_authorities = self._authorities != _authorities_of(loaded.machine)
+            if self._process is None or (has_new_authorities and not self._is_loading):
+                slot = self._other_slot if self._process else self._slot
+                process = self._spawn(loaded, slot)
+                process.wait_until_ready()
+                self._take_over(loaded, slot, process)
+        except (StateRefused, OSError) as error:
             self._note_failure(str(error))
 
     def _trim_cache(self) -> None:
         while not self._is_ending.wait(_TRIM_EVERY_S):
             trim_folder(self._cache, CACHE_BYTES_MAX)
+
+
+def _failure_of(process: WorkerdProcess, ask: Callable[[WorkerdProcess], object]) -> str:
+    """Return how a process has failed, or "". Ask it from time to time, and kill it if it hangs."""
+    if (asked_at := time.monotonic()) >= process.answered_at + _ASK_EVERY_S:
+        ask(process)
+    if not process.ending and asked_at >= process.answered_at + SILENT_S:
+        process.kill()
+        return f"has not answered for {SILENT_S:g} s; a request may be in an endless loop"
+    return process.ending
 
 
 def trim_folder(folder: Path, bytes_max: int) -> None:

@@ -85,7 +85,7 @@ def require_bound(linearizable: Iterable[str], bound: Collection[str]) -> None:
     for name in linearizable:
         if name not in bound:
             usage(
-                f"--linearizable {name} is no KV binding; there are: {', '.join(bound) or 'none'}"
+                f"unknown KV binding {name} in --linearizable; known: {', '.join(bound) or 'none'}"
             )
 
 

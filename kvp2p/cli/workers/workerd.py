@@ -2,7 +2,8 @@
 
 Keeps true:
 * A process gets none of our variables but `_VARIABLES`. On Linux, it ends when this process does.
-* Its configuration has the token and the secrets. That file is deleted after the start.
+* Its configuration has the token and the secrets. That file is blanked after the start.
+  It keeps its blocks, so that a process can start again on a full disk.
 In and out: a folder and a configuration in; its output goes to stderr.
 """
 
@@ -37,8 +38,11 @@ VERSION_MIN: Final = "2026-11-29"
 START_S_MAX: Final = 30.0  # Cloudflare allows a Worker 1 s; a guess for a busy machine
 _VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR", "LD_LIBRARY_PATH")
 _CONFIG: Final = "config.capnp"
-# Addresses within the program, and the repetitions of an exception that lack its stack.
-_NOISE: Final = re.compile(r"Listening on |stack: |details: 0x|workerd/.*ncaught exception.*jsg\.")
+# Addresses within the program, closed pipes, and the repetitions of an exception without its stack.
+_NOISE: Final = re.compile(
+    r"Listening on |stack: |details: 0x|workerd/.*(ncaught exception.*jsg\.|info: .*disconnected:)"
+)
+_SPARE_BYTES: Final = 8_192  # for the versions in a later configuration; guess
 _LINE_BYTES_MAX: Final = 65_536
 _LINES_KEPT: Final = 8  # for the report of a failed start
 _MESSAGE_CHARS_MAX: Final = 1_000
@@ -113,7 +117,7 @@ def _installed_above(project: Path) -> Iterator[str]:
 
 def _behind_script(path: Path) -> Path:
     """Return the real program for npm's script, which needs Node.js and passes no socket on."""
-    package = path.resolve().parents[1]
+    package = path.resolve().parent.parent
     if (package / "package.json").is_file():
         for modules in (package / "node_modules", package.parent):
             for program in modules.glob("@cloudflare/workerd-*/bin/workerd"):
@@ -145,6 +149,13 @@ def _one_line(lines: Sequence[str]) -> str:
     return " ".join(" ".join(lines).split())[:_MESSAGE_CHARS_MAX]
 
 
+def _overwrite(path: Path, content: bytes) -> None:
+    """Write a file in place. Spaces fill the rest of it, or of some more room in a new one."""
+    path.touch()
+    with path.open("r+b") as file:
+        file.write(content.ljust(path.stat().st_size or len(content) + _SPARE_BYTES))
+
+
 class WorkerdProcess:
     """A process that runs in a folder. Only the front has a `listener`.
 
@@ -157,7 +168,7 @@ class WorkerdProcess:
         self.folder = folder
         self.answered_at = time.monotonic()
         self._last_lines: deque[str] = deque(maxlen=_LINES_KEPT)
-        (folder / _CONFIG).write_text(config, encoding="utf-8", errors="surrogateescape")
+        _overwrite(folder / _CONFIG, config.encode(errors="surrogateescape"))
         with socket.create_server((LOOPBACK, 0)) as control:
             self._control_port: int = control.getsockname()[1]
             sockets = {CONTROL_SOCKET: control.fileno()}
@@ -197,7 +208,7 @@ class WorkerdProcess:
             self.kill()
             raise
         finally:
-            (self.folder / _CONFIG).unlink()
+            _overwrite(self.folder / _CONFIG, b"")
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(1)  # the socket closes a moment before the process has ended
         how = self.ending or f"did not answer within {START_S_MAX:g} s"

@@ -67,10 +67,11 @@ class MachineSettings:
     allowed_flags: Collection[str] = ()
 
 
-def front_config(first_slot: str, *, is_behind_proxy: bool) -> str:
+def front_config(first_slot: str, password: str, *, is_behind_proxy: bool) -> str:
     """Return the configuration for `front.js`. `first_slot` is "" if no release runs."""
     bindings = {slot: f'service = "{slot}"' for slot in SLOTS}
     bindings["FIRST_SLOT"] = f'text = "{first_slot}"'
+    bindings["PASSWORD"] = f'text = "{password}"'
     bindings["IS_BEHIND_PROXY"] = f"json = {_json(is_behind_proxy)}"
     services = [
         _own_worker("front", {"front.js": _script("front.js")}, bindings),
@@ -99,19 +100,27 @@ def release_config(
     allowed = f"allow = {_list(map(_quoted, ['public', *machine.networks]))}"
     services = [
         f'(name = "internet", network = ({allowed}, tlsOptions = (trustBrowserCas = true)))',
+        _own_worker(
+            "unread_body",
+            {"unread_body.js": _script("unread_body.js")},
+            {"APPLICATION": f'service = "{first}"'},
+        ),
         *_failover(machine, versions),
     ]
     bindings = {name: _binding(found, first) for name, found in release.bindings.items()}
     bindings |= {name: f"text = {_quoted(text)}" for name, text in machine.variables.items()}
     # A script in the old syntax has no modules, so workerd would not find `direct_reads.js`.
     is_script = any(module.type == "serviceWorkerScript" for module in release.modules)
+    has_direct_reads = _is_on_this_machine(machine.session.urls[0]) and not is_script
     for name, namespace in machine.namespaces.items():
         is_linearizable = name in machine.linearizable
-        if is_linearizable or is_script or not _is_on_this_machine(machine.session.urls[0]):
-            bindings[name] = _with_failover(namespace, linearizable=is_linearizable)
-        else:
+        inner = {"KV": _with_failover(namespace, linearizable=is_linearizable)}
+        if has_direct_reads and not is_linearizable:
             services.append(_node(f"kv-{name}", namespace, machine.session))
-            bindings[name] = _with_direct_reads(f"kv-{name}", namespace)
+            inner["DIRECT"] = f'kvNamespace = "kv-{name}"'
+            inner["CHECKED"] = _with_failover(namespace, onlyFirst=True)
+        wrapped = f'wrapped = (moduleName = "{_DIRECT_READS}", innerBindings = {_bindings(inner)})'
+        bindings[name] = wrapped if has_direct_reads else inner["KV"]
     if release.modules:
         outbound = 'cacheApiOutbound = "cache", ' if cache else ""
         worker = _application(release, f"{RELEASE}/{MODULES}", bindings)
@@ -123,7 +132,7 @@ def release_config(
     if release.names_of("site"):
         services.append(f'(name = "site", disk = (path = "{RELEASE}/{SITE}"))')
     sockets = [
-        f'(name = "slot", address = "unix:../{slot}", {_BETWEEN}, service = "{first}")',
+        f'(name = "slot", address = "unix:../{slot}", {_BETWEEN}, service = "unread_body")',
         _control_socket("failover"),
     ]
     module = f'name = "{_DIRECT_READS}", internal = true, esModule = {_script("direct_reads.js")}'
@@ -172,9 +181,7 @@ def _require_bindings(release: WorkerRelease, machine: MachineSettings) -> None:
         f"--secret {name}" for name in release.names_of("secret") if name not in machine.variables
     ]
     if missing:
-        raise StateRefused(
-            f"the release needs what this machine does not give: {' '.join(missing)}"
-        )
+        raise StateRefused(f"the release needs more options on this machine: {' '.join(missing)}")
 
 
 def _config(services: Sequence[str], sockets: Sequence[str], more: str = "") -> str:
@@ -261,15 +268,6 @@ def _with_failover(namespace: str, **options: bool) -> str:
     return f'kvNamespace = (name = "failover", props = (json = {props}))'
 
 
-def _with_direct_reads(node_service: str, namespace: str) -> str:
-    inner = {
-        "KV": _with_failover(namespace),
-        "CHECKED": _with_failover(namespace, onlyFirst=True),
-        "DIRECT": f'kvNamespace = "{node_service}"',
-    }
-    return f'wrapped = (moduleName = "{_DIRECT_READS}", innerBindings = {_bindings(inner)})'
-
-
 def _is_on_this_machine(url: str) -> bool:
     """Return whether a URL has no path, and an address of this machine, which needs no lookup."""
     parts = urlsplit(url)
@@ -299,7 +297,7 @@ def _node(service: str, namespace: str, session: Session) -> str:
 
 def _tls_options(session: Session) -> str:
     """Trust the authorities of this machine, and the certificates in the CA file."""
-    text = Path(session.ca_file).read_text(encoding="ascii") if session.ca_file else ""
+    text = Path(session.ca_file).read_text("ascii", "ignore") if session.ca_file else ""
     trusted = [_quoted(f"{part}{_PEM_END}\n") for part in text.split(_PEM_END)[:-1]]
     return f"tlsOptions = (trustBrowserCas = true, trustedCertificates = {_list(trusted)})"
 

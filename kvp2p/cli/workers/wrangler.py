@@ -76,7 +76,7 @@ def _find_programs(project: Path) -> tuple[str, Path]:
     folder = project.resolve()
     places = [above / "node_modules/wrangler" for above in (folder, *folder.parents)]
     if on_path := shutil.which("wrangler"):
-        places.append(Path(on_path).resolve().parents[1])
+        places.append(Path(on_path).resolve().parent.parent)
     too_old = ""
     for place in places:
         if (place / "bin/wrangler.js").is_file():

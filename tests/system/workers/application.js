@@ -19,6 +19,11 @@ const actions = {
     await env.KV.put(key, value);
     return env.KV.get(key);
   },
+  async putAtOtherAndGet(env, key, value) {
+    await actions.getOften(env, key, 3);
+    await env.OTHER.put(key, value);
+    return env.KV.get(key);
+  },
   // Answers with an asset when the key `go` exists.
   async hold({ KV, ASSETS }, path) {
     await KV.put("holding", "");
@@ -42,6 +47,9 @@ export default {
       const result = { url: request.url, headers: Object.fromEntries(request.headers) };
       return Response.json({ release: NAME, result });
     }
+    if (action === "deny") return new Response("denied", { status: 401 });
+    if (action === "ignore") return new Response("ignored");
+    if (action === "echo") return new Response(request.body);
     try {
       return Response.json({ release: NAME, result: await actions[action](env, ...values) });
     } catch (error) {

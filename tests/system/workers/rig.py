@@ -45,7 +45,7 @@ def broken_release() -> dict[str, bytes]:
     return release("broken", {"modules/main.js": b"throw new Error('no start');"})
 
 
-def _path_of(*call: object) -> str:
+def path_of(*call: object) -> str:
     return f"/?call={quote(json.dumps(call))}"
 
 
@@ -73,7 +73,7 @@ class Machine:
 
     def call(self, *call: object, **options: Any) -> Any:
         """Run a function of the Worker, and return its result. `options` are those of `get`."""
-        status, body = self.get(_path_of(*call), **options)
+        status, body = self.get(path_of(*call), **options)
         assert status == 200, (status, body, self.command.output)
         if "error" in (answer := json.loads(body)):
             raise WorkerError(answer["error"])
@@ -82,7 +82,7 @@ class Machine:
     def runs(self, name: str) -> bool:
         assert self.command.process.poll() is None, self.command.output
         with suppress(ConnectionError):
-            status, body = self.get(_path_of("name"))
+            status, body = self.get(path_of("name"))
             return status == 200 and json.loads(body)["release"] == name
         return False
 

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from kvp2p.cli.failures import UNDONE
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
 from tests.programs import is_listening
-from tests.system.workers.rig import Machine, Site, broken_release, release
+from tests.system.workers.rig import Machine, Site, broken_release, path_of, release
 from tests.tiers import sample
 from tests.waiting import wait_until
 
@@ -109,6 +110,46 @@ def test_crashed_workerd_starts_again_and_is_reported(site: Site, is_front: bool
     machine = site.serve()
     os.kill(machine.workerd_ids(is_front=is_front)[0], signal.SIGKILL)
     assert site.refusal().endswith("was ended by signal 9")
+    machine.wait_for("first")
+
+
+@pytest.mark.long
+def test_old_release_starts_again_while_a_new_one_hangs_in_its_start(site: Site) -> None:
+    machine = site.serve()
+    (old,) = machine.workerd_ids()
+    site.deploy(release("hanging", {"modules/main.js": b"for (;;);"}))
+    wait_until(lambda: len(machine.workerd_ids()) == 2)
+    os.kill(old, signal.SIGKILL)
+    machine.command.wait_for("workerd was ended by signal 9")
+    machine.wait_for("first")
+    assert "Refused" not in machine.command.output
+
+
+@pytest.mark.long
+def test_upload_gets_an_early_answer_or_its_echo(site: Site) -> None:
+    machine, body = site.serve(), os.urandom(1_000_000)
+    for action, expected in (("deny", b"denied"), ("ignore", b"ignored"), ("echo", body)):
+        for _ in range(10):
+            url = f"http://127.0.0.1:{machine.port}{path_of(action)}"
+            curl = (
+                "curl",
+                "--silent",
+                "--noproxy",
+                "*",
+                "-H",
+                "Expect:",
+                "--data-binary",
+                "@-",
+                url,
+            )
+            assert subprocess.check_output(curl, input=body) == expected
+
+
+@pytest.mark.exhaustive
+def test_front_that_hangs_is_replaced(site: Site) -> None:
+    machine = site.serve()
+    os.kill(machine.workerd_ids(is_front=True)[0], signal.SIGSTOP)
+    machine.command.wait_for("the workerd in front has not answered")
     machine.wait_for("first")
 
 

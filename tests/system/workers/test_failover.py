@@ -11,6 +11,7 @@ from scripts.programs.cluster.cluster import Cluster
 from tests.system.cluster.rig import running_cluster
 from tests.system.workers.relay import Fault, Relay, relay_to
 from tests.system.workers.rig import Machine, Site, WorkerError, release
+from tests.tiers import sample
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -58,13 +59,11 @@ def test_first_call_after_a_node_has_stopped_may_be_a_write(
 
 
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize("fault", [Fault(is_forwarded=True), Fault(is_forwarded=True, status=503)])
-def test_write_that_may_have_arrived_is_not_sent_again(
-    site: Site, write: str, fault: Fault
-) -> None:
+@pytest.mark.parametrize("status", sample([0, 200, 503], in_ci=[0, 200]))
+def test_write_that_may_have_arrived_is_not_sent_again(site: Site, write: str, status: int) -> None:
     machine, first, second = behind_relays(site)
     machine.call("list")  # workerd repeats some requests by itself, on a connection that it reuses
-    first.fault_for = lambda _: fault
+    first.fault_for = lambda _: Fault(is_forwarded=True, status=status)
     with pytest.raises(WorkerError, match="504 the write may or may not have been applied"):
         machine.call(*WRITES[write])
     methods = [request.method for request in (*first.requests, *second.requests)]
@@ -85,23 +84,28 @@ def test_node_says_that_a_refused_write_was_not_applied(site: Site, cluster: Clu
     assert (response.status_code, response.headers["KV-Applied"]) == (400, "no")
 
 
-@pytest.mark.parametrize("status", [0, 200, 302, 404, 502])
+@pytest.mark.parametrize("status", sample([0, 200, 302, 404, 502], in_ci=[200, 404]))
 def test_answer_of_another_program_is_neither_a_value_nor_a_missing_key(
     site: Site, status: int
 ) -> None:
     machine, first, _ = behind_relays(site)
     assert machine.call("get", "key") == "value"
-    page = (("Content-Type", "text/html"),)
+    page = (("Content-Type", "application/json"),)
     first.fault_for = lambda _: Fault(is_forwarded=False, status=status, headers=page)
     assert machine.call("get", "key") == "value"
 
 
-def test_worker_reads_its_own_write_at_a_node_that_is_behind(site: Site, cluster: Cluster) -> None:
+@pytest.mark.parametrize("action", ["putAndGet", "putAtOtherAndGet"])
+def test_worker_reads_its_own_write_at_a_node_that_is_behind(
+    site: Site, cluster: Cluster, action: str
+) -> None:
     behind = cluster.followers()[0]
-    machine, first, _ = behind_relays(site, nodes=(behind.url, cluster.leader().url))
+    other = ("--bind", f"OTHER={site.data}", "--linearizable", "OTHER")
+    machine, first, second = behind_relays(site, *other, nodes=(behind.url, cluster.leader().url))
     first.fault_for = lambda request: REFUSED_BY_NODE if request.method == "PUT" else None
+    second.fault_for = lambda request: REFUSED_BY_NODE if request.method == "GET" else None
     with cluster.delay(behind, ms=200):
-        assert machine.call("putAndGet", "key", "new") == "new"
+        assert machine.call(action, "key", "new") == "new"
 
 
 def test_reads_ask_for_the_last_write_also_after_a_deployment(site: Site) -> None:

@@ -18,8 +18,8 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"modules": [MAIN, {"name": "/etc/passwd", "type": "text"}]}, "is invalid: a part of its"),
     ({"bindings": {"FILE": {"type": "text_file", "value": OUTSIDE}}}, "is invalid: a part of"),
     ({"bindings": {"TOKEN": {"type": "fromEnvironment", "value": "KVP2P_TOKEN"}}}, "Invalid enum"),
-    ({"bindings": {"KVP2P_TOKEN": {"type": "secret"}}}, "does not give: --secret KVP2P_TOKEN"),
-    ({"bindings": {"OTHER": {"type": "kv", "value": "x"}}}, "does not give: --bind OTHER="),
+    ({"bindings": {"KVP2P_TOKEN": {"type": "secret"}}}, "on this machine: --secret KVP2P_TOKEN"),
+    ({"bindings": {"OTHER": {"type": "kv", "value": "x"}}}, "on this machine: --bind OTHER="),
     ({"assets": {"path": "/etc"}}, "unknown field `path`"),
     ({"compatibility_flags": ["unsafe_module"]}, "can allow it with --allow-flag"),
     ({"compatibility_flags": ["nodejs_compat", "experimental"]}, "can allow it with --allow-flag"),
@@ -57,10 +57,10 @@ def test_worker_sees_only_the_variables_that_the_machine_names(
         assert b"withheld secret" not in content
 
 
-def test_private_addresses_and_experimental_flags_need_the_machines_word(site: Site) -> None:
+def test_private_addresses_and_experimental_flags_need_an_option(site: Site) -> None:
     closed, port = site.serve(), site.urls[0].rpartition(":")[2]
     for host in ("127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]"):
-        with pytest.raises(WorkerError):
+        with pytest.raises(WorkerError, match=r"blocked|restrict|not allowed"):
             closed.call("fetch", f"http://{host}:{port}/healthz")
     allowing = ("--allow-network", "127.0.0.1", "--allow-flag", "unsafe_module")
     opened = site.serve(*allowing, name="opened")
@@ -76,12 +76,21 @@ def test_assets_end_at_their_folder(site: Site) -> None:
         assert not any(word in machine.get(path)[1] for word in (b"modules", b"root:"))
 
 
+def test_host_header_cannot_change_the_path(site: Site) -> None:
+    machine = site.serve()
+    for host in ("a/name.txt?", "a?", "a b", "a@b", "a:99999", ""):
+        assert machine.get("/name.txt", {"Host": host})[0] == 400
+    for host in ("Shop.example:443", "[::1]:80"):
+        assert machine.get("/name.txt", {"Host": host})[0] == 200
+
+
 def test_forwarded_headers_count_only_behind_a_proxy(site: Site) -> None:
     sent = {
         "X-Forwarded-Proto": "https",
         "X-Forwarded-For": "192.0.2.66, 198.51.100.7",
         "X-Forwarded-Host": "forged.example",
         "CF-Connecting-IP": "192.0.2.66",
+        "CF-Cert-Verified": "forged.example",
         "X-Real-IP": "192.0.2.66",
         "Cf-Access-Authenticated-User-Email": "admin@example.com",
     }

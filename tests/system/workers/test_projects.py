@@ -78,7 +78,7 @@ def test_dev_runs_a_project_and_keeps_it_running_through_a_bad_edit(
     assert json.loads(machine.get("/")[1]) == expected
     assert site.keys("notes") == {"visited": b"yes"}
     (project / "src/index.js").write_text("export default {")
-    machine.command.wait_for("The last good code goes on, because wrangler has failed")
+    machine.command.wait_for("Not reloaded, because wrangler has failed")
     assert machine.get("/about") == (200, b"about")
     write_files(project, {"src/index.js": CODE, "src/greeting.txt": b"Hello"})
     wait_until(lambda: json.loads(machine.get("/")[1])[0] == "Hello")
