@@ -227,11 +227,16 @@ class WorkerHost:
     def _watch(self) -> None:
         """Never return: on Linux, a process is killed when the thread that started it ends."""
         while True:
-            with self._lock:
-                self._end_drained()
-                if not self._is_ending.is_set():
-                    self._check_processes()
-                    self._restart_if_due()
+            try:
+                with self._lock:
+                    self._end_drained()
+                    if not self._is_ending.is_set():
+                        self._check_processes()
+                        self._restart_if_due()
+            except Exception as error:  # noqa: BLE001  without this thread, no crash is noticed
+                self.problem = f"a bug in kvp2p has interrupted the checks of workerd: {error!r}"
+                say(f"Warning: {self.problem}")
+                time.sleep(RESTART_PAUSE_S_MAX)
             time.sleep(_POLL_S)
 
     def _end_drained(self) -> None:

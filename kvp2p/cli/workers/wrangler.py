@@ -27,6 +27,7 @@ _VARIABLES: Final = {
     "OPEN_NEXT_DEPLOY": "true",  # or wrangler starts OpenNext's command, which uploads the cache
 }
 _VERSION_MIN: Final = (3, 114)  # the oldest that was tried
+_RUN_S_MAX: Final = 1_200  # guess: wrangler also runs the custom build of a project
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -95,15 +96,21 @@ def _find_programs(project: Path) -> tuple[str, Path]:
 
 
 def _run(project: Path, *command: str | Path) -> None:
-    done = subprocess.run(
-        command,
-        cwd=project,
-        env={**os.environ, **_VARIABLES},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        check=False,
-    )
+    try:
+        done = subprocess.run(
+            command,
+            cwd=project,
+            env={**os.environ, **_VARIABLES},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=_RUN_S_MAX,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        message = f"wrangler has not ended within {_RUN_S_MAX} s"
+        advice = "Run `npx wrangler deploy --dry-run` in the project to see where it waits."
+        raise Failure(REFUSED, "build_failed", message, advice) from error
     if done.returncode:
         output = _COLOUR.sub("", done.stdout.decode(errors="replace")).strip()
         lacks_files = re.search("was not found|does not exist|Missing entry-point", output)
