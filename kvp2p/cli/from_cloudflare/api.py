@@ -76,7 +76,7 @@ class CloudflareApi:
             if not isinstance(response, Response):
                 problem = response.reason
             else:
-                # A value may look like an error, but never has the type of one.
+                # A value may look like an error. Only a real error has the Content-Type of JSON.
                 is_json = header_of(response, b"content-type").startswith("application/json")
                 is_value = response.status == 200 and path.startswith("/values/")
                 is_value &= not (is_json and error_of(response)[0] == _THROTTLED)
@@ -117,7 +117,7 @@ class CloudflareApi:
 
 @contextmanager
 def open_api(namespace_id: str, own_token: str | None) -> Iterator[CloudflareApi]:
-    """Check wrangler's variables, and yield the API. `own_token` is that for the node."""
+    """Check wrangler's variables, and yield the API. `own_token` is the token for kvp2p."""
     if not LOOKS_LIKE_ID.fullmatch(namespace_id):
         usage(
             f"--from-cloudflare needs the id of a namespace, 32 hex digits, not {namespace_id!r}. "

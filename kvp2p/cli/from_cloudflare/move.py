@@ -183,7 +183,7 @@ class _MoveRun:
         return survey
 
     def copy(self, keys: SpooledList[ListedKey], unlisted: Iterable[str]) -> None:
-        """Read and write until the pass is complete, or the tally has the reason why it is not."""
+        """Copy the keys, and delete the unlisted ones. Record a failure in the tally."""
         tally = self._tally
         try:
             if self._copy_keys(keys) and self._delete(unlisted):

@@ -2,7 +2,7 @@
 
 A *pass* reads each key at Cloudflare once, in the order of the keys. It may take several runs.
 Decides: which stored keys are *copies*, which a pass has written. A pass may overwrite or delete a
-copy. Any other key may be the only one of its kind.
+copy. Any other key may hold data that Cloudflare does not have.
 Keeps true:
 * The record is stored before and after each group of writes. So the writes of a run that was killed
   count as copies, and `done` is never ahead of the stored keys.
@@ -40,7 +40,10 @@ class PassState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PassRecord:
-    """The record for one namespace at Cloudflare and one prefix. `state` is None without one."""
+    """The record for one namespace at Cloudflare and one prefix.
+
+    `state` is None if no record is stored.
+    """
 
     def __init__(self, client: Client, namespace: str, source_id: str, prefix: str) -> None:
         self.key = f"{CLOUDFLARE_PREFIX}{source_id}/{prefix}"

@@ -113,7 +113,7 @@ class CloudflareSource:
                     said_at = now
 
     def read(self, keys: Sequence[ListedKey], spool: Spool) -> list[KeyWrite]:
-        """Return a write for each of up to 100 keys, in order. That of a gone key has no value."""
+        """Return a write for each of up to 100 keys, in order. A missing key gets a delete."""
         found = self._read_singly(keys, spool) if self.is_exact else self._read_bulk(keys, spool)
         writes = [
             KeyWrite(each.key) if expires_too_soon(each.expires_at) else each for each in found
@@ -141,7 +141,7 @@ class CloudflareSource:
                     case None | {"value": None}:
                         yield KeyWrite(name)
                     case {"value": str(text), **fields} if _is_intact(text):
-                        # Cloudflare does not promise an expiry here, so its absence says nothing.
+                        # Cloudflare may leave the expiry out here. The list has it too.
                         expires_at = _seconds(fields.get("expiration")) or listed_expiry
                         value = spool.add(text.encode())
                         yield KeyWrite(name, value, fields.get("metadata"), expires_at)
@@ -173,7 +173,7 @@ def open_source(
 
 
 def _is_intact(text: str) -> bool:
-    """Return whether a text has no sign of bytes that were not UTF-8."""
+    """Return whether a text has neither U+FFFD nor a lone surrogate. Both mean lost bytes."""
     try:
         return "\ufffd".encode() not in text.encode()
     except UnicodeEncodeError:

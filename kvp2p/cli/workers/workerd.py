@@ -1,7 +1,7 @@
 """The program workerd: where it is, and one process of it.
 
 Keeps true:
-* A process gets none of our variables but `_VARIABLES`. On Linux, it ends when this process does.
+* workerd inherits only the variables in `_VARIABLES`. On Linux, it ends when this process ends.
 * Its configuration has the token and the secrets. That file is blanked after the start.
   It keeps its blocks, so that a process can start again on a full disk.
 In and out: a folder and a configuration in; its output goes to stderr.
@@ -83,7 +83,8 @@ class Workerd(NamedTuple):
 def find_workerd(project: Path, given: str | None) -> Workerd:
     """Return the workerd that the user has named, or else the nearest one that is new enough.
 
-    If all are too old, return the nearest. Raises Failure if there is none.
+    If each installed workerd is too old, return the nearest one. Raises Failure if no workerd is
+    installed.
     """
     old = []
     for place in [given] if given else [*_installed_above(project), "workerd"]:
@@ -107,7 +108,7 @@ def find_workerd(project: Path, given: str | None) -> Workerd:
 
 
 def _installed_above(project: Path) -> Iterator[str]:
-    """Yield the paths where npm or pnpm may have installed workerd, the one of wrangler too."""
+    """Yield each workerd that npm or pnpm has installed, also as a dependency of wrangler."""
     for folder in (project.absolute(), *project.absolute().parents):
         modules = folder / "node_modules"
         of_wrangler = [modules / "wrangler/node_modules", (modules / "wrangler").resolve().parent]
@@ -150,7 +151,7 @@ def _one_line(lines: Sequence[str]) -> str:
 
 
 def _overwrite(path: Path, content: bytes) -> None:
-    """Write a file in place. Spaces fill the rest of it, or of some more room in a new one."""
+    """Write a file in place, and pad it with spaces. A new file gets _SPARE_BYTES more."""
     path.touch()
     with path.open("r+b") as file:
         file.write(content.ljust(path.stat().st_size or len(content) + _SPARE_BYTES))
@@ -217,7 +218,7 @@ class WorkerdProcess:
         raise StateRefused(f"workerd {how}: {_one_line(self._last_lines) or 'it printed nothing'}")
 
     def ask(self, path: str, timeout_s: float) -> dict[str, str] | None:
-        """Return the answer of the entrypoint `control`, or None if there is none in time."""
+        """Send a GET to the control port. Return its JSON, or None after an error or a timeout."""
         connection = http.client.HTTPConnection(LOOPBACK, self._control_port, timeout=timeout_s)
         try:
             with closing(connection):
