@@ -183,6 +183,8 @@ def serve(
     options.require_bound(machine.linearizable, machine.namespaces)
     if namespace in (reports, *machine.namespaces.values()):
         usage(f"each write to {namespace} would change the release; bind and report to others")
+    if name is not None and reports is None:
+        usage("--name is only for --reports")
     host_and_port = _parse_address(listen)
     program = find_workerd(Path(), workerd)
     if not program.has_assets_and_cache:
