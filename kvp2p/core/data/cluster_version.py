@@ -23,6 +23,8 @@ from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CLUSTER_VERSION_KEY: Final = b"_version"
 FIRST_CLUSTER_VERSION: Final = 1
+# It adds write prefixes, quotas of namespaces, changes and last uses of tokens, and trust rules.
+ACCESS_CLUSTER_VERSION: Final = 3
 _DIGITS_MAX: Final = 9
 
 

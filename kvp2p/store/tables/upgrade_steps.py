@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable
 from kvp2p.store.tables.layout import TABLE_NAMES, WritableTables
 
@@ -34,6 +35,7 @@ class UpgradeStep(NamedTuple):
 
 UPGRADE_STEPS: Final[dict[int, UpgradeStep]] = {
     OUTBOX_CLUSTER_VERSION: UpgradeStep(oldest_reader=1, tables=tuple(map(str, OutboxTable))),
+    ACCESS_CLUSTER_VERSION: UpgradeStep(oldest_reader=1),
 }
 
 

@@ -26,6 +26,7 @@ from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequ
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Outcome, Put, write_bytes
+from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import row_expires_at, row_version
 from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_creation, site_removal
@@ -35,6 +36,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, SITES_MAX
 from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response
 from kvp2p.http.api.admin.edges import EdgeSurvey
@@ -137,12 +139,10 @@ class AdminSites:
     def _require_valid(self, name: str, rights: Rights) -> None:
         if reason := rights.why_invalid():
             raise RequestError("bad_request", f"the site {name} is invalid: {reason}")
-        if rights.queue and not self._survey.has_outboxes():
-            raise RequestError(
-                "upgrade_incomplete",
-                "the right to queue writes needs cluster version 2; nothing was changed. Upgrade "
-                "all members, and run `kvp2p cluster finalize`",
-            )
+        with self._permissions.replica.view() as view:
+            txn = view.transaction
+            if rights.queue:
+                require_cluster_version(txn, OUTBOX_CLUSTER_VERSION, "the right to queue writes")
 
     async def remove(self, request: Request) -> Response:
         """Remove a site that has no edges, and revoke its join tokens."""
