@@ -264,6 +264,7 @@ class NodeStatus(Struct, kw_only=True):
     write_patterns: list[str] = []  # those of `patterns` whose namespaces its site may write
     write_only_patterns: list[str] = []
     queue_patterns: list[str] = []
+    write_prefixes: dict[str, list[str]] = {}  # by pattern: its site may write only these keys
     outbox: OutboxSummary | None = None
     upstream: str | None = None  # the node that sends it deltas
     neighbours: list[str] = []  # the edges to which it has links
@@ -295,6 +296,7 @@ class SiteSettings(Struct, kw_only=True):
     write: list[str]
     write_only: list[str]
     queue: list[str] = []
+    write_prefixes: dict[str, list[str]] = {}  # by pattern: the site may write only these keys
     edges: int
 
 
@@ -514,6 +516,7 @@ class TokenInfo(Struct, kw_only=True, omit_defaults=True):
     addresses: list[str] = []
     prefixes: list[str] = []  # of the keys that it may use. Empty: all keys
     only_in: dict[str, list[str]] = {}  # the permissions that hold in fewer namespaces
+    write_prefixes: dict[str, list[str]] = {}  # by namespace: it may write only these keys there
     ancestors: list[str] = []  # ids; the last is its parent, the token that has created it
     token: str = ""
     version: str = ""

@@ -14,7 +14,7 @@ from msgspec import UNSET, Meta, UnsetType, field, structs
 from kvp2p.core import limits
 from kvp2p.core.data.admission import JOIN_TOKEN_SECONDS
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, Patterns
-from kvp2p.core.data.sites import NO_RIGHTS, Rights
+from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_pairs
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.formats import MapStruct, between, length
 
@@ -44,6 +44,7 @@ class ChangeRequest(AdminRequest, frozen=True):
 _Namespaces = Annotated[list[_TitleOrId], length(1, limits.TOKEN_NAMESPACES_MAX)]
 _Prefix = Annotated[str, length(1, limits.KEY_BYTES_MAX)]
 _Prefixes = Annotated[list[_Prefix], length(1, limits.TOKEN_PREFIXES_MAX)]
+_WritePrefixes = dict[str, _Prefixes]
 _Addresses = Annotated[list[str], length(1, limits.TOKEN_ADDRESSES_MAX)]
 _ExpiresAt = Annotated[int, between(1, limits.TOKEN_EXPIRES_AT_MAX - 1)]
 _RequestRate = Annotated[int, between(1, limits.TOKEN_REQUESTS_PER_SECOND_MAX)]
@@ -53,17 +54,28 @@ _TokenCount = Annotated[int, between(0, limits.TOKENS_MAX - limits.TOKENS_RESERV
 _NamespaceCount = Annotated[int, between(0, limits.NAMESPACES_PER_ACCOUNT_MAX)]
 
 
-class TokenRequest(AdminRequest, frozen=True):
+class RightsRequest(AdminRequest, frozen=True):
+    """Rights of a token. Without `namespaces`, they hold in the whole account.
+
+    `only_in` limits single permissions to fewer namespaces, as in `{"write": ["shop-berlin"]}`.
+    `write_prefixes` limits the writes to single namespaces, as in `{"sales": ["berlin/"]}`.
+    """
+
+    permissions: Annotated[list[Permission], Meta(min_length=1)] = field(name="permissions")
+    namespaces: _Namespaces | None = field(name="namespaces", default=None)
+    only_in: dict[str, _Namespaces] | None = field(name="only_in", default=None)
+    write_prefixes: _WritePrefixes | None = field(name="write_prefixes", default=None)
+
+
+class TokenRequest(RightsRequest, frozen=True, kw_only=True):
     """A new token. `expires_at` is in unix seconds. A field that is null counts as missing.
 
     `only_in` limits single permissions to fewer namespaces, as in `{"write": ["shop-berlin"]}`.
+    `write_prefixes` limits the writes to single namespaces, as in `{"sales": ["berlin/"]}`.
     """
 
     name: Annotated[str, length(1, limits.TOKEN_NAME_CHARS_MAX)] = field(name="name")
-    permissions: Annotated[list[Permission], Meta(min_length=1)] = field(name="permissions")
     account: _Id | None = field(name="account", default=None)
-    namespaces: _Namespaces | None = field(name="namespaces", default=None)
-    only_in: dict[str, _Namespaces] | None = field(name="only_in", default=None)
     prefixes: _Prefixes | None = field(name="prefixes", default=None)
     addresses: _Addresses | None = field(name="addresses", default=None)
     expires_at: _ExpiresAt | None = field(name="expires_at", default=None)
@@ -139,17 +151,24 @@ class SiteRequest(AdminRequest, frozen=True):
 
     Its edges hold the namespaces of `read`, `write` and `queue`, but none that matches
     `write_only`. Without `queue`, a site keeps that right as it is.
+
+    `write_prefixes` limits the writes to the namespaces of a pattern, as in
+    `{"sales": ["{site}/"]}`. Without this field, a site keeps its prefixes.
     """
 
     read: Patterns = field(name="read", default=())
     write: Patterns = field(name="write", default=())
     write_only: Patterns = field(name="write_only", default=())
     queue: Patterns | UnsetType = field(name="queue", default=UNSET)
+    write_prefixes: _WritePrefixes | UnsetType = field(name="write_prefixes", default=UNSET)
 
-    def rights(self, stored: Rights = NO_RIGHTS) -> Rights:
-        """Return the rights as the cluster stores them, for a site that has `stored` now."""
+    def rights(self, name: str, stored: Rights = NO_RIGHTS) -> Rights:
+        """Return the rights to store for a site that has `stored` now. Raises ValueError."""
         queue = stored.queue if self.queue is UNSET else self.queue
-        return Rights(self.read, self.write, self.write_only, queue).normalized()
+        prefixes = stored.write_prefixes
+        if self.write_prefixes is not UNSET:
+            prefixes = prefix_pairs(self.write_prefixes)
+        return Rights(self.read, self.write, self.write_only, queue, prefixes).of_site(name)
 
 
 class NamedSiteRequest(SiteRequest, frozen=True, kw_only=True):

@@ -621,12 +621,15 @@ class Calls:
         write: Iterable[str] = (),
         write_only: Iterable[str] = (),
         queue: Iterable[str] | None = None,
+        write_prefixes: Mapping[str, list[str]] | None = None,
     ) -> Plan[SiteSettings]:
         """Create a site, or replace all its rights. This needs an admin token.
 
         Without `queue`, a site keeps that right, and can lose no other. `queue=[]` withdraws it.
+        `write_prefixes` limits the writes to a pattern, as in `{"sales": ["{site}/"]}`. Without
+        it, a site keeps its prefixes.
         """
-        rights = _site_request(read, write, write_only, queue)
+        rights = _site_request(read, write, write_only, queue, write_prefixes)
         return _typed((yield from self.admin("PUT", _path("sites", name), rights)), SiteSettings)
 
     def grant_rights(
@@ -637,9 +640,10 @@ class Calls:
         write: Iterable[str] = (),
         write_only: Iterable[str] = (),
         queue: Iterable[str] = (),
+        write_prefixes: Mapping[str, list[str]] | None = None,
     ) -> Plan[SiteSettings]:
         """Add rights to a site, or create it with them. This needs an admin token."""
-        rights = _site_request(read, write, write_only, queue)
+        rights = _site_request(read, write, write_only, queue, write_prefixes)
         path = f"{_path('sites', site)}/grant"
         return _typed((yield from self.admin("POST", path, rights)), SiteSettings)
 
@@ -712,11 +716,13 @@ def _site_request(
     write: Iterable[str],
     write_only: Iterable[str],
     queue: Iterable[str] | None,
+    write_prefixes: Mapping[str, list[str]] | None,
 ) -> SiteRequest:
     if any(isinstance(patterns, str) for patterns in (read, write, write_only, queue)):
         raise TypeError("each right must be a list of patterns, not one text")
     queued = UNSET if queue is None else tuple(queue)
-    return SiteRequest(tuple(read), tuple(write), tuple(write_only), queued)
+    prefixes = UNSET if write_prefixes is None else dict(write_prefixes)
+    return SiteRequest(tuple(read), tuple(write), tuple(write_only), queued, prefixes)
 
 
 def _path(kind: str, name: str) -> str:

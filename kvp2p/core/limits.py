@@ -156,6 +156,7 @@ AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 
 
 TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
 TOKEN_PREFIXES_MAX: Final = 16  # key prefixes of a token; guess
+TOKEN_WRITE_PREFIXES_MAX: Final = 64  # in all its namespaces; each write compares all. Guess
 TOKEN_ANCESTORS_MAX: Final = 32  # the parent of a token, its parent, and so on; guess
 PROVENANCE_IDS_MAX: Final = 2 * TOKEN_ANCESTORS_MAX  # tokens that a row names for its changes
 # The greatest limits that a token can have. They are far above what a node can do.

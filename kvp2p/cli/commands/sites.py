@@ -23,6 +23,7 @@ from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.file_arguments import file_or_dash, open_input
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.rights_options import parse_write_prefixes
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import Namespace
 from kvp2p.client.admin_documents import EdgeList, SiteSettings
@@ -30,7 +31,7 @@ from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequ
 from kvp2p.client.status.edges import patterns_by_right, shown_rights, some_of
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
-from kvp2p.core.data.sites import NO_RIGHTS, Rights
+from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists, prefix_pairs
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
 
@@ -53,6 +54,10 @@ _Queue = Annotated[
     list[str] | None,
     Option(metavar="PATTERN", help="Like --write, and also queue writes to these. Repeatable."),
 ]
+_WritePrefix = Annotated[
+    list[str] | None,
+    Option(metavar="PATTERN=PREFIX", help="In these, write only keys with a prefix. Repeatable."),
+]
 
 
 class _Change(NamedTuple):
@@ -71,6 +76,12 @@ class _Change(NamedTuple):
         """Whether the request must name that right. Members of 0.1.0 reject its field."""
         return any(rights.queue for rights in (self.before, self.after) if rights)
 
+    @property
+    def write_prefixes(self) -> dict[str, list[str]] | None:
+        """That field of the request, or None if it needs none. Members of 0.2 reject it."""
+        is_needed = any(rights.write_prefixes for rights in (self.before, self.after) if rights)
+        return prefix_lists(self.after.write_prefixes) if is_needed and self.after else None
+
 
 @with_session
 def grant(
@@ -80,6 +91,7 @@ def grant(
     write: _Write = None,
     write_only: _WriteOnly = None,
     queue: _Queue = None,
+    write_prefix: _WritePrefix = None,
     yes: Yes = False,
 ) -> None:
     """Add rights to a site, or create it with them. They apply to each of its edges.
@@ -94,19 +106,30 @@ def grant(
     With --queue, only the edge checks that token. So a stolen edge can write these namespaces
     until you remove it.
 
+    So give a --write-prefix to each namespace that several sites write. It limits all writes to
+    the namespaces of its pattern, whatever else they match. {site} stands for the name of the
+    site, and such a prefix must end with /. Only `kvp2p site set` removes a prefix.
+
     Examples:
       kvp2p site grant berlin --read common --read prices --write shop-berlin
       kvp2p site grant paris --read 'menu-*' --write-only sales
-      kvp2p site grant oslo --queue orders-oslo
+      kvp2p site grant oslo --queue orders --write-prefix 'orders={site}/'
     """
-    added = _given_rights(name, read, write, write_only, queue)
+    added = _given_rights(name, write_prefix, read, write, write_only, queue)
+    if not added.write_prefixes:  # a prefix may be for a right that the site has already
+        _require_valid(name, added)
     before, namespaces = _read_site(session, name)
     _require_valid(name, after := before.joined(added))
     withdrawn = _withdrawn(before, after, namespaces)
     _ask_or_warn({name: withdrawn}, yes=yes)
     with _naming_the_upgrade(), session.client() as client:
         site = client.grant_rights(
-            name, read=added.read, write=added.write, write_only=added.write_only, queue=added.queue
+            name,
+            read=added.read,
+            write=added.write,
+            write_only=added.write_only,
+            queue=added.queue,
+            write_prefixes=prefix_lists(added.write_prefixes) or None,
         )
     _print_site(session, site, _unmatched(namespaces, [added]), withdrawn)
 
@@ -119,40 +142,51 @@ def change(
     write: _Write = None,
     write_only: _WriteOnly = None,
     queue: _Queue = None,
+    write_prefix: _WritePrefix = None,
     yes: Yes = False,
 ) -> None:
     """Replace all rights of a site, or create it. `kvp2p site grant` explains the rights.
 
-    Each right that you do not name is withdrawn. The command then asks at a terminal, and
-    otherwise warns. The edges delete the namespaces that they no longer hold. Without the right to
-    queue, the writes that still wait are rejected.
+    Each right and each write prefix that you do not name is withdrawn. The command then asks at a
+    terminal, and otherwise warns. The edges delete the namespaces that they no longer hold.
+    Without the right to queue, the writes that still wait are rejected.
 
     Example:
       kvp2p site set berlin --read common --read prices --write shop-berlin
     """
-    rights = _given_rights(name, read, write, write_only, queue)
+    rights = _given_rights(name, write_prefix, read, write, write_only, queue)
+    _require_valid(name, rights)
     before, namespaces = _read_site(session, name)
     while _ask_or_warn({name: (withdrawn := _withdrawn(before, rights, namespaces))}, yes=yes):
         shown, (before, namespaces) = before, _read_site(session, name)
         if before == shown:  # otherwise the site has changed while the question was open
             break
+    step = _Change(name, before, rights)
     with _naming_the_upgrade(), session.client() as client:
         site = client.set_site(
             name,
             read=rights.read,
             write=rights.write,
             write_only=rights.write_only,
-            queue=rights.queue if _Change(name, before, rights).concerns_queue else None,
+            queue=rights.queue if step.concerns_queue else None,
+            write_prefixes=step.write_prefixes,
         )
     _print_site(session, site, _unmatched(namespaces, [rights]), withdrawn)
     if not session.as_json and before not in (NO_RIGHTS, rights):
         say(f"Before, it had {shown_rights(before)}.")
 
 
-def _given_rights(name: str, *options: list[str] | None) -> Rights:
-    rights = Rights(*(tuple(patterns or ()) for patterns in options)).normalized()
-    _require_valid(name, rights)
-    return rights
+def _given_rights(name: str, write_prefix: list[str] | None, *options: list[str] | None) -> Rights:
+    read, write, write_only, queue = (tuple(patterns or ()) for patterns in options)
+    prefixes = parse_write_prefixes(write_prefix)
+    return _rights_of(name, SiteRequest(read, write, write_only, queue, prefixes))
+
+
+def _rights_of(name: str, request: SiteRequest) -> Rights:
+    try:
+        return request.rights(name)
+    except ValueError as error:
+        usage(f"the site {name[:80]} is invalid: {error}")
 
 
 def _read_site(session: Session, name: str) -> tuple[Rights, list[Namespace]]:
@@ -192,11 +226,19 @@ def _withdrawn(before: Rights, after: Rights, namespaces: Sequence[Namespace]) -
         "write-only": (*writers, *after.write_only),
         "queue": after.queue,
     }
+    had, has = (patterns_by_right(rights)["write-prefix"] for rights in (before, after))
     lost = [
         f"{right} {pattern}"
         for right, patterns in patterns_by_right(before).items()
         for pattern in patterns
-        if not covers(wider[right], pattern)
+        if right in wider and not covers(wider[right], pattern)
+    ]
+    lost += [f"write-prefix {pair}" for pair in had if pair not in has]
+    limited = dict(before.write_prefixes)
+    lost += [
+        f"write {pattern} outside its prefix"
+        for pattern, _ in after.write_prefixes
+        if pattern not in limited and covers(before.written, pattern)
     ]
     hiding = set(after.write_only) - set(before.write_only)
     hidden = [
@@ -217,6 +259,8 @@ def _ask_or_warn(withdrawn: Mapping[str, Sequence[str]], *, yes: bool) -> bool:
         say(f"Warning: this also withdraws rights from {some_of(rest, len(rest))}.")
     if not losers:
         return False
+    if any(right.startswith("write-prefix") for name in losers for right in withdrawn[name]):
+        say("Without a write prefix, a site may write the keys of all other sites.")
     say(
         "Edges delete what they may no longer read, and writes without a right are rejected, also "
         "queued ones. `kvp2p site grant` adds a right, and keeps the others."
@@ -245,18 +289,15 @@ def list_sites(session: Session) -> None:
         site.name: ", ".join(f"{count} {state}" for state, count in site.states.items() if count)
         for site in session.ask(EdgeList, "GET", "/edges?limit=0").sites
     }
+    shown = {name: patterns_by_right(rights) for name, rights in _rights_by_name(sites).items()}
+    columns = list(patterns_by_right(NO_RIGHTS))
+    if not any(site.write_prefixes for site in sites):
+        columns.remove("write-prefix")
     rows = (
-        (
-            site.name,
-            states.get(site.name, "none"),
-            *(
-                ", ".join(patterns) or "-"
-                for patterns in (site.read, site.write, site.write_only, site.queue)
-            ),
-        )
-        for site in sites
+        (name, states.get(name, "none"), *(", ".join(lists[right]) or "-" for right in columns))
+        for name, lists in shown.items()
     )
-    print_table(("SITE", "EDGES", "READ", "WRITE", "WRITE-ONLY", "QUEUE"), rows, folds="READ")
+    print_table(("SITE", "EDGES", *map(str.upper, columns)), rows, folds="READ")
     if not sites:
         say("The cluster has no sites. To create one: kvp2p site grant --help")
 
@@ -313,6 +354,7 @@ def import_sites(
       write = ["shop-berlin"]
       write_only = ["sales"]
       queue = ["orders-berlin"]
+      write_prefixes = { sales = ["{site}/"] }
 
     An invalid file changes nothing. Up to 128 sites change in one atomic write. If a later write
     fails, the command says how far it got; run it again. --prune removes only sites without edges.
@@ -373,23 +415,29 @@ def import_sites(
 
 @contextmanager
 def _naming_the_upgrade() -> Iterator[None]:
-    """Explain why a member of 0.1.0 refuses the right to queue, and one of 0.2 `grant`."""
+    """Explain why a member of an earlier release refuses a right, or `grant`."""
     try:
         yield
     except Failure as failure:
         # The commands have checked all other fields.
-        if failure.message.startswith(("unknown field 'queue", "sites must be")):
+        if failure.message.startswith(("unknown field", "sites must be")):
             failure.advice = "For this right, upgrade all members and run `kvp2p cluster finalize`."
         elif failure.code == "route_not_found":
             failure.advice = "Ask a member of 0.3.0 or later, or name all rights with `site set`."
         raise
 
 
-def _as_in_file(rights: Rights | None) -> dict[str, tuple[str, ...]] | None:
+def _as_in_file(rights: Rights | None) -> dict[str, object] | None:
     if rights is None:
         return None
-    lists = patterns_by_right(rights)
-    return {right.replace("-", "_"): patterns for right, patterns in lists.items() if patterns}
+    fields: dict[str, object] = {
+        "read": rights.read,
+        "write": rights.write,
+        "write_only": rights.write_only,
+        "queue": rights.queue,
+        "write_prefixes": prefix_lists(rights.write_prefixes),
+    }
+    return {name: value for name, value in fields.items() if value}
 
 
 def _read_file(file: Path) -> dict[str, Rights]:
@@ -407,11 +455,12 @@ def _read_file(file: Path) -> dict[str, Rights]:
     wanted = {}
     for name, table in tables.items():
         try:
-            wanted[name] = msgspec.convert(table, SiteRequest).rights()
+            wanted[name] = _rights_of(name, msgspec.convert(table, SiteRequest))
         except msgspec.ValidationError as error:
             usage(
                 f"the site {name[:80]!r} is invalid: {str(error)[:200]}. A site has the lists "
-                'read, write, write_only and queue. Quote a name with a dot: [sites."a.b"]'
+                "read, write, write_only and queue, and the table write_prefixes. Quote a name "
+                'with a dot: [sites."a.b"]'
             )
         _require_valid(name, wanted[name])
     return wanted
@@ -451,6 +500,7 @@ def _batches(changes: Iterable[_Change]) -> Iterator[list[NamedSiteRequest]]:
             rights.write,
             rights.write_only,
             rights.queue if step.concerns_queue else msgspec.UNSET,
+            msgspec.UNSET if step.write_prefixes is None else step.write_prefixes,
             name=step.name,
         )
         for step in changes
@@ -478,7 +528,13 @@ def _each_right(rights: Rights) -> list[str]:
 
 def _rights_by_name(sites: Iterable[SiteSettings]) -> dict[str, Rights]:
     return {
-        site.name: Rights(*map(tuple, (site.read, site.write, site.write_only, site.queue)))
+        site.name: Rights(
+            read=tuple(site.read),
+            write=tuple(site.write),
+            write_only=tuple(site.write_only),
+            queue=tuple(site.queue),
+            write_prefixes=prefix_pairs(site.write_prefixes),
+        )
         for site in sites
     }
 

@@ -16,9 +16,10 @@ import socket
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, cast
+from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
+from kvp2p.cli import rights_options as options
 from kvp2p.cli.commands.access import NAMED_MAX, describe_left, grants_left_by
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.commands.local_node import Directory, require_socket_version
@@ -33,7 +34,6 @@ from kvp2p.core import limits
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome
-    from kvp2p.core.data.system_rows import Permission
 
 CONNECT_SECONDS: Final = 5.0
 # The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
@@ -46,33 +46,15 @@ WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARE
 def create(
     session: Session,
     name: Annotated[str, Argument(help="Name of the token.")],
-    permission: Annotated[
-        list[str] | None,
-        Option("--permission", "-p", help="One of those above, in all namespaces. Repeatable."),
-    ] = None,
-    read: Annotated[
-        list[str] | None, Option(help="Read this namespace. Repeatable.", metavar="NAMESPACE")
-    ] = None,
-    write: Annotated[
-        list[str] | None,
-        Option(help="Read and write this namespace. Repeatable.", metavar="NAMESPACE"),
-    ] = None,
-    write_only: Annotated[
-        list[str] | None,
-        Option(help="Write this namespace, but not read it. Repeatable.", metavar="NAMESPACE"),
-    ] = None,
-    evaluate: Annotated[
-        list[str] | None,
-        Option(help="Evaluate the flags of this namespace. Repeatable.", metavar="NAMESPACE"),
-    ] = None,
-    admin: Annotated[
-        list[str] | None,
-        Option(help="Also rename and delete this namespace. Repeatable.", metavar="NAMESPACE"),
-    ] = None,
-    prefix: Annotated[
-        list[str] | None, Option(help="Limit the token to keys with this prefix. Repeatable.")
-    ] = None,
-    account: Annotated[str | None, Option(help="Account id. [default: your own]")] = None,
+    permission: options.Everywhere = None,
+    read: options.Read = None,
+    write: options.Write = None,
+    write_only: options.WriteOnly = None,
+    evaluate: options.Evaluate = None,
+    admin: options.Admin = None,
+    write_prefix: options.WritePrefix = None,
+    prefix: options.KeyPrefix = None,
+    account: options.Account = None,
     expires_in: Annotated[
         int | None, Option(help="Seconds until the token expires.", min=EXPIRES_IN_S_MIN)
     ] = None,
@@ -120,28 +102,21 @@ def create(
       kvp2p token create berlin --read prices --write shop-berlin --write-only sales
       kvp2p token create worker -p read -p write --expires-in 86400
       kvp2p token create prometheus -p metrics
-      kvp2p token create till-7 --write orders --prefix till-7/
+      kvp2p token create till-7 --read prices --write orders --write-prefix orders=till-7/
       kvp2p token create shop -p read --requests-per-second 100 --address 10.0.0.0/8
     """
-    everywhere = set(permission or ())
-    named = {
-        "read": [*(read or ()), *(write or ())],
-        "write": [*(write or ()), *(write_only or ())],
-        "evaluate": evaluate,
-        "admin": admin,
-    }
-    only_in = {right: titles for right, titles in named.items() if titles}
-    if not (everywhere or only_in):
-        usage("the token needs a right, such as --read NAMESPACE or --permission read")
-    # `-p read --write NAMESPACE` makes sense, but `-p read --read NAMESPACE` looks like a limit.
-    for right, titles in (named | {"read": read or write_only}).items():
-        if titles and right in everywhere:
-            usage(f"--permission {right} is for all namespaces; leave it out to name single ones")
+    rights = options.rights_fields(
+        permission=permission,
+        read=read,
+        write=write,
+        write_only=write_only,
+        evaluate=evaluate,
+        admin=admin,
+        write_prefix=write_prefix,
+    )
     document = TokenRequest(
+        **rights,
         name=name,
-        # The node checks the permissions.
-        permissions=cast("list[Permission]", sorted({*everywhere, *only_in})),
-        only_in={right: only_in[right] for right in sorted(only_in.keys() - everywhere)} or None,
         prefixes=prefix or None,
         account=account,
         expires_at=None if expires_in is None else int(time.time()) + expires_in,
@@ -365,6 +340,8 @@ def _limits(token: TokenInfo) -> str:
     rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
     texts = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
     texts += [f"prefix {prefix!r}" for prefix in token.prefixes]
+    for namespace, prefixes in token.write_prefixes.items():
+        texts += [f"writes {prefix!r} in {namespace[:8]}" for prefix in prefixes]
     return ",".join(texts + token.addresses) or "none"
 
 

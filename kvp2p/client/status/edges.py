@@ -56,12 +56,13 @@ def outbox_warning(edge: str, outbox: OutboxSummary | None) -> str:
 
 
 def patterns_by_right(rights: Rights) -> dict[str, tuple[str, ...]]:
-    """Return the patterns of a site by the name of their option."""
+    """Return the patterns and the write prefixes of a site, by the name of their option."""
     return {
         "read": rights.read,
         "write": rights.write,
         "write-only": rights.write_only,
         "queue": rights.queue,
+        "write-prefix": tuple(map("=".join, rights.write_prefixes)),
     }
 
 

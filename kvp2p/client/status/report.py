@@ -293,6 +293,8 @@ def _facts_about_edge(edge: NodeStatus) -> Iterator[str]:
         yield f"Its site may write, but does not hold, the namespaces that match {patterns}."
     if edge.queue_patterns:
         yield f"It may queue writes to those that match {listed(edge.queue_patterns)}."
+    for pattern, prefixes in edge.write_prefixes.items():
+        yield f"In {pattern}, it may write only the keys below {listed(prefixes)}."
     if writes := shown_outbox(edge.outbox):
         yield f"Its queued writes: {writes}. See `kvp2p outbox list`."
     elif edge.queue_patterns:

@@ -4,6 +4,7 @@ Decides: the rows of sites, and which right a site has to a namespace.
 Keeps true
 * E3: a change of a site voids the certificates of all its edges, with one row in the same write.
 * A namespace that matches a write-only pattern is never held, whatever else it matches.
+* Likewise, a write prefix limits the writes to each namespace that matches its pattern.
 In and out: typed values in, writes out. An invalid row counts as missing, and gives no right.
 
     site/{name}               a `SiteRow`. Only members have it.
@@ -17,6 +18,7 @@ In and out: typed values in, writes out. An invalid row counts as missing, and g
 from __future__ import annotations
 
 import re
+from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 from msgspec import field, structs
@@ -39,14 +41,16 @@ from kvp2p.core.data.system_rows import (
     decode_value,
     encode_value,
     namespace_of_key,
+    shown_prefixes,
     shows_namespace,
 )
 from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, Version
-from kvp2p.core.limits import EDGE_PATTERNS_MAX
+from kvp2p.core.limits import EDGE_PATTERNS_MAX, KEY_BYTES_MAX
 
 SITE_PREFIX: Final = b"site/"
 WRITE_ONLY_PREFIX: Final = b"write-only/"
+SITE_MARK: Final = "{site}"  # in the write prefix of a request: the name of the site
 WOULD_REVEAL: Final = (
     "the namespace is write-only for the site of this edge, and a condition or an increment would "
     "reveal its keys; write without them, or through a member"
@@ -61,12 +65,17 @@ class Rights(Record, frozen=True, omit_defaults=True):
     write        they hold them, and pass on writes to them
     write_only   they pass on writes to them, and never hold them
     queue        like `write`, and they may also queue writes, for which the leader asks no token
+
+    `write_prefixes` are pairs of a pattern and a prefix. In a namespace that matches some of these
+    patterns, the edges may write only keys with one of their prefixes. Members check that, so an
+    older edge may ignore the field.
     """
 
     read: Patterns = field(name="read", default=())
     write: Patterns = field(name="write", default=())
     write_only: Patterns = field(name="write_only", default=())
     queue: Patterns = field(name="queue?", default=())
+    write_prefixes: tuple[tuple[str, str], ...] = field(name="write_prefixes?", default=())
 
     @property
     def held(self) -> tuple[str, ...]:
@@ -85,9 +94,14 @@ class Rights(Record, frozen=True, omit_defaults=True):
         return stream_of(self.held, self.write_only)
 
     @property
+    def written(self) -> tuple[str, ...]:
+        """The patterns of all rights to write."""
+        return (*self.write, *self.write_only, *self.queue)
+
+    @property
     def has_writes(self) -> bool:
         """Whether the edges pass on any writes."""
-        return bool(self.write or self.write_only or self.queue)
+        return bool(self.written)
 
     def holds(self, namespace: StoredNamespace, first: AccountId) -> bool:
         """Return whether the edges hold a namespace. `first` is the first account."""
@@ -96,11 +110,30 @@ class Rights(Record, frozen=True, omit_defaults=True):
 
     def may_write(self, namespace: StoredNamespace, first: AccountId) -> bool:
         """Return whether the edges may pass on writes to a namespace."""
-        return matches((*self.write, *self.write_only, *self.queue), namespace, first)
+        return matches(self.written, namespace, first)
 
     def may_queue(self, namespace: StoredNamespace, first: AccountId) -> bool:
         """Return whether the edges may queue writes to a namespace."""
         return matches(self.queue, namespace, first)
+
+    def prefixes_in(self, namespace: StoredNamespace, first: AccountId) -> tuple[bytes, ...]:
+        """Return the write prefixes that hold in a namespace. Without any, all keys are allowed."""
+        return tuple(
+            prefix.encode()
+            for pattern, prefix in self.write_prefixes
+            if matches([pattern], namespace, first)
+        )
+
+    def of_site(self, name: str) -> Rights:
+        """Return the rights with a site's name in place of SITE_MARK. Raises ValueError."""
+        for _, prefix in self.write_prefixes:
+            if SITE_MARK in prefix and not prefix.endswith("/"):
+                raise ValueError(
+                    f"the prefix {prefix[:80]!r} has the name of the site, so it must end with /; "
+                    "otherwise the site a could write the keys of the site ab"
+                )
+        named = [(pattern, text.replace(SITE_MARK, name)) for pattern, text in self.write_prefixes]
+        return structs.replace(self, write_prefixes=tuple(named)).normalized()
 
     def normalized(self) -> Rights:
         """Return the same rights in sorted lists, without those to read what it may write."""
@@ -108,8 +141,10 @@ class Rights(Record, frozen=True, omit_defaults=True):
             {*map(normal_pattern, patterns)}
             for patterns in (self.read, self.write, self.write_only, self.queue)
         )
+        prefixes = {(normal_pattern(pattern), prefix) for pattern, prefix in self.write_prefixes}
         return structs.replace(
             self,
+            write_prefixes=tuple(sorted(prefixes)),
             read=tuple(sorted(read - write)),
             write=tuple(sorted(write)),
             write_only=tuple(sorted(write_only)),
@@ -124,6 +159,7 @@ class Rights(Record, frozen=True, omit_defaults=True):
             write=(*self.write, *other.write),
             write_only=(*self.write_only, *other.write_only),
             queue=(*self.queue, *other.queue),
+            write_prefixes=(*self.write_prefixes, *other.write_prefixes),
         ).normalized()
 
     def certified(self) -> Rights:
@@ -141,17 +177,54 @@ class Rights(Record, frozen=True, omit_defaults=True):
         if not patterns:
             return "it has no pattern; name a namespace to read, to write, or only to write"
         # A certificate lists a pattern of `queue` twice, and must fit in the first message.
-        if (count := len(patterns) + len(self.queue)) > EDGE_PATTERNS_MAX:
+        count = len(patterns) + len(self.queue) + 2 * len(self.write_prefixes)
+        if count > EDGE_PATTERNS_MAX:
             note = ", because each one to queue counts twice" if self.queue else ""
+            note += ", and each write prefix as two" if self.write_prefixes else ""
             return f"it has {count} patterns{note}; the limit is {EDGE_PATTERNS_MAX}. Use *"
         if not all(map(str.isprintable, patterns)):
             return "a pattern has unprintable characters; remove them"
         if both := sorted({*self.held} & {*self.write_only}):
             return f"{both[0][:80]!r} is both held and write-only; choose one"
-        return ""
+        return why_invalid_prefixes(self.write_prefixes, self.written)
 
 
 NO_RIGHTS: Final = Rights()
+
+
+def prefix_pairs(by_pattern: Mapping[str, Iterable[str]]) -> tuple[tuple[str, str], ...]:
+    """Return write prefixes as a row stores them. The API has a list for each pattern."""
+    return tuple((pattern, text) for pattern, texts in by_pattern.items() for text in texts)
+
+
+def prefix_lists(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    """The inverse of `prefix_pairs`."""
+    by_pattern: dict[str, list[str]] = {}
+    for pattern, prefix in pairs:
+        by_pattern.setdefault(pattern, []).append(prefix)
+    return by_pattern
+
+
+def why_invalid_prefixes(pairs: Iterable[tuple[str, str]], written: Container[str]) -> str:
+    """Return why write prefixes are invalid, or "". `written` has the patterns that may have one.
+
+    The prefix of a misspelt pattern would limit nothing.
+    """
+    for pattern, prefix in pairs:
+        if pattern not in written:
+            return f"{pattern[:80]!r} has a write prefix, but no right to write; name both, or none"
+        if not (prefix.isprintable() and 1 <= len(prefix.encode()) <= KEY_BYTES_MAX):
+            return f"a write prefix must be printable, and have 1 to {KEY_BYTES_MAX} bytes"
+    return ""
+
+
+def outside_prefixes(keys: Iterable[bytes], prefixes: tuple[bytes, ...]) -> str:
+    """Return why a site with these write prefixes may not write the keys, or "" if it may."""
+    if not prefixes or all(key.startswith(prefixes) for key in keys):
+        return ""
+    return (
+        f"the site of this edge may here write only keys that begin with {shown_prefixes(prefixes)}"
+    )
 
 
 class SiteRow(Record, frozen=True, omit_defaults=True):

@@ -201,6 +201,11 @@ class Token(Record, frozen=True, omit_defaults=True):
     prefixes: tuple[bytes, ...] = field(name="prefixes", default=())
     # these permissions hold only in some of its namespaces. An empty set means: in none
     only_in: dict[str, frozenset[NamespaceField]] = field(name="only_in", default_factory=dict)
+    # in these namespaces, it may write only keys with one of their prefixes. An older edge may
+    # ignore the field, because a member checks each direct write again
+    write_prefixes: tuple[tuple[NamespaceField, bytes], ...] = field(
+        name="write_prefixes?", default=()
+    )
 
     @property
     def lineage(self) -> tuple[str, ...]:
@@ -216,9 +221,27 @@ class Token(Record, frozen=True, omit_defaults=True):
         """Return whether each request with this token must be checked for limits or addresses."""
         return bool(self.requests_per_second or self.bytes_per_second or self.addresses)
 
+    @property
+    def limits_keys(self) -> bool:
+        """Return whether a permission of this token may hold for only some keys of a namespace."""
+        return bool(self.prefixes or self.write_prefixes)
+
     def allows_key(self, key: bytes) -> bool:
-        """Return whether the token's prefixes cover a key, and so all keys that begin with it."""
+        """Return whether `prefixes` cover a key, and so all keys that begin with it."""
         return not self.prefixes or key.startswith(self.prefixes)
+
+    def missed_prefixes(
+        self, permission: Permission, namespace: NamespaceId | None, keys: Iterable[bytes]
+    ) -> tuple[bytes, ...]:
+        """Return the prefixes of which one of the keys needs one and has none, or else ()."""
+        of_writes: tuple[bytes, ...] = ()
+        if permission is Permission.WRITE:
+            of_writes = tuple(prefix for there, prefix in self.write_prefixes if there == namespace)
+        for key in keys:
+            for prefixes in (self.prefixes, of_writes):
+                if prefixes and not key.startswith(prefixes):
+                    return prefixes
+        return ()
 
     def has(self, permission: Permission) -> bool:
         """Return whether the token has a permission, or one that includes it, anywhere."""
@@ -243,7 +266,7 @@ class Token(Record, frozen=True, omit_defaults=True):
         namespace are checked. `keys` are the keys or prefixes of the request. So a token with
         prefixes is refused unless the caller names them.
         """
-        if self.prefixes and not all(map(self.allows_key, keys)):
+        if self.limits_keys and self.missed_prefixes(permission, namespace, keys):
             return False
         if not self.has(permission):
             return False
@@ -267,6 +290,9 @@ class Token(Record, frozen=True, omit_defaults=True):
             self,
             namespaces=None if self.namespaces is None else reduced(self.namespaces),
             only_in={permission: reduced(there) for permission, there in self.only_in.items()},
+            write_prefixes=tuple(
+                pair for pair in self.write_prefixes if any(pair[0] in some for some in known)
+            ),
         )
 
 
@@ -324,6 +350,11 @@ class _RemovedRow(Record, frozen=True):
 
     name: str = field(name="name")
     removed_ms: int = field(name="removed_ms")
+
+
+def shown_prefixes(prefixes: Iterable[bytes]) -> str:
+    """Return prefixes for an error message, such as "'a/' or 'b/'"."""
+    return " or ".join(repr(prefix.decode("utf-8", "replace")) for prefix in prefixes)[:400]
 
 
 def encode_value(value: Record) -> bytes:

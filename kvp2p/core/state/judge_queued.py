@@ -34,7 +34,14 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.outbox_sessions import OpenSession, sessions_in
 from kvp2p.core.data.row import row_body
-from kvp2p.core.data.sites import NO_RIGHTS, WOULD_REVEAL, Rights, SiteRow, site_key
+from kvp2p.core.data.sites import (
+    NO_RIGHTS,
+    WOULD_REVEAL,
+    Rights,
+    SiteRow,
+    outside_prefixes,
+    site_key,
+)
 from kvp2p.core.data.system_rows import (
     StoredNamespace,
     decode_value,
@@ -49,11 +56,11 @@ from kvp2p.core.limits import ACCESS_CACHED_MAX, GROUP_FLAG_BYTES_MAX
 _NO_EDGE: Final = not_applied("edge_not_found", "the edge was removed or replaced")
 # It does not say whether the namespace exists.
 _NOT_GRANTED: Final = not_applied(
-    "forbidden",
+    "member_required",
     "the site of this edge may not queue writes for this namespace, or the namespace was renamed "
     "or deleted; see `kvp2p site grant --queue`",
 )
-_WOULD_REVEAL: Final = not_applied("forbidden", WOULD_REVEAL)
+_WOULD_REVEAL: Final = not_applied("member_required", WOULD_REVEAL)
 # The options of a queued put without expiry, condition and increment.
 _SIMPLE_REST: Final = structs.astuple(Put(SYSTEM_NAMESPACE, b"", b"", is_atomic=True))[4:-1]
 
@@ -108,12 +115,13 @@ def _judge_in_order(
     rows = {namespace: state.system_row(namespace_key(namespace)) for namespace in namespaces}
 
     def refusal_of(write: tuple[Put | Delete, ...]) -> Outcome | None:
-        return site_refusal(write, rows[write[0].namespace], rights, state.first_account)
+        refusal = site_refusal(write, rows[write[0].namespace], rights, state.first_account)
+        return refusal and structs.replace(refusal, code="forbidden")
 
     for target, (*run,) in groupby(writes, _target_of_simple_put):
-        if target and refusal_of(run[0]) is None:
+        if target:
             puts = cast("tuple[Put, ...]", tuple(put for (put,) in run))
-            if state.accept_puts(puts):
+            if refusal_of(puts) is None and state.accept_puts(puts):
                 session.add_applied(len(puts))
                 continue
         for write in run:
@@ -143,20 +151,23 @@ def _is_temporary(refusal: Outcome, write: tuple[Put | Delete, ...]) -> bool:
 def site_refusal(
     write: tuple[Put | Delete, ...], namespace_row: bytes | None, rights: Rights, first: AccountId
 ) -> Outcome | None:
-    """Return why a site may not queue a write, or None. `first` is the first account."""
-    may_queue, holds = _rights_to(write[0].namespace, namespace_row, rights, first)
+    """Return the edge's refusal to queue a write, or None. `first` is the first account."""
+    may_queue, holds, prefixes = _rights_to(write[0].namespace, namespace_row, rights, first)
     if not may_queue:
         return _NOT_GRANTED
+    if reason := outside_prefixes((operation.key for operation in write), prefixes):
+        return not_applied("forbidden", reason)
     return _WOULD_REVEAL if not holds and any(map(reads_its_key, write)) else None
 
 
 @lru_cache(ACCESS_CACHED_MAX)
 def _rights_to(
     namespace: NamespaceId, row: bytes | None, rights: Rights, first: AccountId
-) -> tuple[bool, bool]:
-    """Return whether a site may queue writes for a namespace, and whether it holds it."""
+) -> tuple[bool, bool, tuple[bytes, ...]]:
+    """Return whether a site may queue writes for a namespace, whether it holds it, and prefixes."""
     value = row_body(row) if shows_namespace(row) else b""
     stored = decode_value(value, StoredNamespace, namespace)
     if stored is None or stored.critical_fields:
-        return False, False
-    return rights.may_queue(stored, first), rights.holds(stored, first)
+        return False, False, ()
+    prefixes = rights.prefixes_in(stored, first)
+    return rights.may_queue(stored, first), rights.holds(stored, first), prefixes

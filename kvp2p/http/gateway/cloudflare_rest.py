@@ -72,7 +72,7 @@ class RestHandler:
     def _row_key(self, exchange: Exchange, permission: Permission) -> RowKey:
         namespace = self._namespace(exchange, permission, KEYS_LATER)
         key = decode_key(exchange.key)
-        self.view.require_keys(exchange.authorization, (key,))
+        self.view.require_keys(exchange.authorization, permission, namespace, (key,))
         return namespace, key
 
     def get(self, exchange: Exchange) -> Response | None:
@@ -99,7 +99,7 @@ class RestHandler:
         """Return a page of keys. The cursor of the last page is "", so clients stop there."""
         namespace = self._namespace(exchange, READ, KEYS_LATER)
         query = read_query(exchange.query)
-        self.view.require_keys(exchange.authorization, [query.get(b"prefix", b"")])
+        self.view.require_keys(exchange.authorization, READ, namespace, [query.get(b"prefix", b"")])
         limit = whole_number(query, b"limit", LIST_KEYS_MAX) or 0
         if not _LIST_KEYS_MIN <= limit <= LIST_KEYS_MAX:
             bound = f"least {_LIST_KEYS_MIN}" if limit < _LIST_KEYS_MIN else f"most {LIST_KEYS_MAX}"

@@ -99,10 +99,16 @@ class CurrentView:
                 self.close()
         return outcome
 
-    def require_keys(self, authorization: bytes | None, keys: Iterable[bytes]) -> None:
+    def require_keys(
+        self,
+        authorization: bytes | None,
+        permission: Permission,
+        namespace: NamespaceId,
+        keys: Iterable[bytes],
+    ) -> None:
         """Raise RequestError unless the token of a request may use these keys or prefixes."""
         if authorization not in self.token_checker.unlimited:
-            require_keys(self.token(authorization), keys)
+            require_keys(self.token(authorization), permission, namespace, keys)
 
     def has_version(self, version: Version) -> bool:
         """Return what `View.has_all_chunks` returns. Raises StoreError.

@@ -12,8 +12,8 @@ The leader refuses such a put only for reasons that concern all puts of a namesp
 disk. There is one exception: with `key_write_interval_ms` it also refuses puts of keys that were
 written too recently. So nodes with this setting do not merge puts. If only the leader has it, the
 first refusal stops the merging for a minute. A quota refuses all puts of a write, although some may
-fit. That stops the merging for a minute, too, but only for this namespace. Flags are never merged,
-because one of them may be invalid.
+fit. So does the write prefix of an edge's site. That stops the merging for a minute, too, but only
+for this namespace. Flags are never merged, because one of them may be invalid.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class MergedPuts:
         self._is_enabled = is_enabled
         self.on_ended_at_once: Callable[[], None] = lambda: None
         self._unmerged_until = 0.0
-        self._at_quota: dict[NamespaceId, float] = {}  # until when their puts are not merged
+        self._partly_refused: dict[NamespaceId, float] = {}  # until when they are not merged
         self._began_at = 0.0  # when the first put was added
         self._puts: list[Put] = []
         self._callbacks: list[OutcomeCallback] = []
@@ -106,7 +106,7 @@ class MergedPuts:
         puts.append(put)
         self._callbacks.append(callback)
         self._bytes += put_bytes
-        unmerged_until = self._at_quota.get(put.namespace, self._unmerged_until)
+        unmerged_until = self._partly_refused.get(put.namespace, self._unmerged_until)
         if not self._is_enabled or self._began_at < unmerged_until:
             self.submit()
 
@@ -149,11 +149,11 @@ class MergedPuts:
         if len(callbacks) == 1 or outcome.ending is not Ending.ACKED or version is None:
             if outcome.code == "too_many_writes":
                 self._unmerged_until = monotonic() + UNMERGED_SECONDS
-                self._at_quota.clear()
-            elif outcome.code == "quota_exceeded":
-                if len(self._at_quota) >= ACCESS_CACHED_MAX:
-                    self._at_quota.clear()
-                self._at_quota[namespace] = monotonic() + UNMERGED_SECONDS
+                self._partly_refused.clear()
+            elif outcome.code in {"quota_exceeded", "forbidden"}:
+                if len(self._partly_refused) >= ACCESS_CACHED_MAX:
+                    self._partly_refused.clear()
+                self._partly_refused[namespace] = monotonic() + UNMERGED_SECONDS
             for callback in callbacks:
                 callback(outcome)
         else:

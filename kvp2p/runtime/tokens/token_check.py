@@ -39,6 +39,7 @@ from kvp2p.core.data.system_rows import (
     decode_quota,
     decode_token,
     hash_token,
+    shown_prefixes,
     token_key,
 )
 from kvp2p.core.data.unknown_fields import require_supported
@@ -146,7 +147,7 @@ class TokenChecker:
             if len(self._tokens) >= ACCESS_CACHED_MAX:
                 self._clear()
             self._tokens[authorization] = token
-            if not (token.is_restricted or token.prefixes or authorization.startswith(IN_URL)):
+            if not (token.is_restricted or token.limits_keys or authorization.startswith(IN_URL)):
                 self.unlimited.add(authorization)
             if token.expires_at:
                 self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
@@ -308,7 +309,7 @@ class TokenChecker:
                 f"the token {token.name!r} does not have the permission {permission} "
                 "on this namespace",
             )
-        require_keys(token, keys)
+        require_keys(token, permission, found.namespace, keys)
         require_supported(found, f"the namespace {text[:80]!r}")
         if permission is Permission.EVALUATE and not found.has_flags:
             raise RequestError(
@@ -380,7 +381,7 @@ class TokenChecker:
 
     def remember(self, token: Token, access: Hashable, namespace: NamespaceId) -> None:
         """Cache a granted permission. Its token must have passed `token` in this view."""
-        if token.prefixes:
+        if token.limits_keys:
             return
         if len(self.permitted) >= ACCESS_CACHED_MAX:
             self.permitted.clear()
@@ -425,13 +426,15 @@ class TokenChecker:
         return self._namespaces.shown
 
 
-def require_keys(token: Token, keys: Iterable[bytes]) -> None:
-    """Raise RequestError `forbidden` unless a token may use all these keys or prefixes."""
-    if token.prefixes and not all(map(token.allows_key, keys)):
-        shown = " or ".join(repr(prefix.decode("utf-8", "replace")) for prefix in token.prefixes)
+def require_keys(
+    token: Token, permission: Permission, namespace: NamespaceId | None, keys: Iterable[bytes]
+) -> None:
+    """Raise RequestError `forbidden` unless the prefixes of a token cover all keys or prefixes."""
+    if token.limits_keys and (missed := token.missed_prefixes(permission, namespace, keys)):
+        limit = "is only for" if missed == token.prefixes else "may here write only"
         raise RequestError(
             "forbidden",
-            f"this token is only for keys that begin with {shown[:400]}; "
+            f"this token {limit} keys that begin with {shown_prefixes(missed)}; "
             "name such a key or prefix, or use another token",
         )
 

@@ -23,7 +23,7 @@ from msgspec import structs
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
 from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.core.data.operations import Ending, Outcome, refused
-from kvp2p.core.data.sites import NO_RIGHTS
+from kvp2p.core.data.sites import NO_RIGHTS, prefix_lists
 from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
@@ -286,6 +286,7 @@ class Reports:
             write_patterns=list(rights.write),
             write_only_patterns=list(rights.write_only),
             queue_patterns=list(rights.queue),
+            write_prefixes=prefix_lists(rights.write_prefixes),
             outbox=OutboxSummary(**structs.asdict(machine.outbox.report())),
             upstream=None if state.upstream is None else state.upstream.name,
             neighbours=sorted({link.name for link in state.open_links(to_members=False)}),

@@ -184,7 +184,7 @@ def _refusal(txn: ReadTransaction, batch: EnqueueBatch, new: NewEntry) -> Outcom
     write = new.entry.operations
     row = _namespace_row(txn, write[0].namespace)
     if (refusal := site_refusal(write, row, batch.rights, txn.identity.account)) is not None:
-        return structs.replace(refusal, code="member_required")
+        return refusal
     size = txn.outbox_totals.size
     if new.replaces is None and size + new.entry.size > batch.bytes_max:
         return not_applied(

@@ -3,7 +3,8 @@
 Decides: whether the token and the site permit a write.
 Keeps true
 * E6: a write needs the text of a token. The hash, which the edge knows, is not enough. The write
-  may only put and delete keys in namespaces that the site of the edge may write.
+  may only put and delete keys in namespaces that the site of the edge may write, below the
+  write prefixes of both the token and the site.
 * E3: in a write-only namespace, no write may depend on the present value of its key. The outcome of
   a condition or an increment would show the keys of other sites.
 * E3: a large value may list only chunks that the same link has uploaded. Otherwise an edge could
@@ -32,7 +33,7 @@ from kvp2p.core.data.operations import (
     reads_its_key,
 )
 from kvp2p.core.data.row import ChunkId, chunk_id, row_body
-from kvp2p.core.data.sites import WOULD_REVEAL, Rights
+from kvp2p.core.data.sites import WOULD_REVEAL, Rights, outside_prefixes
 from kvp2p.core.data.system_rows import (
     Permission,
     StoredNamespace,
@@ -265,20 +266,24 @@ def _check(
         raise RequestError("forbidden", "through an edge, clients can only put and delete keys")
     if any(isinstance(operation, Put) and operation.is_object for operation in operations):
         raise RequestError("forbidden", "only a member can store an object")
-    keys = [write.key for write in writes]
+    keys_by_namespace: dict[NamespaceId, list[bytes]] = {}
+    for write in writes:
+        keys_by_namespace.setdefault(write.namespace, []).append(write.key)
     held = set()
-    for namespace in dict.fromkeys(write.namespace for write in writes):
+    for namespace, keys in keys_by_namespace.items():
         stored = _writable_namespace(txn, namespace, rights)
         if not token.allows(Permission.WRITE, namespace, stored.account, keys):
             raise RequestError("forbidden", f"the token {token.name!r} may not write here")
+        if reason := outside_prefixes(keys, rights.prefixes_in(stored, txn.identity.account)):
+            raise RequestError("forbidden", reason)
         require_supported(stored, "the namespace")
         if rights.holds(stored, txn.identity.account):
             held.add(namespace)
     if any(write.namespace not in held and reads_its_key(write) for write in writes):
         raise RequestError("member_required", WOULD_REVEAL)
-    for put in operations:
+    for put in writes:
         is_counter = isinstance(put, Put) and put.is_increment  # its outcome reveals the value
-        if is_counter and not token.allows(Permission.READ, put.namespace, None, keys):
+        if is_counter and not token.allows(Permission.READ, put.namespace, None, [put.key]):
             raise RequestError("forbidden", f"the token {token.name!r} may not read this counter")
     uploaded = {chunk for _, chunks in writer.uploads.values() for chunk in chunks}
     if not uploaded.issuperset(chunks_of(operations)):

@@ -130,7 +130,7 @@ def system_row_of(holding: Holding, key: bytes, row: bytes) -> KeyedRow | None:
     token = _valid_token(key, row)
     if token is None or token.account not in holding.accounts:
         return None
-    if token.namespaces is None and not token.only_in:
+    if token.namespaces is None and not (token.only_in or token.write_prefixes):
         return SYSTEM_NAMESPACE, key, row
     token = token.within(holding.namespaces, holding.write_only)
     if token.namespaces == frozenset():

@@ -30,7 +30,8 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import bucket_of, removed_members_of, voters_of
 from kvp2p.http.api.admin.join_tokens import usable_join_tokens
 from kvp2p.http.api.admin.permissions import ClusterPermissions
-from kvp2p.http.api.admin.tokens import all_tokens, grouped_scopes
+from kvp2p.http.api.admin.token_rights import grouped_scopes
+from kvp2p.http.api.admin.tokens import all_tokens
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
@@ -136,6 +137,10 @@ def _token_scope(token: Token, titles: dict[NamespaceId, str]) -> str:
         names = sorted(titles.get(namespace, namespace.hex()) for namespace in namespaces or ())
         scopes.append(f"{', '.join(permissions)}: {', '.join(names) or 'all namespaces'}")
     prefixes = [f"prefix {prefix.decode('utf-8', 'replace')!r}" for prefix in token.prefixes]
+    prefixes += [
+        f"write prefix {titles.get(namespace, namespace.hex())}={prefix.decode(errors='replace')}"
+        for namespace, prefix in token.write_prefixes
+    ]
     return "; ".join([*scopes, *prefixes])
 
 

@@ -83,7 +83,7 @@ class ClusterPermissions:
             needed = Permission.READ if permission is Permission.ADMIN else permission
             message = f"the token {token.name!r} needs the permission {needed}"
             raise RequestError("forbidden", message)
-        require_keys(token, ALL_KEYS)
+        require_keys(token, Permission.READ, None, ALL_KEYS)
         return token
 
     def require(self, request: Request, permission: Permission) -> Token:

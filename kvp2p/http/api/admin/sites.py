@@ -24,12 +24,21 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import SiteList, SiteSettings
 from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms
+from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Outcome, Put, write_bytes
 from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import row_expires_at, row_version
-from kvp2p.core.data.sites import Rights, SiteRow, site_change, site_creation, site_removal
+from kvp2p.core.data.sites import (
+    NO_RIGHTS,
+    Rights,
+    SiteRow,
+    prefix_lists,
+    site_change,
+    site_creation,
+    site_removal,
+)
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.publisher.directory import Directory, KnownSite
 from kvp2p.core.errors import RequestError
@@ -107,12 +116,14 @@ class AdminSites:
     async def _set(
         self, request: Request, asked: Mapping[str, SiteRequest], *, adds: bool = False
     ) -> Sequence[SiteSettings]:
-        named = {name: _named_rights(site.rights()) for name, site in asked.items()}
+        named = {name: _named_rights(_rights(name, site)) for name, site in asked.items()}
         guarded(request).subject = json.dumps(named)
         require_acked(await self._node.read_index())  # this node may lack the latest rows
         lineage = self._permissions.require(request, Permission.ADMIN).lineage
         directory = self._survey.directory()
-        wanted = {name: site.rights(directory.rights_of(name)) for name, site in asked.items()}
+        wanted = {
+            name: _rights(name, site, directory.rights_of(name)) for name, site in asked.items()
+        }
         if adds:
             wanted = {name: new.joined(directory.rights_of(name)) for name, new in wanted.items()}
             named = {name: _named_rights(rights) for name, rights in wanted.items()}
@@ -143,6 +154,8 @@ class AdminSites:
             txn = view.transaction
             if rights.queue:
                 require_cluster_version(txn, OUTBOX_CLUSTER_VERSION, "the right to queue writes")
+            if rights.write_prefixes:
+                require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "a write prefix")
 
     async def remove(self, request: Request) -> Response:
         """Remove a site that has no edges, and revoke its join tokens."""
@@ -178,6 +191,13 @@ class AdminSites:
 
     async def _write(self, request: Request, operations: Sequence[Put | Delete]) -> Outcome:
         return await submit_write(request, self._node, operations, acknowledge=Acknowledge.MAJORITY)
+
+
+def _rights(name: str, asked: SiteRequest, stored: Rights = NO_RIGHTS) -> Rights:
+    try:
+        return asked.rights(name, stored)
+    except ValueError as error:
+        raise RequestError("bad_request", f"the site {name} is invalid: {error}") from error
 
 
 def _named_rights(rights: Rights) -> dict[str, object]:
@@ -225,5 +245,6 @@ def _describe(name: str, rights: Rights, directory: Directory) -> SiteSettings:
         write=list(rights.write),
         write_only=list(rights.write_only),
         queue=list(rights.queue),
+        write_prefixes=prefix_lists(rights.write_prefixes),
         edges=len(directory.edges_of(name)),
     )

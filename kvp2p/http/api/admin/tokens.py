@@ -15,8 +15,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from starlette.requests import Request
@@ -25,6 +24,7 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.client.admin_requests import TokenRequest
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.operations import (
     Acknowledge,
     Condition,
@@ -36,21 +36,27 @@ from kvp2p.core.data.operations import (
     unknown,
 )
 from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.sites import prefix_lists
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId
 from kvp2p.core.limits import (
-    KEY_BYTES_MAX,
     TOKEN_ANCESTORS_MAX,
     TOKEN_NAME_CHARS_MAX,
-    TOKEN_NAMESPACES_MAX,
-    TOKEN_PREFIXES_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.accounts import account_info, find_account
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.token_rights import (
+    TokenRights,
+    by_title_or_id,
+    parse_prefixes,
+    requested_rights,
+    with_rights,
+)
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
@@ -59,8 +65,6 @@ from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
 
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
-# The namespaces of each permission. None means the whole account.
-Scopes = Mapping[Permission, frozenset[NamespaceId] | None]
 
 
 class AdminTokens:
@@ -80,8 +84,8 @@ class AdminTokens:
         """Create a token. Only this response contains its text."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked = await read_request(request, TokenRequest)
-        if asked.namespaces or asked.only_in:  # this node may lack the latest titles
-            require_acked(await self._node.read_index())
+        if asked.namespaces or asked.only_in or asked.write_prefixes:
+            require_acked(await self._node.read_index())  # this node may lack the latest titles
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             text, token = _requested_token(asked, creator, view, self._permissions.replica)
         guarded(request).subject = token.token_id
@@ -113,74 +117,35 @@ def new_token(
     parent: Token,
     name: object,
     account: AccountId,
-    scopes: Scopes,
+    rights: TokenRights,
     expires_at: int,
     requests_per_second: int = 0,
     bytes_per_second: int = 0,
     addresses: tuple[str, ...] = (),
-    prefixes: object = None,
 ) -> tuple[str, Token]:
     """Return the secret text of a new token, and the record that the caller must store.
 
-    `system_rows.Token` explains the parameters. Raises RequestError if the name, the scopes or the
-    prefixes are invalid, or the token would have more than `parent`. The leader checks the number
-    of tokens.
+    `system_rows.Token` explains the parameters. Raises RequestError if the name or the rights are
+    invalid, or the token would have more than `parent`. The leader checks the number of tokens.
     """
-    permissions = frozenset(scopes)
-    namespaces, only_in = _stored_scopes(scopes)
+    if rights.write_prefixes:
+        require_cluster_version(view.transaction, ACCESS_CLUSTER_VERSION, "a write prefix")
     text = f"kv_{secrets.token_urlsafe(32)}"
     token_hash = system_rows.hash_token(text)
-    created_ms = time.time_ns() // 1_000_000
-    wanted = Token(
-        token_hash,
-        token_hash.hex()[:16],
-        parse_name(name, TOKEN_NAME_CHARS_MAX),
-        account,
-        permissions,
-        namespaces,
-        expires_at,
-        created_ms,
-        requests_per_second,
-        bytes_per_second,
-        addresses,
-        prefixes=_parse_prefixes(prefixes, permissions),
-        only_in=only_in,
+    without_rights = Token(
+        token_hash=token_hash,
+        token_id=token_hash.hex()[:16],
+        name=parse_name(name, TOKEN_NAME_CHARS_MAX),
+        account=account,
+        permissions=frozenset(),
+        namespaces=frozenset(),
+        expires_at=expires_at,
+        created_ms=time.time_ns() // 1_000_000,
+        requests_per_second=requests_per_second,
+        bytes_per_second=bytes_per_second,
+        addresses=addresses,
     )
-    return text, child_of(view.transaction, parent, wanted)
-
-
-def _stored_scopes(
-    scopes: Scopes,
-) -> tuple[frozenset[NamespaceId] | None, dict[str, frozenset[NamespaceId]]]:
-    """Return the fields `namespaces` and `only_in` of a token. Raises RequestError."""
-    limited = {permission: there for permission, there in scopes.items() if there is not None}
-    namespaces = frozenset().union(*limited.values()) if len(limited) == len(scopes) else None
-    only_in = {
-        permission.value: there for permission, there in limited.items() if there != namespaces
-    }
-    if only_in and Permission.ADMIN in scopes:
-        raise RequestError(
-            "bad_request",
-            "a token with the permission admin has the same rights in all its namespaces; "
-            "create two tokens",
-        )
-    count = sum(map(len, (namespaces or (), *only_in.values())))
-    if count > TOKEN_NAMESPACES_MAX:
-        raise RequestError(
-            "bad_request",
-            f"the lists of the token would name {count} namespaces; the limit is "
-            f"{TOKEN_NAMESPACES_MAX}. Give it a permission for the whole account instead",
-            TOKEN_NAMESPACES_MAX,
-        )
-    return namespaces, only_in
-
-
-def grouped_scopes(token: Token) -> dict[frozenset[NamespaceId] | None, list[Permission]]:
-    """Return the permissions of a token, grouped by the namespaces in which they hold."""
-    groups: dict[frozenset[NamespaceId] | None, list[Permission]] = {}
-    for permission in sorted(known for known in Permission if known in token.permissions):
-        groups.setdefault(token.only_in.get(permission, token.namespaces), []).append(permission)
-    return groups
+    return text, child_of(view.transaction, parent, with_rights(without_rights, rights))
 
 
 def token_creation(token: Token) -> Put:
@@ -317,6 +282,10 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
             permission: sorted(namespace.hex() for namespace in there)
             for permission, there in token.only_in.items()
         },
+        write_prefixes=prefix_lists(
+            (namespace.hex(), prefix.decode("utf-8", "replace"))
+            for namespace, prefix in token.write_prefixes
+        ),
         ancestors=[ancestor.token_id for ancestor in token.ancestors],
         token=text,
         version=version,
@@ -332,7 +301,7 @@ def _requested_token(
         account = AccountId(bytes.fromhex(asked.account))
         if find_account(view, account) is None:
             raise RequestError("bad_request", f"no account has the id {asked.account}")
-    scopes = _requested_scopes(asked, account, replica)
+    rights = requested_rights(asked, by_title_or_id(replica, account))
     if asked.expires_at is not None and asked.expires_at <= time.time():
         raise RequestError(
             "bad_request", "expires_at must be a time in the future, in unix seconds"
@@ -342,64 +311,12 @@ def _requested_token(
         parent=creator,
         name=asked.name,
         account=account,
-        scopes=scopes,
+        rights=rights._replace(prefixes=parse_prefixes(asked.prefixes)),
         expires_at=asked.expires_at or 0,
         requests_per_second=asked.requests_per_second or 0,
         bytes_per_second=asked.bytes_per_second or 0,
         addresses=parse_addresses(asked.addresses),
-        prefixes=asked.prefixes,
     )
-
-
-def _requested_scopes(asked: TokenRequest, account: AccountId, replica: Replica) -> Scopes:
-    namespaces = _find_namespaces(asked.namespaces, account, replica) if asked.namespaces else None
-    scopes = dict.fromkeys(asked.permissions, namespaces)
-    for name, titles in (asked.only_in or {}).items():
-        if name not in scopes:
-            raise RequestError(
-                "bad_request", f"only_in has {name[:80]!r}, which is not one of the permissions"
-            )
-        there = scopes[Permission(name)] = _find_namespaces(titles, account, replica)
-        if namespaces is not None and not there <= namespaces:
-            raise RequestError(
-                "bad_request", f"only_in has a namespace for {name} that is not in namespaces"
-            )
-    return scopes
-
-
-def _parse_prefixes(value: object, permissions: frozenset[Permission]) -> tuple[bytes, ...]:
-    if value is None:
-        return ()
-    if permissions & {Permission.ADMIN, Permission.METRICS}:
-        raise RequestError(
-            "bad_request",
-            "the permissions admin and metrics cannot be limited to prefixes; create two tokens",
-        )
-    if isinstance(value, list) and 1 <= len(value) <= TOKEN_PREFIXES_MAX:
-        with suppress(UnicodeEncodeError):
-            prefixes = {prefix.encode() if isinstance(prefix, str) else b"" for prefix in value}
-            if all(1 <= len(prefix) <= KEY_BYTES_MAX for prefix in prefixes):
-                return tuple(sorted(prefixes))
-    raise RequestError(
-        "bad_request",
-        f"prefixes must be null for all keys, or a list of 1 to {TOKEN_PREFIXES_MAX} strings, "
-        f"each with 1 to {KEY_BYTES_MAX} bytes of UTF-8",
-    )
-
-
-def _find_namespaces(
-    names: list[str], account: AccountId, replica: Replica
-) -> frozenset[NamespaceId]:
-    """Return the namespaces of an account that have these titles or ids. Raises RequestError."""
-    of_account = [stored for stored in replica.namespaces() if stored.account == account]
-    known = {stored.title: stored.namespace for stored in of_account}
-    known |= {stored.namespace.hex(): stored.namespace for stored in of_account}
-    for name in names:
-        if name not in known:
-            raise RequestError(
-                "namespace_not_found", f"the account of the token has no namespace {name[:80]!r}"
-            )
-    return frozenset(known[name] for name in names)
 
 
 def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:

@@ -28,10 +28,9 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
+from kvp2p.http.api.admin.token_rights import Scopes, TokenRights, grouped_scopes, parse_prefixes
 from kvp2p.http.api.admin.tokens import (
-    Scopes,
     all_tokens,
-    grouped_scopes,
     new_token,
     revoke_token,
     token_creation,
@@ -152,10 +151,9 @@ class Tokens:
                 self._credentials.token(view, call),
                 fields.get("name"),
                 account,
-                scopes,
+                TokenRights(scopes, parse_prefixes(fields.get("prefixes"))),
                 expires_at,
                 addresses=_parse_condition(fields.get("condition")),
-                prefixes=fields.get("prefixes"),
             )
         guarded(call.request).subject = token.token_id
         await call.write(self._node, [token_creation(token)])

@@ -58,13 +58,14 @@ from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.runtime.url_paths import title_in
 
 # The refusals that may concern only some keys of a write. `unavailable` may come from one damaged
-# row. A full disk refuses puts, but accepts deletes.
+# row. A full disk refuses puts, but accepts deletes. `forbidden` may be for a site's prefix.
 _OF_ONE_KEY: Final = frozenset(
     {
         "precondition_failed",
         "bad_expiry",
         "bad_flag",
         "quota_exceeded",
+        "forbidden",
         "too_many_writes",
         "unavailable",
         "disk_full",
@@ -108,7 +109,7 @@ class BatchHandler:
                     over_rate = self._count_key(token)  # the guard has counted the first
                 if over_rate is None:
                     operation = batch_operation(namespace, item)
-                    require_keys(token, (operation.key,))
+                    require_keys(token, WRITE, namespace, (operation.key,))
                     batch.add(operation)
                 else:
                     batch.refuse(*named_key(item), over_rate)

@@ -92,7 +92,7 @@ def prefix_query(
     """Return the namespace and the query of a request, if it may read the keys of its `prefix`."""
     namespace = view.authorize(exchange.authorization, exchange.namespace, READ, KEYS_LATER)
     query = parse_query(exchange.query, names)
-    view.require_keys(exchange.authorization, [prefix_of(query)])
+    view.require_keys(exchange.authorization, READ, namespace, [prefix_of(query)])
     return namespace, query
 
 

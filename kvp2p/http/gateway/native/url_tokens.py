@@ -45,7 +45,7 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     if is_key and b"prefix" in query:
         raise RequestError("bad_query", "a URL token has a key or a prefix; send only one of them")
     opened = require_key(query[b"key"]) if is_key else prefix_of(query)
-    view.require_keys(exchange.authorization, [opened])
+    view.require_keys(exchange.authorization, READ, namespace, [opened])
     if query.get(b"prefix") == b"":  # probably a variable that is not set
         raise RequestError("bad_query", "the prefix is empty; to open all keys, leave it out")
     flag_of(query, b"url_token")  # rejects an invalid value

@@ -101,7 +101,8 @@ class WriteHandler:
         if exchange.body_bytes > ATOMIC_BODY_BYTES_MAX:
             raise _too_large(f"the body is {exchange.body_bytes} bytes")
         operations = _atomic_operations(namespace, exchange.value())
-        self.view.require_keys(exchange.authorization, (operation.key for operation in operations))
+        keys = (operation.key for operation in operations)
+        self.view.require_keys(exchange.authorization, WRITE, namespace, keys)
         exchange.counters = [
             operation.key
             for operation in operations

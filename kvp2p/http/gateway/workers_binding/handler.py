@@ -83,7 +83,7 @@ class BindingHandler:
             exchange.authorization, exchange.namespace, permission, KEYS_LATER
         )
         key = (decode_key if is_encoded(exchange.query) else require_key)(exchange.key)
-        self.view.require_keys(exchange.authorization, (key,))
+        self.view.require_keys(exchange.authorization, permission, namespace, (key,))
         return namespace, key
 
     def _readable(self, exchange: Exchange, keys: Iterable[bytes]) -> NamespaceId:
@@ -91,7 +91,7 @@ class BindingHandler:
         namespace = self.view.authorize(
             exchange.authorization, exchange.namespace, READ, KEYS_LATER
         )
-        self.view.require_keys(exchange.authorization, keys)
+        self.view.require_keys(exchange.authorization, READ, namespace, keys)
         return namespace
 
     def why_incomplete(self, exchange: Exchange) -> str:
