@@ -92,12 +92,13 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
         },
     ),
     "namespace": ListedGroup(
-        "Create, list, delete and undelete namespaces; move their values.",
+        "Create, list, delete and undelete namespaces; set their storage and quotas.",
         {
             "create": ListedCommand("namespaces.create"),
             "list": ListedCommand("namespaces.list_namespaces", only_reads=True),
             "set-storage": ListedCommand("namespaces.set_storage"),
             "set-flags": ListedCommand("namespaces.set_flags"),
+            "quota": ListedCommand("namespaces.namespace_quota"),
             "delete": ListedCommand("namespaces.delete"),
             "undelete": ListedCommand("namespaces.undelete"),
             "keep-deleted": ListedCommand("namespaces.keep_deleted"),

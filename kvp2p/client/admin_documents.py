@@ -113,6 +113,10 @@ class AccountInfo(Struct, kw_only=True):
     quota: dict[str, int | None] = {}
 
 
+class NamespaceQuota(AccountInfo, kw_only=True):
+    """A namespace, whose `name` is its title. `usage` and `quota` have `bytes` and `keys`."""
+
+
 class ArchiveStatus(Struct, kw_only=True):
     """The archive of a cluster. Times are unix milliseconds, and 0 before the first snapshot.
 
@@ -247,6 +251,7 @@ class NodeStatus(Struct, kw_only=True):
     purge: PurgeStatus = field(default_factory=PurgeStatus)
     namespaces: list[NamespaceStatus] = []
     accounts: list[AccountInfo] = []
+    namespace_quotas: list[NamespaceQuota] = []  # of a member: the 100 fullest
     store_bytes: int = 0
     disk_free_bytes: int = 0
     encryption: EncryptionStatus = field(default_factory=EncryptionStatus)

@@ -89,6 +89,13 @@ class AccountRequest(AdminRequest, frozen=True):
     name: Annotated[str, length(1, limits.ACCOUNT_NAME_CHARS_MAX)] = field(name="name")
 
 
+class NamespaceQuotaRequest(ChangeRequest, frozen=True):
+    """A change of a namespace's quota. null removes a limit."""
+
+    bytes: _Amount | UnsetType | None = field(name="bytes", default=UNSET)
+    keys: _Amount | UnsetType | None = field(name="keys", default=UNSET)
+
+
 class QuotaRequest(ChangeRequest, frozen=True):
     """A change of an account's quota. null restores the default of a field."""
 

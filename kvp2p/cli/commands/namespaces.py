@@ -26,12 +26,14 @@ from kvp2p.client.admin_documents import (
     DeletedNamespace,
     DeletedNamespaceList,
     NamespaceFlags,
+    NamespaceQuota,
     NamespaceStorage,
     SettingsInfo,
 )
 from kvp2p.client.admin_requests import (
     AccountRequest,
     FlagsRequest,
+    NamespaceQuotaRequest,
     QuotaRequest,
     SettingsRequest,
     StorageRequest,
@@ -52,6 +54,9 @@ _Named = TypeVar("_Named", bound=Namespace | DeletedNamespace)
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
 _AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
 
+_Size = Annotated[
+    str | None, Option("--bytes", metavar="SIZE", help="Such as 5000, 20MB or 10GiB.")
+]
 _Storage = Literal["local", "bucket"]
 _Threshold = Annotated[
     str | None,
@@ -198,6 +203,34 @@ def set_flags(
         found = _choose(namespace, client.namespaces(linearizable=True), "namespace")
     now = _change_flags(session, found.id, has_flags=state == "on")
     report(session, now, f"Flags are {state} for {found.title!r}.")
+
+
+@with_session
+def namespace_quota(
+    session: Session,
+    namespace: Annotated[str, Argument(help="Title or id.")],
+    size: _Size = None,
+    keys: Annotated[str | None, Option(metavar="N", help="The number of its keys.")] = None,
+) -> None:
+    """Show or change how much a namespace may have. The quota of its account holds too.
+
+    Give a quota to each namespace that shops write, so that none of them can use up the account.
+    A key counts as `kvp2p account quota` says. The word `default` removes a limit.
+
+    Examples:
+      kvp2p namespace quota shop-paris --bytes 100MB
+      kvp2p namespace quota shop-paris
+    """
+    given = {"bytes": size, "keys": keys}
+    changes = {name: _parse_amount(name, text) for name, text in given.items() if text is not None}
+    path = f"/namespaces/{session.namespace_id(namespace)}/quota"
+    request = NamespaceQuotaRequest(**changes) if changes else None
+    info = session.ask(NamespaceQuota, "PUT" if changes else "GET", path, request)
+    if session.as_json:
+        print_json(info)
+        return
+    row = (info.id, info.name, *(used_of_quota(info, name) for name in given))
+    print_table(("ID", "TITLE", "BYTES", "KEYS"), [row], folds="TITLE")
 
 
 def _change_flags(session: Session, namespace_id: str, *, has_flags: bool) -> NamespaceFlags:
@@ -456,9 +489,7 @@ def _print_accounts(accounts: list[AccountInfo]) -> None:
 def change_quota(
     session: Session,
     account: Annotated[str, Argument(help="Name or id of the account.")],
-    size: Annotated[
-        str | None, Option("--bytes", metavar="SIZE", help="Such as 5000, 20MB or 10GiB.")
-    ] = None,
+    size: _Size = None,
     keys: Annotated[str | None, Option(metavar="N", help="In all its namespaces.")] = None,
     tokens: Annotated[str | None, Option(metavar="N", help="Also expired ones.")] = None,
     namespaces: Annotated[str | None, Option(metavar="N", help="Up to 1000.")] = None,

@@ -1,6 +1,6 @@
-"""What accounts use of their quotas, in words.
+"""What accounts and namespaces use of their quotas, in words.
 
-Decides: which accounts `kvp2p status` names, and when one needs attention.
+Decides: which of them `kvp2p status` names, and when one needs attention.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvp2p.client.admin_documents import AccountInfo
+from kvp2p.client.admin_documents import AccountInfo, NamespaceQuota
 from kvp2p.client.status.wording import counted, shown_size
 
 NEARLY_FULL: Final = 0.9  # the share of a quota from which an account needs attention
@@ -28,19 +28,37 @@ def describe_quotas(accounts: Sequence[AccountInfo]) -> Iterator[tuple[str, bool
     An account without a quota of bytes or keys is named only if it needs attention.
     """
     named = [account for account in accounts if _fields_to_show(account)]
-    named.sort(key=lambda account: -max(_shares(account).values()))
+    named.sort(key=fullness, reverse=True)
     for account in named[:NAMED_MAX]:
-        parts = [
-            used_of_quota(account, field) + ("" if field == "bytes" else f" {field}")
-            for field in _fields_to_show(account)
-        ]
-        text = f"The account {account.name} uses {', '.join(parts)}."
-        is_nearly_full = max(_shares(account).values()) >= NEARLY_FULL
+        text = f"The account {account.name} uses {_used(account)}."
+        is_nearly_full = fullness(account) >= NEARLY_FULL
         advice = f" To raise its quota, see `kvp2p account quota {account.id} --help`."
         yield text + advice * is_nearly_full, is_nearly_full
     if len(named) > NAMED_MAX:
         more = counted(len(named) - NAMED_MAX, "further account")
         yield f"`kvp2p account list` shows the quotas of {more}.", False
+
+
+def describe_full_namespaces(namespaces: Sequence[NamespaceQuota]) -> Iterator[str]:
+    """Yield a sentence for each of the namespaces that need attention. The fullest come first."""
+    full = [namespace for namespace in namespaces if fullness(namespace) >= NEARLY_FULL]
+    for namespace in full[:NAMED_MAX]:
+        advice = f"To raise its quota, see `kvp2p namespace quota {namespace.id} --help`."
+        yield f"The namespace {namespace.name} uses {_used(namespace)}. {advice}"
+    if len(full) > NAMED_MAX:
+        yield "`kvp2p status --json` lists further namespaces that are nearly full."
+
+
+def fullness(owner: AccountInfo) -> float:
+    """Return the greatest used share of a quota."""
+    return max(_shares(owner).values(), default=0.0)
+
+
+def _used(owner: AccountInfo) -> str:
+    return ", ".join(
+        used_of_quota(owner, field) + ("" if field == "bytes" else f" {field}")
+        for field in _fields_to_show(owner)
+    )
 
 
 def _shares(account: AccountInfo) -> dict[str, float]:

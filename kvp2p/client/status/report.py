@@ -30,7 +30,7 @@ from kvp2p.client.status.members import (
     unlinked_pairs,
 )
 from kvp2p.client.status.node_health import remarks_about_node
-from kvp2p.client.status.quotas import describe_quotas
+from kvp2p.client.status.quotas import describe_full_namespaces, describe_quotas
 from kvp2p.client.status.releases import describe_releases
 from kvp2p.client.status.wording import (
     Remark,
@@ -100,6 +100,7 @@ def remarks_about(
     yield from map(warning, leadership.describe_journals(answered))
     for answer in sorted(answered, key=lambda answer: answer.status.position)[-1:]:
         yield from starmap(_warning_if, describe_quotas(answer.status.accounts))
+        yield from map(warning, describe_full_namespaces(answer.status.namespace_quotas))
         if (archive := answer.status.archive) is not None:
             yield archive_remark(archive)
         if (bucket := answer.status.bucket) is not None:

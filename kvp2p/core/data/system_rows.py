@@ -97,6 +97,7 @@ class StoredNamespace(Record, frozen=True, omit_defaults=True):
     bucket_threshold  values of more bytes are stored in the bucket. 0: all values are local
     is_moving         some values may not be where `bucket_threshold` says
     has_flags         its values must be feature flags, and gateways evaluate them
+    quota_bytes, quota_keys  its own limits, besides the `Quota` of its account. None: no limit
     """
 
     stand_ins: ClassVar[Mapping[str, object]] = {
@@ -105,6 +106,8 @@ class StoredNamespace(Record, frozen=True, omit_defaults=True):
         "bucket_threshold": 0,
         "is_moving": False,
         "has_flags": False,
+        "quota_bytes?": 0,
+        "quota_keys?": 0,
     }
     namespace: NamespaceField = field(name=_IN_KEY)
     account: AccountField = field(name="account")
@@ -115,6 +118,13 @@ class StoredNamespace(Record, frozen=True, omit_defaults=True):
     bucket_threshold: int = field(name="bucket_threshold", default=0)
     is_moving: bool = field(name="is_moving", default=False)
     has_flags: bool = field(name="has_flags", default=False)
+    # Only the leader needs these, so an older edge may ignore them.
+    quota_bytes: int | None = field(name="quota_bytes?", default=None)
+    quota_keys: int | None = field(name="quota_keys?", default=None)
+
+    @property
+    def has_quota(self) -> bool:
+        return self.quota_bytes is not None or self.quota_keys is not None
 
 
 class Quota(Record, frozen=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""Quotas: what each account has, and whether it may have more.
+"""Quotas: what each account and each namespace has, and whether it may have more.
 
 Decides: what counts for the usage of an account, and which writes the leader refuses for a quota.
 Keeps true
@@ -6,8 +6,8 @@ Keeps true
   restart or a snapshot. An expired row counts until a Purge removes it, as it takes space.
 * I5: a write is judged against the store, the tail and the earlier writes of its group.
 * A write is refused only for a number that it raises. So keys can always be deleted or shortened.
-* I9: the tombstones of an account with a quota of bytes are limited too. Otherwise it could fill
-  the disk with deletes.
+* A write must fit the quota of its namespace, and that of its account.
+* I9: with a quota of bytes, the tombstones are limited too. Otherwise deletes could fill the disk.
 * I9: hidden namespaces do not count for the usage. Together they may have as much again as the
   quota. So an account that deletes all its namespaces can get all of them back.
 In and out: a read transaction and the operations of a write in; a refusal or None out.
@@ -39,6 +39,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import (
     ACCOUNTS_MAX,
     KEY_BYTES_MAX,
+    NAMESPACE_DELETED_BYTES_MIN,
     NAMESPACES_PER_ACCOUNT_MAX,
     QUOTA_DELETED_BYTES_MIN,
     TOKENS_MAX,
@@ -54,7 +55,7 @@ from kvp2p.core.state.store_port import (
 _NOTHING: Final = Usage()
 _OF_KEY: Final = (Put, Delete)
 _RAISE: Final = "or ask an admin of the cluster to raise the quota (`kvp2p account quota`)"
-_DELETE: Final = f"Delete keys, {_RAISE}. Expired keys count until they are purged or deleted"
+_RAISE_OF_NAMESPACE: Final = "or ask an admin to raise the quota (`kvp2p namespace quota`)"
 
 
 def owner_in(row: bytes | None) -> AccountId | None:
@@ -69,6 +70,13 @@ def owner_in(row: bytes | None) -> AccountId | None:
 def namespace_owner_in(row: bytes | None) -> AccountId | None:
     """Return the account for whose usage a namespace counts. A hidden one counts for none."""
     return owner_in(row) if system_rows.shows_namespace(row) else None
+
+
+@lru_cache(ACCOUNTS_MAX)
+def _quota_of_namespace(row: bytes | None) -> Quota:
+    value = row_body(row) if system_rows.shows_namespace(row) else b""
+    stored = system_rows.decode_value(value, system_rows.StoredNamespace, SYSTEM_NAMESPACE)
+    return DEFAULT_QUOTA if stored is None else Quota(stored.quota_bytes, stored.quota_keys)
 
 
 _decode_quota: Final = lru_cache(ACCOUNTS_MAX)(system_rows.decode_quota)
@@ -113,39 +121,53 @@ def count_usage(txn: ReadTransaction) -> dict[AccountId, Usage]:
     return counted
 
 
-class _LimitedAccount:
-    """An account with a quota of bytes or keys. Unless `is_exact`, `usage` is an upper bound."""
+class _Limited:
+    """An account, or one `namespace` of it, with a quota of bytes or keys.
 
-    def __init__(self, account: AccountId, quota: Quota, usage: Usage) -> None:
+    Unless `is_exact`, `usage` is an upper bound.
+    """
+
+    def __init__(
+        self, account: AccountId, quota: Quota, usage: Usage, namespace: NamespaceId | None = None
+    ) -> None:
         self.account = account
+        self.namespace = namespace
         self.quota = quota
         self.usage = usage
         self.is_exact = False
 
     def excess(self, change: Usage, *, adds_row: bool, purged: Usage = _NOTHING) -> str:
-        """Return why the account may not grow by `change`, or "" if it may.
+        """Return why it may not grow by `change`, or "" if it may.
 
         `purged` is the part of the replaced rows that a Purge removes before the write applies.
         """
         quota, usage, change = self.quota, self.usage.minus(purged), change.plus(purged)
+        owner, advice, deleted_min = "account", _RAISE, QUOTA_DELETED_BYTES_MIN
+        if self.namespace is not None:
+            owner, advice, deleted_min = (
+                "namespace",
+                _RAISE_OF_NAMESPACE,
+                NAMESPACE_DELETED_BYTES_MIN,
+            )
         for unit, limit, used, more in (
             ("keys", quota.keys, usage.keys, change.keys),
             ("bytes", quota.bytes, usage.bytes, change.bytes),
         ):
             if limit is not None and more > 0 and used + more > limit:
                 return (
-                    f"the account has {used} {unit}, and the write adds {more}; its quota is "
-                    f"{limit}. Nothing was applied. {_DELETE}"
+                    f"the {owner} has {used} {unit}, and the write adds {more}; its quota is "
+                    f"{limit}. Nothing was applied. Delete keys, {advice}. Expired keys count "
+                    "until they are purged or deleted"
                 )
         if quota.bytes is None or not adds_row:
             return ""
-        limit = max(quota.bytes, QUOTA_DELETED_BYTES_MIN)
+        limit = max(quota.bytes, deleted_min)
         if usage.deleted_bytes + change.deleted_bytes <= limit:
             return ""
         return (
-            f"the deleted keys of the account take {usage.deleted_bytes} bytes until they are "
+            f"the deleted keys of the {owner} take {usage.deleted_bytes} bytes until they are "
             f"purged; the limit is {limit}. Nothing was applied. Keys that exist can still be "
-            f"changed and deleted. Wait for the purge, by default an hour, {_RAISE}"
+            f"changed and deleted. Wait for the purge, by default an hour, {advice}"
         )
 
 
@@ -161,8 +183,8 @@ class QuotaJudge:
         self._ahead = ahead
         self._tail_bound: Usage | None = None
         self._has_changed = False  # whether a row ahead may have changed a namespace or an account
-        self._namespaces: dict[NamespaceId, _LimitedAccount | None] = {}
-        self._accounts: dict[AccountId, _LimitedAccount | None] = {}
+        self._namespaces: dict[NamespaceId, tuple[_Limited, ...]] = {}
+        self._accounts: dict[AccountId, _Limited | None] = {}
 
     def quota(self, account: AccountId) -> Quota:
         """Return the quota of an account."""
@@ -191,15 +213,16 @@ class QuotaJudge:
 
         `namespaces` are those of the operations, each once.
         """
-        accounts: dict[_LimitedAccount, set[NamespaceId]] = {}
+        concerned: dict[_Limited, set[NamespaceId]] = {}
         for namespace in namespaces:
             if namespace == SYSTEM_NAMESPACE:
                 if reason := self._token_excess(operations, tokens):
                     return refused("quota_exceeded", reason)
-            elif (limited := self._limited(namespace)) is not None:
-                accounts.setdefault(limited, set()).add(namespace)
+            else:
+                for limited in self._limits(namespace):
+                    concerned.setdefault(limited, set()).add(namespace)
         changes = []
-        for limited, own in accounts.items():
+        for limited, own in concerned.items():
             of_keys = [
                 operation
                 for operation in operations
@@ -219,25 +242,28 @@ class QuotaJudge:
     # --- bytes and keys
 
     def has_quota(self, namespace: NamespaceId) -> bool:
-        """Return whether the account of a namespace has a quota of bytes or keys."""
-        return self._limited(namespace) is not None
+        """Return whether a namespace or its account has a quota of bytes or keys."""
+        return bool(self._limits(namespace))
 
-    def _limited(self, namespace: NamespaceId) -> _LimitedAccount | None:
-        """Return the account of a namespace, if it has a quota of bytes or keys."""
+    def _limits(self, namespace: NamespaceId) -> tuple[_Limited, ...]:
+        """Return the namespace and its account, as far as they have a quota of bytes or keys."""
         if namespace not in self._namespaces:
             row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
-            account = namespace_owner_in(row)
-            limited = None if account is None else self._limited_account(account)
-            self._namespaces[namespace] = limited
+            limits = []
+            if (account := namespace_owner_in(row)) is not None:
+                own = self._load(account, _quota_of_namespace(row), namespace)
+                limits = [own, self._limited_account(account)]
+            self._namespaces[namespace] = tuple(filter(None, limits))
         return self._namespaces[namespace]
 
-    def _limited_account(self, account: AccountId) -> _LimitedAccount | None:
+    def _limited_account(self, account: AccountId) -> _Limited | None:
         if account not in self._accounts:
-            self._accounts[account] = self._load(account)
+            self._accounts[account] = self._load(account, self.quota(account))
         return self._accounts[account]
 
-    def _load(self, account: AccountId) -> _LimitedAccount | None:
-        quota = self.quota(account)
+    def _load(
+        self, account: AccountId, quota: Quota, namespace: NamespaceId | None = None
+    ) -> _Limited | None:
         if quota.bytes is None and quota.keys is None:
             return None
         if self._tail_bound is None:
@@ -250,12 +276,12 @@ class QuotaJudge:
                 for entry in entries
                 for namespace, key, _ in entry.rows
             )
-        return _LimitedAccount(account, quota, self._txn.usage(account).plus(self._tail_bound))
+        txn = self._txn
+        stored = txn.usage(account) if namespace is None else usage_of_totals(txn.totals(namespace))
+        return _Limited(account, quota, stored.plus(self._tail_bound), namespace)
 
-    def _change(
-        self, limited: _LimitedAccount, operations: Sequence[Put | Delete]
-    ) -> tuple[Usage, str]:
-        """Return what operations add to the usage of an account, and why they may not, or ""."""
+    def _change(self, limited: _Limited, operations: Sequence[Put | Delete]) -> tuple[Usage, str]:
+        """Return what operations add to a usage, and why they may not, or ""."""
         sizes = list(map(_counted_bytes, operations))
         if not limited.is_exact:
             bound = _bound(sizes)
@@ -278,15 +304,17 @@ class QuotaJudge:
                 purged = purged.plus(_usage_of_row(key, before))
         return change, limited.excess(change, adds_row=adds_row, purged=purged)
 
-    def _exact_usage(self, limited: _LimitedAccount) -> Usage:
+    def _exact_usage(self, limited: _Limited) -> Usage:
         """Return the usage after the rows ahead. The store may have applied some of them."""
+        if limited.namespace is not None:
+            return self._usage_of_each([limited.namespace])[0]
         txn = self._txn
         usage = txn.usage(limited.account)
         for account, change in self._system_changes():
             if account == limited.account:
                 usage = usage.plus(change)
         for (namespace, key), row in self._ahead.items():
-            if self._limited(namespace) is limited:
+            if limited in self._limits(namespace):
                 before = _usage_of_row(key, txn.row(namespace, key))
                 usage = usage.plus(_usage_of_row(key, row)).minus(before)
         return usage
@@ -318,7 +346,7 @@ class QuotaJudge:
     def count_kept(self, account: AccountId, hidden: Sequence[NamespaceId]) -> int:
         """Return how many of these namespaces, from the first on, fit into the account's quota."""
         quota = self.quota(account)
-        kept = _LimitedAccount(account, quota, _NOTHING)
+        kept = _Limited(account, quota, _NOTHING)
         usages = self._usage_of_each(hidden[: min(quota.namespaces, NAMESPACES_PER_ACCOUNT_MAX)])
         for count, usage in enumerate(usages):
             if kept.excess(usage, adds_row=True):

@@ -37,7 +37,7 @@ from kvp2p.http.api.admin.edges import AdminEdges, EdgeSurvey
 from kvp2p.http.api.admin.finalize import AdminFinalize
 from kvp2p.http.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.http.api.admin.journal import JournalRoutes
-from kvp2p.http.api.admin.namespaces import AdminNamespaces, namespace_statuses
+from kvp2p.http.api.admin.namespaces import AdminNamespaces, fullest_namespaces, namespace_statuses
 from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.sites import AdminSites
@@ -226,6 +226,11 @@ class Api:
                 PUT=(namespaces.change_flags, audit_log.CHANGE_FLAGS),
             ),
             route(
+                "/admin/v1/namespaces/{namespace_id}/quota",
+                GET=(namespaces.show_quota, audit_log.LIST_NAMESPACES),
+                PUT=(namespaces.change_quota, audit_log.CHANGE_NAMESPACE_QUOTA),
+            ),
+            route(
                 "/admin/v1/bucket",
                 GET=(bucket.show, SHOW_CLUSTER),
                 PUT=(bucket.change, audit_log.CHANGE_BUCKET),
@@ -316,6 +321,8 @@ class Api:
             status.archive = archive_status(view.transaction)
             status.accounts = [account_info(view, account) for account in all_accounts(view)]
             status.namespaces = namespace_statuses(view.transaction, known)
+            if not view.is_edge:
+                status.namespace_quotas = fullest_namespaces(view.transaction, known)
         status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
         status.certificate_problem = self._certificate.problem
         for port in self._config.namespace_ports:

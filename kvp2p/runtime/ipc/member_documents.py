@@ -129,4 +129,4 @@ def _ever_shorter(status: NodeStatus) -> Iterator[NodeStatus]:
     if len(status.namespaces) == 1:  # it may be a sum already
         total = status.namespaces[0]
     yield structs.replace(status, namespaces=[total])
-    yield structs.replace(status, namespaces=[total], accounts=[])
+    yield structs.replace(status, namespaces=[total], accounts=[], namespace_quotas=[])

@@ -1,13 +1,17 @@
-"""Namespaces: list the deleted ones, undelete them, delete them forever, or mark them for flags.
+"""Namespaces: list the deleted ones, undelete them, delete them forever, or change their settings.
 
-Decides: each token that may delete a namespace may also do all of this.
+Decides: each token that may delete a namespace may also do all of this, except change its quota.
+That needs an admin of the whole account.
 Keeps true: a deleted namespace is listed until a Purge has removed it [I7].
 """
 
 from __future__ import annotations
 
+import heapq
+import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from typing import Final
 
 import trio
 from msgspec import UNSET, structs
@@ -18,10 +22,13 @@ from kvp2p.client.admin_documents import (
     DeletedNamespace,
     DeletedNamespaceList,
     NamespaceFlags,
+    NamespaceQuota,
     NamespaceStatus,
 )
-from kvp2p.client.admin_requests import FlagsRequest, TitleRequest
+from kvp2p.client.admin_requests import FlagsRequest, NamespaceQuotaRequest, TitleRequest
+from kvp2p.client.status.quotas import fullness
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
 from kvp2p.core.data.row import (
@@ -31,10 +38,13 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
+from kvp2p.core.data.unknown_fields import with_values
 from kvp2p.core.errors import RemoteProtocolError, RequestError
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, version_ms
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version, version_ms
 from kvp2p.core.limits import LISTED_NAMESPACES_MAX
+from kvp2p.core.state.quotas import usage_of_totals
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
@@ -45,6 +55,8 @@ from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.store.reads.listing import flag_rows, require_namespace
 from kvp2p.store.reads.replica import View
+
+_QUOTAS_LISTED_MAX: Final = 100  # guess
 
 
 class AdminNamespaces:
@@ -86,16 +98,11 @@ class AdminNamespaces:
         guarded(request).subject = "on" if has_flags else "off"
 
         def changed(txn: ReadTransaction) -> Operation:
-            require_namespace(txn, namespace)
-            key = system_rows.namespace_key(namespace)
-            row = txn.row(SYSTEM_NAMESPACE, key) or b""
-            found = system_rows.decode_namespace(key, row_body(row))
+            found, version = _stored(txn, namespace)
             if has_flags and (found.bucket_threshold or found.is_moving):
                 message = "flags cannot be in the bucket; first set the storage to local"
                 raise RequestError("bad_namespace", message)
-            return system_rows.namespace_put(
-                structs.replace(found, has_flags=has_flags), row_version(row)
-            )
+            return system_rows.namespace_put(structs.replace(found, has_flags=has_flags), version)
 
         if has_flags:
             with replica.view() as view:
@@ -106,6 +113,35 @@ class AdminNamespaces:
                 await trio.lowlevel.checkpoint()
         await write_rows(request, replica, self._node, lambda txn: [changed(txn)])
         return json_response(NamespaceFlags(has_flags=has_flags))
+
+    async def show_quota(self, request: Request) -> Response:
+        """Return the usage and the quota of a namespace."""
+        self._require_admin(request)
+        found = await self._find(request)
+        with self._permissions.replica.view() as view:
+            return json_response(_quota_of(view.transaction, found))
+
+    async def change_quota(self, request: Request) -> Response:
+        """Change the fields of a quota that the request contains, and return the namespace."""
+        with self._permissions.view_for_any_token(request) as (_, token):
+            if not token.allows(Permission.ADMIN, None, token.account):
+                message = f"the token {token.name!r} needs the permission admin on its account"
+                raise RequestError("forbidden", message)
+        changes = (await read_request(request, NamespaceQuotaRequest)).changes()
+        found = await self._find(request)
+        fields = {f"quota_{name}": value for name, value in changes.items()}
+        guarded(request).subject = " ".join(
+            f"{name}={json.dumps(value)}" for name, value in changes.items()
+        )
+
+        def changed(txn: ReadTransaction) -> list[Operation]:
+            require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "the quota of a namespace")
+            stored, version = _stored(txn, found.namespace)
+            return [system_rows.namespace_put(with_values(stored, **fields), version)]
+
+        await write_rows(request, self._permissions.replica, self._node, changed)
+        with self._permissions.replica.view() as view:
+            return json_response(_quota_of(view.transaction, with_values(found, **fields)))
 
     def _require_admin(self, request: Request) -> None:
         with self._permissions.view_for_any_token(request) as (_, token):
@@ -132,6 +168,32 @@ class AdminNamespaces:
         guarded(request).version = outcome.version
         document = {"id": operation.namespace.hex(), "title": title}
         return json_response(document | {"version": outcome.version.hex()})
+
+
+def _stored(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredNamespace, Version]:
+    """Return a namespace that is not deleted, and the version of its row."""
+    require_namespace(txn, namespace)
+    key = system_rows.namespace_key(namespace)
+    row = txn.row(SYSTEM_NAMESPACE, key) or b""
+    return system_rows.decode_namespace(key, row_body(row)), row_version(row)
+
+
+def _quota_of(txn: ReadTransaction, namespace: StoredNamespace) -> NamespaceQuota:
+    usage = usage_of_totals(txn.totals(namespace.namespace))
+    return NamespaceQuota(
+        id=namespace.namespace.hex(),
+        name=namespace.title,
+        usage={"bytes": usage.bytes, "keys": usage.keys},
+        quota={"bytes": namespace.quota_bytes, "keys": namespace.quota_keys},
+    )
+
+
+def fullest_namespaces(
+    txn: ReadTransaction, namespaces: Sequence[StoredNamespace]
+) -> list[NamespaceQuota]:
+    """Return the namespaces that use the most of their quotas, the fullest first."""
+    limited = (_quota_of(txn, namespace) for namespace in namespaces if namespace.has_quota)
+    return heapq.nlargest(_QUOTAS_LISTED_MAX, limited, key=fullness)
 
 
 def namespace_statuses(

@@ -183,6 +183,10 @@ _ADMIN: Final = {
     "PUT namespaces/{namespace_id}/flags": RequestForm(
         "Mark flags", admin.NamespaceFlags, bodies.FlagsRequest
     ),
+    "GET namespaces/{namespace_id}/quota": RequestForm("Get namespace quota", admin.NamespaceQuota),
+    "PUT namespaces/{namespace_id}/quota": RequestForm(
+        "Change namespace quota", admin.NamespaceQuota, bodies.NamespaceQuotaRequest
+    ),
     "GET bucket": RequestForm("Get bucket", schemas.BUCKET),
     "PUT bucket": RequestForm("Set bucket", schemas.BUCKET, bodies.BucketRequest),
     "GET tokens": RequestForm("List tokens", admin.TokenList, None, "KV-Consistency"),
