@@ -15,7 +15,8 @@ A token sees all namespaces of its account, or only those that it is restricted 
 namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
 permission for the request, the error is `forbidden`. An edge says `namespace_not_held` instead of
 `namespace_not_found`, because it cannot know which namespaces exist. It says the same for a
-write-only namespace, unless the request only writes.
+write-only namespace, unless the request only writes. But if it has a namespace of the token's
+account, it says `forbidden`: otherwise the operator would look for the fault in the site.
 """
 
 from __future__ import annotations
@@ -293,11 +294,14 @@ class TokenChecker:
         if found is None:
             self._require_readable()
         if found is None or not _sees(token, found):
+            if self.is_edge and found is not None and found.account == token.account:
+                raise RequestError(
+                    "forbidden",
+                    f"the token {token.name!r} has no right to the namespace {text[:80]!r}; see "
+                    f"`kvp2p token grant {token.token_id} --help`",
+                )
             if self.is_edge:
-                error = missing_namespace(text, is_edge=True)
-                if token.namespaces is not None:
-                    raise RequestError(error.code, f"{error.message}, or use another token")
-                raise error
+                raise missing_namespace(text, is_edge=True)
             raise RequestError(
                 "namespace_not_found", f"there is no namespace with the id or title {text[:80]!r}"
             )
