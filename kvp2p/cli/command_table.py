@@ -113,9 +113,10 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
         },
     ),
     "token": ListedGroup(
-        "Create, list, revoke and recover tokens; make tokens for URLs.",
+        "Create, list, revoke and recover tokens; add rights; make tokens for URLs.",
         {
             "create": ListedCommand("tokens.create"),
+            "grant": ListedCommand("tokens.grant"),
             "list": ListedCommand("tokens.list_tokens", only_reads=True),
             "revoke": ListedCommand("tokens.revoke"),
             "recover": ListedCommand("tokens.recover", needs_server=True),

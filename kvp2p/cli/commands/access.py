@@ -52,11 +52,12 @@ def access(
 
 
 def grants_left_by(session: Session, token_id: str) -> list[Grant] | None:
-    """Return the grants of a revoked token, except tokens, or None if they cannot be listed."""
+    """Return the grants of a revoked token but its descendants, or None if they are unknown."""
     try:
-        return [grant for grant in _ask(session, token_id).grants if grant.kind != "token"]
+        grants = _ask(session, token_id).grants
     except Failure:  # the command may have revoked its own token
         return None
+    return [grant for grant in grants if grant.kind != "token" or token_id not in grant.created_by]
 
 
 def describe_left(grants: list[Grant] | None, token_id: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""`kvp2p token create`, `list`, `revoke`, `recover` and `url`.
+"""`kvp2p token create`, `grant`, `list`, `revoke`, `recover` and `url`.
 
 `create` and `recover` print only the token to stdout, so that scripts can read it. The token is
 shown only once. If it cannot be printed, it is revoked.
@@ -26,9 +26,9 @@ from kvp2p.cli.commands.local_node import Directory, require_socket_version
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, Session, print_json, with_session
+from kvp2p.cli.session import Json, Session, print_json, report, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
-from kvp2p.client.admin_requests import TokenRequest
+from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
 
@@ -40,6 +40,7 @@ CONNECT_SECONDS: Final = 5.0
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
 WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
+_TokenId = Annotated[str, Argument(help="Id of the token, from `token list`.")]
 
 
 @with_session
@@ -150,6 +151,46 @@ def _revoke_unseen(session: Session, token_id: str) -> None:
 
 
 @with_session
+def grant(
+    session: Session,
+    token_id: _TokenId,
+    permission: options.Everywhere = None,
+    read: options.Read = None,
+    write: options.Write = None,
+    write_only: options.WriteOnly = None,
+    evaluate: options.Evaluate = None,
+    admin: options.Admin = None,
+    write_prefix: options.WritePrefix = None,
+) -> None:
+    """Add rights to a token. Its secret stays, so its programs need no change.
+
+    You need a token that could create this one: an admin of its account that does not expire
+    earlier, and has no narrower rates or addresses. The token keeps its limits and its prefixes.
+    To narrow a token, create a new one, and revoke the old one.
+
+    Examples:
+      kvp2p token grant 3f2a9c0d11e84b57 --read menus
+      kvp2p token grant 3f2a9c0d11e84b57 --write-only returns --write-prefix returns=berlin/
+    """
+    rights = options.rights_fields(
+        permission=permission,
+        read=read,
+        write=write,
+        write_only=write_only,
+        evaluate=evaluate,
+        admin=admin,
+        write_prefix=write_prefix,
+    )
+    path = f"/tokens/{quote(token_id, safe='')}/grant"
+    token = session.ask(TokenInfo, "POST", path, RightsRequest(**rights))
+    text = (
+        f"The token {token.name} has the permissions {', '.join(token.permissions)}. Its "
+        f"namespaces: {_scopes(token, is_brief=True)}. Its limits: {_limits(token)}."
+    )
+    report(session, token, text)
+
+
+@with_session
 def list_tokens(session: Session) -> None:
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
@@ -186,7 +227,7 @@ def list_tokens(session: Session) -> None:
 @with_session
 def revoke(
     session: Session,
-    token_id: Annotated[str, Argument(help="Id of the token, from `token list`.")],
+    token_id: _TokenId,
     with_children: Annotated[
         bool,
         Option("--with-children", help="Also revoke the tokens that it created, and theirs."),
@@ -200,7 +241,8 @@ def revoke(
     stays, with its own descendants.
 
     Members, edges, an archive and a bucket that these tokens have added or changed keep their
-    access. This command lists them, with the command that ends each one.
+    access. So do other tokens to which they have added rights. This command lists them, with the
+    command that ends each one.
 
     The last admin token of the cluster cannot be revoked. Create another one first.
     Examples:

@@ -1,6 +1,6 @@
-"""Which tokens have given a member, an edge, the archive or the bucket its access.
+"""Which tokens have given access to a member, an edge, an object store or another token.
 
-Decides: the token ids that the system rows of these four record.
+Decides: the token ids that their system rows record.
 Keeps true: a row names all ancestors of a token. So a search for a stolen token finds the row, also
 if the thief has used a child of that token, and has then revoked the child.
 In and out: `Token.lineage` in; a field of a system row out. `http/api/admin/access.py` lists it.

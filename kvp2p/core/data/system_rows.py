@@ -30,6 +30,7 @@ from typing import Annotated, ClassVar, Final, TypeGuard, TypeVar
 from msgspec import Meta, field, structs
 
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import is_value, row_expires_at
 from kvp2p.core.data.unknown_fields import Record, document_of, record_of
 from kvp2p.core.data.voters import VoterId, Voters
@@ -216,6 +217,8 @@ class Token(Record, frozen=True, omit_defaults=True):
     write_prefixes: tuple[tuple[NamespaceField, bytes], ...] = field(
         name="write_prefixes?", default=()
     )
+    # only `changed_by`: the tokens that have added rights to it
+    provenance: Provenance = field(name="provenance?", default=NO_PROVENANCE)
 
     @property
     def lineage(self) -> tuple[str, ...]:

@@ -24,7 +24,7 @@ from typing import Final, TypeGuard
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import RowKey, Tail
-from kvp2p.core.data.operations import Delete, Operation, Outcome, Put, Tokens, refused
+from kvp2p.core.data.operations import Condition, Delete, Operation, Outcome, Put, Tokens, refused
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     counted_bytes,
@@ -387,6 +387,7 @@ class QuotaJudge:
             system_rows.decode_owner(operation.value)
             for operation in operations
             if is_system_put(operation, TOKEN_PREFIX)
+            if operation.condition is not Condition.VERSION_IS  # that only changes a token
         ]
         if not (owners and tokens):
             return ""

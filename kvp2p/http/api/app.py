@@ -242,6 +242,9 @@ class Api:
             ),
             route("/admin/v1/tokens/{token_id}", DELETE=(tokens.revoke, audit_log.REVOKE_TOKEN)),
             route(
+                "/admin/v1/tokens/{token_id}/grant", POST=(tokens.grant, audit_log.GRANT_TO_TOKEN)
+            ),
+            route(
                 "/admin/v1/join-tokens",
                 GET=(join_tokens.list, audit_log.LIST_JOIN_TOKENS),
                 POST=(join_tokens.create, audit_log.CREATE_JOIN_TOKEN),

@@ -407,6 +407,7 @@ AWAIT_ARRIVAL: Final = Operation("namespace.wait", only_reads=True)
 LIST_NAMESPACES: Final = Operation("namespace.list", only_reads=True)
 
 CREATE_TOKEN: Final = Operation("token.create")
+GRANT_TO_TOKEN: Final = Operation("token.grant")
 REVOKE_TOKEN: Final = Operation("token.revoke", revokes=True)
 RECOVER_TOKEN: Final = Operation("token.recover")
 LIST_TOKENS: Final = Operation("token.list", only_reads=True)

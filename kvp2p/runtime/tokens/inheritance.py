@@ -37,6 +37,26 @@ def child_of(txn: ReadTransaction, parent: Token, wanted: Token) -> Token:
     )
 
 
+def require_could_create(txn: ReadTransaction, caller: Token, token: Token) -> None:
+    """Raise RequestError `forbidden` unless `caller` could create a token with the same limits."""
+    try:
+        child = child_of(txn, caller, token)
+    except RequestError as error:
+        why = error.message.partition(". ")[0]
+    else:
+        if _limits(child) == _limits(token):
+            return
+        why = "it lacks the expiry, a rate or an address range of your own token"
+    raise RequestError(
+        "forbidden",
+        f"you may change only a token that you could create: {why}. Use a token without these limits",
+    )
+
+
+def _limits(token: Token) -> tuple[object, ...]:
+    return token.expires_at, token.requests_per_second, token.bytes_per_second, {*token.addresses}
+
+
 def _at_most(wanted: int, limit: int, what: str) -> int:
     """Return the lower of two limits, of which 0 means none."""
     if 0 < limit < wanted:

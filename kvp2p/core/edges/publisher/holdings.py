@@ -154,8 +154,8 @@ class Holdings:
     def topics_of_token(self, key: bytes, row: bytes) -> Collection[Topic]:
         """Return the topics of a token's row in the log.
 
-        A tombstone has the topics of the token, which never change. If they are no longer known,
-        every stream gets it.
+        A tombstone has the last topics of the token, which only grow. If they are no longer
+        known, every stream gets it.
         """
         if is_value(row):
             return _topics_of_token(key, row)

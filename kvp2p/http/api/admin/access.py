@@ -118,6 +118,7 @@ def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
             scope=_token_scope(token, titles) + account,
             expires_at=token.expires_at or None,
             created_by=token.lineage[:-1],
+            changed_by=token.provenance.changed_by,
             end_command=f"kvp2p token revoke {token.token_id}",
         )
     for join_token in usable_join_tokens(view):

@@ -1,6 +1,7 @@
 """The rights of a token: from a request to the fields of its row, and back.
 
 Decides: which combinations of permissions, namespaces and prefixes are valid.
+Keeps true: `with_more_rights` takes no right away, and lifts no write prefix.
 In and out: the functions raise RequestError.
 """
 
@@ -121,6 +122,27 @@ def with_rights(token: Token, rights: TokenRights) -> Token:
         prefixes=rights.prefixes,
         write_prefixes=tuple(sorted(rights.write_prefixes)),
     )
+
+
+def with_more_rights(token: Token, added: TokenRights) -> Token:
+    """Return the token with its own rights, and with these."""
+    if not token.permissions <= set(Permission):  # their namespaces would be lost
+        raise RequestError("upgrade_required", "the token has a permission of a later release")
+    scopes = dict(scopes_of(token))
+    written = scopes.get(Permission.WRITE, frozenset())
+    limited = {namespace for namespace, _ in token.write_prefixes}
+    for namespace, _ in added.write_prefixes:
+        if namespace not in limited and (written is None or namespace in written):
+            raise RequestError(
+                "bad_request",
+                f"the token may write all of the namespace {namespace.hex()}, so a write prefix "
+                "would narrow it. For that, create a new token, and revoke this one",
+            )
+    for permission, there in added.scopes.items():
+        before = scopes.get(permission, frozenset())
+        scopes[permission] = None if there is None or before is None else before | there
+    write_prefixes = added.write_prefixes | {*token.write_prefixes}
+    return with_rights(token, TokenRights(scopes, token.prefixes, write_prefixes))
 
 
 def _require_valid_prefixes(rights: TokenRights) -> None:

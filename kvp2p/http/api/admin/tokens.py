@@ -1,4 +1,4 @@
-"""Tokens: list, create, revoke, and tell a token what it may see and do.
+"""Tokens: list, create, add rights, revoke, and tell a token what it may see and do.
 
 Decides: which new tokens are valid, and their secret text.
 Keeps true:
@@ -6,6 +6,7 @@ Keeps true:
   it.
 * Each change is written to the system namespace, and reaches every member like any other write.
 * A new token never has more than the token that creates it (`runtime/tokens/inheritance.py`).
+* Only a token that could create a token may add rights to it. Its row records who has done so.
 * The last token that may administer the cluster cannot be revoked.
 * When a revocation with children is acknowledged, no descendant is left that it should revoke.
 `http/api/cloudflare_rest/tokens.py` uses the functions of this module, too.
@@ -13,16 +14,19 @@ Keeps true:
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+import msgspec
+from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import TokenInfo, TokenList
-from kvp2p.client.admin_requests import TokenRequest
+from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.operations import (
@@ -30,24 +34,27 @@ from kvp2p.core.data.operations import (
     Condition,
     Delete,
     Ending,
+    Operation,
     Outcome,
     Put,
     Tokens,
     unknown,
 )
-from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import prefix_lists
 from kvp2p.core.data.system_rows import Permission, Token
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, Version
 from kvp2p.core.limits import (
     TOKEN_ANCESTORS_MAX,
     TOKEN_NAME_CHARS_MAX,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.accounts import account_info, find_account
+from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.token_rights import (
@@ -55,12 +62,13 @@ from kvp2p.http.api.admin.token_rights import (
     by_title_or_id,
     parse_prefixes,
     requested_rights,
+    with_more_rights,
     with_rights,
 )
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.inheritance import child_of
+from kvp2p.runtime.tokens.inheritance import child_of, require_could_create
 from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
 
@@ -89,10 +97,35 @@ class AdminTokens:
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             text, token = _requested_token(asked, creator, view, self._permissions.replica)
         guarded(request).subject = token.token_id
-        outcome = await submit_write(request, self._node, [token_creation(token)])
+        outcome = await submit_write(request, self._node, [token_put(token)])
         require_acked(outcome)
         version = "" if outcome.version is None else outcome.version.hex()
         return json_response(_info(token, text, version), 201)
+
+    async def grant(self, request: Request) -> Response:
+        """Add rights to the token whose id is in the path, and return it."""
+        token_id = request.path_params["token_id"]
+        with self._permissions.view_for_any_token(request) as (_, caller):
+            if not caller.allows(Permission.ADMIN, None, caller.account):
+                message = f"the token {caller.name!r} needs the permission admin on its account"
+                raise RequestError("forbidden", message)
+        asked = await read_request(request, RightsRequest)
+        guarded(request).subject = f"{token_id} {msgspec.json.encode(asked).decode()}"
+        require_acked(await self._node.read_index())  # this node may lack the token, or a title
+        replica = self._permissions.replica
+        changed: list[Token] = []
+
+        def change(txn: ReadTransaction) -> list[Operation]:
+            require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "adding rights to a token")
+            token, version = _administered_token(txn, caller, token_id)
+            require_could_create(txn, caller, token)
+            added = requested_rights(asked, by_title_or_id(replica, token.account))
+            provenance = token.provenance.changed(caller.lineage)
+            changed.append(structs.replace(with_more_rights(token, added), provenance=provenance))
+            return [token_put(changed[-1], version)]
+
+        await write_rows(request, replica, self._node, change)
+        return json_response(_info(changed[-1]))
 
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token."""
@@ -148,10 +181,26 @@ def new_token(
     return text, child_of(view.transaction, parent, with_rights(without_rights, rights))
 
 
-def token_creation(token: Token) -> Put:
-    """Return the write that creates a token."""
+def token_put(token: Token, replaces: Version | None = None) -> Put:
+    """Return the write of a token's row. It fails unless the row has this version, or is absent."""
     key, value = system_rows.encode_token(token)
-    return Put(SYSTEM_NAMESPACE, key, value, condition=Condition.ABSENT)
+    condition = Condition.ABSENT if replaces is None else Condition.VERSION_IS
+    return Put(SYSTEM_NAMESPACE, key, value, condition=condition, if_version=replaces)
+
+
+def _administered_token(
+    txn: ReadTransaction, caller: Token, token_id: str
+) -> tuple[Token, Version]:
+    """Return a token that an admin of an account may see, and the version of its row."""
+    is_id = re.fullmatch("[0-9a-f]{16}", token_id)
+    start = system_rows.TOKEN_PREFIX + token_id.encode(errors="replace")
+    for key, row in system_rows_under(txn, start) if is_id else ():
+        if is_value(row):
+            token = system_rows.decode_token(key, bytes(row_body(row)))
+            if caller.account in (token.account, txn.identity.account):
+                require_supported(token, "this token")
+                return token, row_version(row)
+    raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
 
 
 async def revoke_token(

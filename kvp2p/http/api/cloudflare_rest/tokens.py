@@ -33,7 +33,7 @@ from kvp2p.http.api.admin.tokens import (
     all_tokens,
     new_token,
     revoke_token,
-    token_creation,
+    token_put,
 )
 from kvp2p.http.api.cloudflare_rest.accounts import accessible_accounts, account_in_path
 from kvp2p.http.api.cloudflare_rest.call import Authorizer, Call
@@ -156,7 +156,7 @@ class Tokens:
                 addresses=_parse_condition(fields.get("condition")),
             )
         guarded(call.request).subject = token.token_id
-        await call.write(self._node, [token_creation(token)])
+        await call.write(self._node, [token_put(token)])
         return result_response({**_as_json(token), "value": text})
 
     async def delete(self, call: Call) -> Response:

@@ -194,6 +194,9 @@ _ADMIN: Final = {
         "Create token", admin.TokenInfo, bodies.TokenRequest, statuses=(201,)
     ),
     "DELETE tokens/{token_id}": RequestForm("Revoke token", parameters="with_children"),
+    "POST tokens/{token_id}/grant": RequestForm(
+        "Add rights to token", admin.TokenInfo, bodies.RightsRequest
+    ),
     "GET join-tokens": RequestForm("List join tokens", admin.JoinTokenList),
     "POST join-tokens": RequestForm(
         "Create join token", admin.NewJoinToken, bodies.JoinTokenRequest, statuses=(201,)
