@@ -17,8 +17,9 @@ MODULES: Final[dict[Extra, tuple[str, ...]]] = {
     "replica": _REPLICA,
     "server": (
         *_REPLICA,
-        *("cbor2", "httptools", "hypercorn", "mmh3", "obstore", "prometheus_client", "semver"),
-        *("starlette", "structlog", "tomlkit", "trio", "trio_websocket", "wsproto", "zstandard"),
+        *("cbor2", "httptools", "hypercorn", "jwt", "mmh3", "obstore", "prometheus_client"),
+        *("semver", "starlette", "structlog", "tomlkit", "trio", "trio_websocket", "wsproto"),
+        "zstandard",
     ),
 }
 

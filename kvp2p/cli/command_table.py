@@ -123,6 +123,15 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
             "url": ListedCommand("tokens.url_token", only_reads=True),
         },
     ),
+    "trust": ListedGroup(
+        "Let people, jobs and pods sign in by OpenID Connect, without lasting secrets.",
+        {
+            "add": ListedCommand("trust.add"),
+            "list": ListedCommand("trust.list_rules", only_reads=True),
+            "set-keys": ListedCommand("trust.set_keys"),
+            "remove": ListedCommand("trust.remove"),
+        },
+    ),
     "leader": ListedGroup(
         "Move the leadership, choose voters, and repair the cluster after losing members.",
         {

@@ -523,6 +523,8 @@ class TokenInfo(Struct, kw_only=True, omit_defaults=True):
     only_in: dict[str, list[str]] = {}  # the permissions that hold in fewer namespaces
     write_prefixes: dict[str, list[str]] = {}  # by namespace: it may write only these keys there
     ancestors: list[str] = []  # ids; the last is its parent, the token that has created it
+    rule: str = ""  # the trust rule by which it, or an ancestor, has signed in
+    subject: str = ""  # the person or the job that did so
     token: str = ""
     version: str = ""
 
@@ -533,6 +535,65 @@ class TokenList(Struct, kw_only=True):
     tokens: list[TokenInfo]
 
 
+class TrustInfo(Struct, kw_only=True):
+    """A trust rule, without its client's secret. `id` is an ancestor of each of its tokens."""
+
+    name: str
+    id: str
+    issuer: str
+    audience: str
+    claims: dict[str, str]
+    account: str
+    permissions: list[str]
+    namespaces: list[str] | None  # patterns, as are the namespaces of the next two fields
+    only_in: dict[str, list[str]]
+    write_prefixes: dict[str, list[str]]
+    prefixes: list[str]
+    lifetime_s: int
+    tokens_max: int
+    live_tokens: int
+    key_ids: list[str] | None  # None: members find the keys by discovery
+    client_id: str | None
+    expires_at: int | None  # unix seconds
+    ancestors: list[str]
+
+
+class TrustList(Struct, kw_only=True):
+    """The trust rules, ordered by name."""
+
+    rules: list[TrustInfo]
+
+
+class SignInRules(Struct, kw_only=True):
+    """The names of the rules by which people sign in with a browser."""
+
+    rules: list[str]
+
+
+class SignInTerms(Struct, kw_only=True):
+    """What a caller needs to sign in. The last three fields are null in a rule for jobs."""
+
+    audience: str
+    authorization_endpoint: str | None = None
+    client_id: str | None = None
+    scope: str | None = None
+
+
+class SignedIn(Struct, kw_only=True):
+    """A token for a caller that has signed in (RFC 8693, 2020, section 2.2.1).
+
+    `expires_in` is in seconds. A node knows the token once it has the write `version`.
+    """
+
+    access_token: str
+    issued_token_type: str
+    token_type: str
+    expires_in: int
+    id: str
+    subject: str
+    version: str
+
+
 class Grant(Struct, kw_only=True):
     """Something that has access to the cluster.
 
@@ -540,7 +601,7 @@ class Grant(Struct, kw_only=True):
     The other ids are its ancestors, tokens of earlier changes, and the join token of a machine.
     """
 
-    kind: str  # member, archive, bucket, token, join-token, edge or site
+    kind: str  # member, archive, bucket, token, trust-rule, join-token, edge or site
     id: str  # for a site or an edge its name, and for the archive and the bucket their URLs
     name: str = ""
     scope: str  # what it may use, as a text for people

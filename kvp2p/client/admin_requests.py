@@ -24,6 +24,7 @@ def _hex_digits(count: int) -> Meta:
 
 
 _Id = Annotated[str, _hex_digits(32)]
+_Name = Annotated[str, Meta(pattern=NAME_PATTERN, description=f"a name: {NAME_RULE}")]
 _TitleOrId = Annotated[str, length(1, limits.NAMESPACE_TITLE_CHARS_MAX)]
 
 
@@ -83,6 +84,41 @@ class TokenRequest(RightsRequest, frozen=True, kw_only=True):
     bytes_per_second: _ByteRate | None = field(name="bytes_per_second", default=None)
 
 
+_Text = Annotated[str, length(1, limits.TRUST_TEXT_CHARS_MAX)]
+_Lifetime = Annotated[int, between(limits.SIGN_IN_SECONDS_MIN, limits.SIGN_IN_SECONDS_MAX)]
+_SubjectTokens = Annotated[int, between(1, limits.RULE_TOKENS_MAX)]
+
+
+class TrustRequest(RightsRequest, frozen=True, kw_only=True):
+    """A new trust rule. Its rights are those of a token, but * in a title matches any text.
+
+    All `claims` must match. A name that begins with / is a JSON pointer. `audience` defaults to
+    `client_id`, and without that to the id of the cluster. `keys` is the issuer's key set as JSON
+    text; without it, members use discovery. `issuer_ca` has certificates as PEM. `tokens_max`
+    limits the live tokens of one subject.
+    """
+
+    name: _Name = field(name="name")
+    issuer: _Text = field(name="issuer")
+    claims: dict[str, _Text] = field(name="claims")
+    audience: _Text | None = field(name="audience", default=None)
+    account: _Id | None = field(name="account", default=None)
+    prefixes: _Prefixes | None = field(name="prefixes", default=None)
+    lifetime_s: _Lifetime = field(name="lifetime_s", default=limits.SIGN_IN_SECONDS_DEFAULT)
+    tokens_max: _SubjectTokens = field(name="tokens_max", default=limits.SUBJECT_TOKENS_DEFAULT)
+    keys: str | None = field(name="keys", default=None)
+    issuer_ca: str | None = field(name="issuer_ca", default=None)
+    client_id: _Text | None = field(name="client_id", default=None)
+    client_secret: _Text | None = field(name="client_secret", default=None)
+    scope: _Text | None = field(name="scope", default=None)
+
+
+class TrustKeysRequest(AdminRequest, frozen=True):
+    """The key set that replaces that of a trust rule, as JSON text."""
+
+    keys: str = field(name="keys")
+
+
 class AccountRequest(AdminRequest, frozen=True):
     """A new account."""
 
@@ -111,7 +147,6 @@ _VoterCount = Annotated[int, between(1, limits.VOTERS_MAX)]
 _VoterIds = Annotated[list[_Id], length(1, limits.VOTERS_MAX)]
 _ReplaceAfter = Annotated[int, between(1, limits.REPLACE_VOTER_S_MAX)]
 _KeepDeleted = Annotated[int, between(0, limits.KEEP_DELETED_S_MAX)]
-_SiteName = Annotated[str, Meta(pattern=NAME_PATTERN, description=f"a name: {NAME_RULE}")]
 _ForgetAfter = Annotated[int, between(0, limits.EDGE_JOIN_TOKEN_SECONDS_MAX)]
 
 
@@ -136,7 +171,7 @@ class JoinTokenRequest(AdminRequest, frozen=True):
     uses: int = field(name="uses", default=1)
     expires_in: int = field(name="expires_in", default=JOIN_TOKEN_SECONDS)
     no_vote: bool = field(name="no_vote", default=False)
-    site: _SiteName | None = field(name="site", default=None)
+    site: _Name | None = field(name="site", default=None)
     forget_after_s: int = field(name="forget_after_s", default=0)
 
 
@@ -181,7 +216,7 @@ class SiteRequest(AdminRequest, frozen=True):
 class NamedSiteRequest(SiteRequest, frozen=True, kw_only=True):
     """The name and all rights of a site."""
 
-    name: _SiteName = field(name="name")
+    name: _Name = field(name="name")
 
 
 _Sites = Annotated[list[NamedSiteRequest], length(1, limits.SITES_PER_WRITE_MAX)]
@@ -196,7 +231,7 @@ class SitesRequest(AdminRequest, frozen=True):
 class EdgeChangeRequest(ChangeRequest, frozen=True):
     """A change of an edge. With `forget_after_s` 0, the cluster never forgets it."""
 
-    site: _SiteName | UnsetType = field(name="site", default=UNSET)
+    site: _Name | UnsetType = field(name="site", default=UNSET)
     forget_after_s: _ForgetAfter | UnsetType = field(name="forget_after_s", default=UNSET)
 
 

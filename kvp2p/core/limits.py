@@ -165,6 +165,23 @@ PROVENANCE_IDS_MAX: Final = 2 * TOKEN_ANCESTORS_MAX  # tokens that a row names f
 TOKEN_REQUESTS_PER_SECOND_MAX: Final = 1_000_000
 TOKEN_BYTES_PER_SECOND_MAX: Final = 1 << 40
 
+# --- Signing in by OpenID Connect
+
+TRUST_RULES_MAX: Final = 1_000  # guess: one for each repository
+TRUST_CLAIMS_MAX: Final = 16  # of one rule; guess
+TRUST_TEXT_CHARS_MAX: Final = 512  # an issuer, an audience, a claim or a client's id; guess
+SIGN_IN_SECONDS_MIN: Final = 10  # guess: the clocks of two nodes may differ
+SIGN_IN_SECONDS_DEFAULT: Final = 3_600
+SIGN_IN_SECONDS_MAX: Final = 86_400  # guess
+# Live tokens. The pods of a service account are one subject, and each has two while it renews.
+SUBJECT_TOKENS_DEFAULT: Final = 4_000
+RULE_TOKENS_MAX: Final = 10_000  # guess
+SIGNED_IN_TOKENS_MAX: Final = 2 * RULE_TOKENS_MAX  # so one rule cannot use up all
+SUBJECT_CHARS_MAX: Final = 255  # of the claim `sub`, by OpenID Connect Core 1.0, section 2
+JWT_BYTES_MAX: Final = 32 * 1024  # guess: an ID token may list hundreds of groups
+JWT_LEEWAY_SECONDS: Final = 60
+ISSUER_KEYS_SECONDS_MAX: Final = 3_600  # a member does not use older keys from discovery
+
 # --- HTTP requests. The parser httptools would accept more than this.
 
 HTTP_URL_BYTES_MAX: Final = 8 * 1024

@@ -54,6 +54,9 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "member_limit": ErrorStatus(400, "no more members can join"),
     "edge_limit": ErrorStatus(400, "no more edges can join"),
     "unauthorized": ErrorStatus(401, "the token is missing, unknown or expired"),
+    "sign_in_refused": ErrorStatus(
+        401, "the JWT or the code is invalid, or does not match the rule"
+    ),
     "forbidden": ErrorStatus(403, "the token lacks a permission"),
     "https_required": ErrorStatus(403, "this client must use HTTPS"),
     "address_not_allowed": ErrorStatus(403, "the token is bound to other addresses"),
@@ -63,6 +66,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "version_not_found": ErrorStatus(404, "the node does not have this version"),
     "namespace_not_found": ErrorStatus(404, "no namespace has this title or id"),
     "token_not_found": ErrorStatus(404, "no token has this id"),
+    "rule_not_found": ErrorStatus(404, "no trust rule with this name is in force"),
     "account_not_found": ErrorStatus(404, "no account has this id"),
     "member_not_found": ErrorStatus(404, "no member has this id"),
     "edge_not_found": ErrorStatus(404, "no edge has this name"),
@@ -81,6 +85,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "namespace_not_empty": ErrorStatus(409, "deleting a namespace with keys needs `?recursive`"),
     "write_not_failed": ErrorStatus(409, "the queued write is neither rejected nor unknown"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
+    "rule_exists": ErrorStatus(409, "another trust rule has this name"),
     "not_a_counter": ErrorStatus(
         409, "an increment finds no whole number, or would exceed 2^53 - 1"
     ),
@@ -118,6 +123,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
         503, "the key exists, but its value is still arriving, or cannot be fetched", retryable=True
     ),
     "bucket_unavailable": ErrorStatus(503, "the bucket did not store the value", retryable=True),
+    "issuer_unavailable": ErrorStatus(503, "the issuer of a rule has failed", retryable=True),
     "audit_log_unavailable": ErrorStatus(503, "the audit log is full", retryable=True),
     "http_version_not_supported": ErrorStatus(505, "the HTTP version is not supported"),
     "disk_full": ErrorStatus(

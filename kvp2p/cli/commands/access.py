@@ -29,9 +29,9 @@ def access(
 ) -> None:
     """List all access to the cluster, and the tokens that have granted it.
 
-    These are the members, the archive, the bucket, tokens, join tokens, sites and edges. The list
-    is always current, so it needs a leader. With --json, it also has all ancestors of each
-    creator, and the command that ends each grant.
+    These are the members, the archive, the bucket, tokens, trust rules, join tokens, sites and
+    edges. A rule stands for all its tokens. The list is always current, so it needs a leader. With
+    --json, it also has all ancestors of each creator, and the command that ends each grant.
 
     The list lacks URL tokens, backups, and local access to a node through its data directory or
     --bind-namespace. The cluster has no record of these.

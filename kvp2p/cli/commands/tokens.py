@@ -191,7 +191,12 @@ def grant(
 
 
 @with_session
-def list_tokens(session: Session) -> None:
+def list_tokens(
+    session: Session,
+    signed_in: Annotated[
+        bool, Option("--signed-in", help="List the tokens from trust rules instead.")
+    ] = False,
+) -> None:
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
     PARENT is the id of the token that has created a token. A terminal shows this column if it
@@ -200,7 +205,8 @@ def list_tokens(session: Session) -> None:
     Example:
       kvp2p token list
     """
-    document = session.ask(TokenList, "GET", "/tokens")
+    every = session.ask(TokenList, "GET", "/tokens").tokens
+    document = TokenList(tokens=[token for token in every if bool(token.rule) == signed_in])
     if session.as_json:
         print_json(document)
         return
@@ -222,6 +228,8 @@ def list_tokens(session: Session) -> None:
     parent = ["PARENT"] if is_wide else []
     columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", *parent, "LIMITS")
     print_table(columns, rows, folds="NAME")
+    if not signed_in and (others := len(every) - len(rows)):
+        say(f"--signed-in lists {counted(others, 'further token')} from trust rules.")
 
 
 @with_session
@@ -238,7 +246,7 @@ def revoke(
     Its join tokens and URL tokens end with it. The other tokens that it created go on working,
     and this command names them. If the token was stolen, use --with-children. That also works
     for a token that is revoked already. If your own token descends from the revoked one, it
-    stays, with its own descendants.
+    stays, with its own descendants. A signed-in token always takes its descendants with it.
 
     Members, edges, an archive and a bucket that these tokens have added or changed keep their
     access. So do other tokens to which they have added rights. This command lists them, with the
@@ -254,6 +262,7 @@ def revoke(
     before = [token for token in tokens if token_id in token.ancestors]
     query = "?with_children=true" if with_children else ""
     session.api("DELETE", f"/tokens/{quote(token_id, safe='')}{query}")
+    with_children |= any(token.rule for token in tokens if token.id == token_id)
     left = [] if with_children else before
     with contextlib.suppress(Failure):  # this command's own token may be revoked now
         tokens = session.ask(TokenList, "GET", "/tokens").tokens
@@ -345,6 +354,7 @@ def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
         for token in tokens
         if "admin" in token.permissions
         and token.namespaces is None
+        and not token.rule
         and (token.expires_at is None or token.expires_at > now)
     }
     if admins == {token_id}:

@@ -11,7 +11,8 @@ In and out: converts typed values to (key, compact JSON), and back. In JSON, byt
 
     namespace/{32 hex}   a `StoredNamespace`. Without this value, the rows of the namespace count as
                          deleted. If the row has an expiry, the namespace is hidden.
-    token/{64 hex}       a `Token`. The 64 digits are its hash: see `hash_token`.
+    token/{64 hex}       a `Token`. The 64 digits are its hash: see `hash_token`. If the token has a
+                         subject, its row expires soon after it.
     account/{32 hex}     an `Account`
     leader               a `_LeaderRow`
     voters               a `_VotersRow`
@@ -219,6 +220,14 @@ class Token(Record, frozen=True, omit_defaults=True):
     )
     # only `changed_by`: the tokens that have added rights to it
     provenance: Provenance = field(name="provenance?", default=NO_PROVENANCE)
+    # the trust rule by which it, or an ancestor, has signed in (`trust.py`), and who did that
+    rule: str = field(name="rule?", default="")
+    subject: str = field(name="subject?", default="")
+
+    @property
+    def is_anchor(self) -> bool:
+        """Whether it stands for a trust rule. It then has no rights, and nobody has its secret."""
+        return bool(self.rule and not self.subject)
 
     @property
     def lineage(self) -> tuple[str, ...]:

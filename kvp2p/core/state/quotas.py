@@ -65,6 +65,11 @@ def owner_in(row: bytes | None) -> AccountId | None:
     return system_rows.decode_owner(row_body(row))
 
 
+def _lasting_token_owner_in(row: bytes | None) -> AccountId | None:
+    """The row of a signed-in token expires. It counts for its trust rule, and for no account."""
+    return None if row is None or row_expires_at(row) else owner_in(row)
+
+
 # Each group and each batch needs the rows of its namespaces and accounts, which seldom change.
 @lru_cache(ACCOUNTS_MAX)
 def namespace_owner_in(row: bytes | None) -> AccountId | None:
@@ -98,8 +103,7 @@ def owner_changes(
     """
     if key.startswith(TOKEN_PREFIX):
         usage = Usage(tokens=1)
-        old = owner_in(before)
-        new = owner_in(row)
+        old, new = _lasting_token_owner_in(before), _lasting_token_owner_in(row)
     elif (namespace := system_rows.namespace_of_key(key)) is not None:
         usage = usage_of_totals(txn.totals(namespace))._replace(namespaces=1)
         old, new = namespace_owner_in(before), namespace_owner_in(row)
@@ -386,7 +390,7 @@ class QuotaJudge:
         owners = [
             system_rows.decode_owner(operation.value)
             for operation in operations
-            if is_system_put(operation, TOKEN_PREFIX)
+            if is_system_put(operation, TOKEN_PREFIX) and not operation.expires_in
             if operation.condition is not Condition.VERSION_IS  # that only changes a token
         ]
         if not (owners and tokens):

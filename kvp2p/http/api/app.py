@@ -42,6 +42,7 @@ from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.sites import AdminSites
 from kvp2p.http.api.admin.tokens import AdminTokens, describe_token
+from kvp2p.http.api.admin.trust import AdminTrust
 from kvp2p.http.api.cloudflare_rest.envelope import internal_error_response
 from kvp2p.http.api.cloudflare_rest.path_matching import is_cloudflare
 from kvp2p.http.api.cloudflare_rest.route_table import cloudflare_routes
@@ -52,6 +53,7 @@ from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, exposition
 from kvp2p.http.api.outbox import OutboxRoutes
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
+from kvp2p.http.api.sign_in.exchange import SignIn
 from kvp2p.http.api.traffic_history import TrafficHistory
 from kvp2p.http.api.wait import Waits
 from kvp2p.http.pause_detector import PauseDetector
@@ -112,6 +114,8 @@ class Api:
         sites = AdminSites(permissions, node, self.edges)
         accounts = AdminAccounts(permissions, node)
         tokens = AdminTokens(permissions, node)
+        trust = AdminTrust(permissions, node)
+        sign_in = SignIn(self._replica, node)
         cluster = AdminCluster(permissions, node)
         journal = JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
@@ -143,6 +147,12 @@ class Api:
                 DELETE=(outbox.drop, audit_log.DROP_QUEUED),
             ),
             route("/outbox/{write_id}/retry", POST=(outbox.retry, audit_log.RETRY_QUEUED)),
+            route("/sign-in", GET=(sign_in.list, audit_log.LIST_TRUST)),
+            route(
+                "/sign-in/{rule}",
+                GET=(sign_in.terms, audit_log.LIST_TRUST),
+                POST=(sign_in.exchange, audit_log.SIGN_IN),
+            ),
             route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
             route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
             route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
@@ -244,6 +254,13 @@ class Api:
             route(
                 "/admin/v1/tokens/{token_id}/grant", POST=(tokens.grant, audit_log.GRANT_TO_TOKEN)
             ),
+            route(
+                "/admin/v1/trust",
+                GET=(trust.list, audit_log.LIST_TRUST),
+                POST=(trust.add, audit_log.ADD_TRUST),
+            ),
+            route("/admin/v1/trust/{rule}", DELETE=(trust.remove, audit_log.REMOVE_TRUST)),
+            route("/admin/v1/trust/{rule}/keys", PUT=(trust.set_keys, audit_log.SET_TRUST_KEYS)),
             route(
                 "/admin/v1/join-tokens",
                 GET=(join_tokens.list, audit_log.LIST_JOIN_TOKENS),

@@ -25,7 +25,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 
 Handler = Callable[[Request], Awaitable[Response]]
 
-_FOR_PROGRAMS = ("/wait", "/outbox")  # these are no administration
+_FOR_PROGRAMS = ("/wait", "/outbox", "/sign-in")  # these are no administration
 _ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
 # The query parameters of administration. Others are rejected: with a misspelt `with_children`, the
 # children of a token would stay valid.
@@ -54,8 +54,8 @@ class Endpoints:
 
     def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
         """Return a route. `methods` has the handler of each method, and its operation in the audit
-        log. The handler of GET also serves HEAD. Only /wait, /outbox and routes without an
-        operation are open to clients outside `admin_addresses`.
+        log. The handler of GET also serves HEAD. Only /wait, /outbox, /sign-in and routes
+        without an operation are open to clients outside `admin_addresses`.
         """
 
         async def answer(request: Request) -> Response:
@@ -72,7 +72,9 @@ class Endpoints:
         self, request: Request, route: str, handler: Handler, operation: Operation | None
     ) -> Response:
         try:
-            needs_member = route.startswith("/admin/") and route not in _ROUTES_OF_EDGES
+            needs_member = (
+                route.startswith(("/admin/", "/sign-in")) and route not in _ROUTES_OF_EDGES
+            )
             is_admin = operation is not None and not route.startswith(_FOR_PROGRAMS)
             self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
             # Without a valid token, the handler returns 401 whatever the query is.

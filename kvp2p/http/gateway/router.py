@@ -53,8 +53,8 @@ _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
 _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _WITHOUT_CORS: Final = REST | {Route.ADMIN}
 _NO_ROUTE: Final = (
-    "this port serves /v1, /wait, /outbox, /flags, /ofrep, /client/v4, /admin/v1, /console/, "
-    "/metrics, /healthz and /readyz"
+    "this port serves /v1, /wait, /outbox, /flags, /ofrep, /client/v4, /sign-in, /admin/v1, "
+    "/console/, /metrics, /healthz and /readyz"
 )
 _NO_ENVELOPE: Final = (
     "/proxy/{token} serves Miniflare's remote bindings, which send the header MF-URL; "

@@ -57,6 +57,7 @@ CLOSE_SECONDS: Final = 0.5  # how long the end of a process may wait for the las
 _LINES_PER_WRITE: Final = 1_000  # guess
 _NAME_CHARS_MAX: Final = 40  # of a name that a client made up; guess
 _SUBJECT_CHARS_MAX: Final = 512  # room for the longest title, or for settings with nine voters
+_REASON_CHARS_MAX: Final = 200  # guess
 
 # The client had no permission, or was over its limit.
 _DENIED_STATUSES: Final = frozenset({401, 403, 429})
@@ -132,13 +133,14 @@ class AuditLog:
         subject: str = "",
         status: int = 0,
         version: Version | None = None,
+        reason: str = "",
     ) -> None:
         """Log an operation that has ended. This never waits, and never raises.
 
         `outcome` is `done`, `queued`, `unchanged`, `not_found`, `refused` or `unknown`. `namespace`
         is an id, or the name that the client used. `subject` is what was changed, such as the id of
         a token or the name of a member. `status` is the HTTP status, or 0 if there was no request.
-        `version` is that of a key that was written.
+        `version` is that of a key that was written. `reason` says why a sign-in was refused.
         """
         is_refusal = _is_refusal(operation, outcome)
         omitted = 0
@@ -162,6 +164,7 @@ class AuditLog:
             "subject": shorten(subject, _SUBJECT_CHARS_MAX),
             "outcome": outcome,
             "status": status,
+            "reason": shorten(reason, _REASON_CHARS_MAX),
             "omitted_refusals": omitted,
         }
         fields = {name: value for name, value in fields.items() if value}
@@ -411,6 +414,12 @@ GRANT_TO_TOKEN: Final = Operation("token.grant")
 REVOKE_TOKEN: Final = Operation("token.revoke", revokes=True)
 RECOVER_TOKEN: Final = Operation("token.recover")
 LIST_TOKENS: Final = Operation("token.list", only_reads=True)
+SIGN_IN: Final = Operation("token.sign_in")
+
+ADD_TRUST: Final = Operation("trust.add")
+SET_TRUST_KEYS: Final = Operation("trust.set_keys")
+REMOVE_TRUST: Final = Operation("trust.remove", revokes=True)
+LIST_TRUST: Final = Operation("trust.list", only_reads=True)
 
 CREATE_ACCOUNT: Final = Operation("account.create")
 CHANGE_QUOTA: Final = Operation("quota.change")

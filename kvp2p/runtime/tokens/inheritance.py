@@ -1,6 +1,6 @@
 """What a new token inherits from its parent, the token that creates it.
 
-Decides: the lifetime, rates, addresses and ancestors of a new token.
+Decides: the lifetime, rates, addresses, ancestors and subject of a new token.
 Keeps true: a child never has more than its parent. A limit that the request leaves out is that of
 the parent, and a wider limit is rejected. Permissions, namespaces and prefixes need no rule here:
 only a token that may do everything in an account can create tokens for it.
@@ -34,6 +34,8 @@ def child_of(txn: ReadTransaction, parent: Token, wanted: Token) -> Token:
         ),
         addresses=_addresses(wanted.addresses, parent.addresses),
         ancestors=_ancestors(txn, parent),
+        rule=parent.rule or wanted.rule,
+        subject=parent.subject or wanted.subject,
     )
 
 
@@ -46,15 +48,16 @@ def require_could_create(txn: ReadTransaction, caller: Token, token: Token) -> N
     else:
         if _limits(child) == _limits(token):
             return
-        why = "it lacks the expiry, a rate or an address range of your own token"
+        why = "it lacks the expiry, a rate, an address range or the sign-in of your own token"
     raise RequestError(
         "forbidden",
-        f"you may change only a token that you could create: {why}. Use a token without these limits",
+        f"you may change only a token that you could create: {why}. Use a wider token",
     )
 
 
 def _limits(token: Token) -> tuple[object, ...]:
-    return token.expires_at, token.requests_per_second, token.bytes_per_second, {*token.addresses}
+    rates = token.requests_per_second, token.bytes_per_second
+    return token.expires_at, rates, {*token.addresses}, token.rule, token.subject
 
 
 def _at_most(wanted: int, limit: int, what: str) -> int:

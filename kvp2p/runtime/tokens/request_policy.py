@@ -35,6 +35,7 @@ class GuardedRequest:
     keys: Sequence[bytes] = ()
     version: Version | None = None
     outcome: str = ""  # replaces the one that the status implies
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,4 +88,5 @@ class RequestPolicy:
                 subject=request.subject,
                 status=status,
                 version=version,
+                reason=request.reason,
             )

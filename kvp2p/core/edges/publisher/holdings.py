@@ -20,8 +20,8 @@ from typing import Final, TypeVar
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, literal_of, matches
-from kvp2p.core.data.log_entry import KeyedRow, RowKey
-from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.log_entry import PURGE_MARK, KeyedRow, RowKey
+from kvp2p.core.data.row import is_value, row_body, row_expires_at
 from kvp2p.core.data.sites import Rights, write_only_key
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
@@ -63,6 +63,7 @@ class Holdings:
         self._search_texts: dict[bytes, str] = {}
         self._token_topics: dict[bytes, Collection[Topic]] = {}
         self._tokens: dict[Topic, dict[bytes, None]] = {}
+        self._expiring: dict[bytes, None] = {}  # the tokens whose rows a Purge will remove
         self._revoked_topics: dict[bytes, Collection[Topic]] = {}  # of the last update
         # With 20 000 namespaces, the system rows fill 70 parts. They share one list of keys.
         self._listed_holding: Holding | None = None
@@ -111,6 +112,8 @@ class Holdings:
         if changes.is_reload:
             stored = (key for key, _ in system_rows_under(txn, TOKEN_PREFIX))
             keys = sorted({*keys, *stored, *self._token_topics})
+        elif any(key.startswith(PURGE_MARK) for key in keys):  # the log names no purged row
+            keys = [*keys, *(key for key in self._expiring if not txn.row(SYSTEM_NAMESPACE, key))]
         self._revoked_topics = {}
         self._listed_holding = None
         changed: dict[StreamId, None] = {}
@@ -143,11 +146,14 @@ class Holdings:
                     yield pattern
 
     def _read_token(self, key: bytes, row: bytes | None) -> None:
+        self._expiring.pop(key, None)
         if before := self._token_topics.pop(key, ()):
             _unlist(self._tokens, before, key)
             self._revoked_topics[key] = before
         if row is not None and (topics := _topics_of_token(key, row)):
             self._token_topics[key] = topics
+            if row_expires_at(row):
+                self._expiring[key] = None
             for topic in topics:
                 self._tokens.setdefault(topic, {})[key] = None
 

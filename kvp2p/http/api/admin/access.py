@@ -1,4 +1,4 @@
-"""The list of all access to a cluster: tokens, join tokens, nodes, sites, archive and bucket.
+"""The list of all access to a cluster: tokens, trust rules, nodes, sites, archive and bucket.
 
 Decides: what counts as a grant, and the command that ends each one.
 Keeps true: the list has every grant that was acknowledged before the request. The request fails if
@@ -18,6 +18,7 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import AccessList, Grant
 from kvp2p.client.status.edges import shown_rights
+from kvp2p.client.status.trust import shown_claims, shown_rule_rights
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AdmittedRow, admitted_node
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
 from kvp2p.core.data.operations import Ending
@@ -32,9 +33,11 @@ from kvp2p.http.api.admin.join_tokens import usable_join_tokens
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.token_rights import grouped_scopes
 from kvp2p.http.api.admin.tokens import all_tokens
+from kvp2p.http.api.admin.trust import trust_info
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.signed_in import all_rules
 from kvp2p.store.reads.replica import View
 
 _EVERYTHING: Final = "all data, and the keys of the cluster"
@@ -61,7 +64,7 @@ class AdminAccess:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             txn = view.transaction
             grants = [*_members(txn), *_object_stores(txn), *_tokens(view, titles)]
-            grants += [*_edges(txn), *_sites(txn)]
+            grants += [*_trust_rules(txn), *_edges(txn), *_sites(txn)]
         if wanted is not None:
             grants = [grant for grant in grants if wanted in (*grant.created_by, *grant.changed_by)]
         return json_response(AccessList(grants=grants))
@@ -108,7 +111,8 @@ def _object_stores(txn: ReadTransaction) -> Iterator[Grant]:
 
 def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
     tokens = {token.token_id: token for token in all_tokens(view)}
-    for token in sorted(tokens.values(), key=lambda token: token.created_ms):
+    lasting = (token for token in tokens.values() if not token.rule)  # its rule ends each other one
+    for token in sorted(lasting, key=lambda token: token.created_ms):
         is_own = token.account == view.transaction.identity.account
         account = "" if is_own else f"; account {token.account.hex()}"
         yield Grant(
@@ -143,6 +147,25 @@ def _token_scope(token: Token, titles: dict[NamespaceId, str]) -> str:
         for namespace, prefix in token.write_prefixes
     ]
     return "; ".join([*scopes, *prefixes])
+
+
+def _trust_rules(txn: ReadTransaction) -> Iterator[Grant]:
+    for name, rule, _, anchor in all_rules(txn):
+        if anchor is not None:
+            info = trust_info(rule, anchor, 0)
+            is_own = anchor.account == txn.identity.account
+            account = "" if is_own else f"; account {info.account}"
+            callers = f"{shown_claims(info)} at {rule.issuer}"
+            yield Grant(
+                kind="trust-rule",
+                id=info.id,
+                name=name,
+                scope=f"{shown_rule_rights(info)}{account}; for {callers}",
+                expires_at=info.expires_at,
+                created_by=anchor.lineage[:-1],
+                changed_by=rule.provenance.changed_by,
+                end_command=f"kvp2p trust remove {name}",
+            )
 
 
 def _edges(txn: ReadTransaction) -> Iterator[Grant]:

@@ -69,10 +69,12 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import child_of, require_could_create
+from kvp2p.runtime.tokens.signed_in import require_room
 from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
 
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
+_ROW_STAYS_S: Final = 60  # after a signed-in token has expired; guess, for clocks that differ
 
 
 class AdminTokens:
@@ -85,7 +87,7 @@ class AdminTokens:
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """Return all tokens, the oldest first, without their texts and hashes."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            tokens = sorted(all_tokens(view), key=lambda token: (token.created_ms, token.token_id))
+            tokens = listed_tokens(view)
         return json_response(TokenList(tokens=[_info(token) for token in tokens]))
 
     async def create(self, request: Request) -> Response:
@@ -139,10 +141,20 @@ class AdminTokens:
 
 
 def all_tokens(view: View) -> Iterator[Token]:
-    """Yield all tokens, including expired tokens."""
+    """Yield all tokens, including expired ones and the anchors of trust rules."""
     for key, row in system_rows_under(view.transaction, system_rows.TOKEN_PREFIX):
         if is_value(row):
             yield system_rows.decode_token(key, bytes(row_body(row)))
+
+
+def listed_tokens(view: View) -> list[Token]:
+    """Return the tokens that users see, the oldest first. Signed-in ones go when they expire."""
+    now = time.time()
+    shown = (token for token in all_tokens(view) if not token.is_anchor)
+    return sorted(
+        (token for token in shown if not (token.subject and token.expires_at <= now)),
+        key=lambda token: (token.created_ms, token.token_id),
+    )
 
 
 def new_token(
@@ -178,14 +190,19 @@ def new_token(
         bytes_per_second=bytes_per_second,
         addresses=addresses,
     )
-    return text, child_of(view.transaction, parent, with_rights(without_rights, rights))
+    token = child_of(view.transaction, parent, with_rights(without_rights, rights))
+    if token.subject:
+        require_room(view.transaction, token, time.time())
+    return text, token
 
 
 def token_put(token: Token, replaces: Version | None = None) -> Put:
     """Return the write of a token's row. It fails unless the row has this version, or is absent."""
     key, value = system_rows.encode_token(token)
     condition = Condition.ABSENT if replaces is None else Condition.VERSION_IS
-    return Put(SYSTEM_NAMESPACE, key, value, condition=condition, if_version=replaces)
+    # Not `expires_at`: that would be a time of the cluster's clock, which may be ahead.
+    life_s = max(0, token.expires_at - int(time.time())) + _ROW_STAYS_S if token.subject else 0
+    return Put(SYSTEM_NAMESPACE, key, value, None, 0, condition, replaces, life_s)
 
 
 def _administered_token(
@@ -197,16 +214,24 @@ def _administered_token(
     for key, row in system_rows_under(txn, start) if is_id else ():
         if is_value(row):
             token = system_rows.decode_token(key, bytes(row_body(row)))
-            if caller.account in (token.account, txn.identity.account):
+            if caller.account in (token.account, txn.identity.account) and not token.is_anchor:
                 require_supported(token, "this token")
                 return token, row_version(row)
     raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
 
 
 async def revoke_token(
-    request: Request, replica: Replica, node: NodeClient, caller: Token, token_id: str
+    request: Request,
+    replica: Replica,
+    node: NodeClient,
+    caller: Token,
+    token_id: str,
+    *,
+    with_children: bool = False,
 ) -> Outcome:
     """Revoke a token. With the query `with_children=true`, also revoke all its descendants.
+
+    Those of a trust rule, and those of a signed-in token, always end with it.
 
     Raises RequestError, and revokes nothing, if there is no such token or no admin would be left.
     A majority is enough, even if the settings ask for all voters: a lost voter must not keep a
@@ -215,8 +240,9 @@ async def revoke_token(
     wanted = request.query_params.get("with_children", "false")
     if wanted not in {"true", "false"}:
         raise RequestError("bad_query", "with_children must be true or false")
-    with_children = wanted == "true"
     with replica.view() as view:
+        ends_with_it = (token.rule for token in all_tokens(view) if token.token_id == token_id)
+        with_children = with_children or wanted == "true" or any(ends_with_it)
         tokens, kept = _revocation(view, caller, token_id, with_children=with_children)
     if not tokens:
         raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
@@ -275,11 +301,11 @@ def _revocation(
 
     If an admin token is among them, also return the hash of another one, which must remain.
 
-    A caller that descends from the token stays, with its own descendants. Raises RequestError if no
-    valid token would be left that may administer the cluster. The last admin token can still
-    expire.
+    A caller that descends from the token stays, with its own descendants, unless it has signed in.
+    Raises RequestError if no valid token would be left that may administer the cluster. Signed-in
+    ones do not count for that. The last admin token can still expire.
     """
-    own_id = caller.token_id if caller.descends_from(token_id) else ""
+    own_id = caller.token_id if caller.descends_from(token_id) and not caller.rule else ""
 
     def is_revoked(token: Token) -> bool:
         if with_children and token.descends_from(token_id):
@@ -308,7 +334,8 @@ def _revocation(
 
 
 def _administers(token: Token, account: AccountId, now: float) -> bool:
-    return token.allows(Permission.ADMIN, None, account) and not 0 < token.expires_at <= now
+    is_lasting = not (token.rule or 0 < token.expires_at <= now)
+    return is_lasting and token.allows(Permission.ADMIN, None, account)
 
 
 def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
@@ -336,20 +363,26 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
             for namespace, prefix in token.write_prefixes
         ),
         ancestors=[ancestor.token_id for ancestor in token.ancestors],
+        rule=token.rule,
+        subject=token.subject,
         token=text,
         version=version,
     )
+
+
+def requested_account(view: View, creator: Token, account_id: str | None) -> AccountId:
+    """Return the account with an id, or without one that of the creator. Raises RequestError."""
+    account = creator.account if account_id is None else AccountId(bytes.fromhex(account_id))
+    if account_id is not None and find_account(view, account) is None:
+        raise RequestError("bad_request", f"no account has the id {account_id}")
+    return account
 
 
 def _requested_token(
     asked: TokenRequest, creator: Token, view: View, replica: Replica
 ) -> tuple[str, Token]:
     """Return the text and the record of the token that a request asks for. Raises RequestError."""
-    account = creator.account
-    if asked.account is not None:
-        account = AccountId(bytes.fromhex(asked.account))
-        if find_account(view, account) is None:
-            raise RequestError("bad_request", f"no account has the id {asked.account}")
+    account = requested_account(view, creator, asked.account)
     rights = requested_rights(asked, by_title_or_id(replica, account))
     if asked.expires_at is not None and asked.expires_at <= time.time():
         raise RequestError(

@@ -30,7 +30,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
 from kvp2p.http.api.admin.token_rights import Scopes, TokenRights, grouped_scopes, parse_prefixes
 from kvp2p.http.api.admin.tokens import (
-    all_tokens,
+    listed_tokens,
     new_token,
     revoke_token,
     token_put,
@@ -186,8 +186,7 @@ class Tokens:
 
     def _tokens(self, view: View, call: Call) -> Sequence[Token]:
         accounts = self._administered_accounts(view, call)
-        tokens = [token for token in all_tokens(view) if token.account in accounts]
-        return sorted(tokens, key=lambda token: (token.created_ms, token.token_id))
+        return [token for token in listed_tokens(view) if token.account in accounts]
 
     def _token_in_path(self, view: View, call: Call) -> Token:
         token_id = call.path_parameters["token"].decode("latin-1")

@@ -43,7 +43,22 @@ class RequestForm(NamedTuple):
 
 _BYTES: Final = "application/octet-stream"
 _ANY_BYTES: Final = f"{_BYTES} */*"  # a value keeps its type
-_MEDIA: Final = {_BYTES: {"type": "string", "format": "binary"}, "text/plain": {"type": "string"}}
+_FORM: Final = "application/x-www-form-urlencoded"
+_MEDIA: Final[Fields] = {
+    _BYTES: {"type": "string", "format": "binary"},
+    "text/plain": {"type": "string"},
+    _FORM: {
+        "type": "object",
+        "required": ["grant_type"],
+        "properties": {
+            name: {"type": "string"}
+            for name in (
+                *("grant_type", "subject_token", "subject_token_type"),
+                *("code", "code_verifier", "redirect_uri"),
+            )
+        },
+    },
+}
 _READ: Final = "KV-Consistency KV-Min-Version"
 _WRITE: Final[Fields] = {"parameters": "KV-Acknowledge", "headers": "KV-Version KV-Visible"}
 _KEY_WRITE: Final[Fields] = _WRITE | {"headers": "KV-Version KV-Visible KV-Namespace"}
@@ -63,6 +78,9 @@ _PUBLIC: Final = {
     "GET /readyz": RequestForm(
         "Get readiness", schemas.READINESS, None, "for", statuses=(200, 503)
     ),
+    "GET /sign-in": RequestForm("List rules for browsers", admin.SignInRules),
+    "GET /sign-in/{rule}": RequestForm("Get terms of rule", admin.SignInTerms),
+    "POST /sign-in/{rule}": RequestForm("Sign in", admin.SignedIn, _FORM),
 }
 _NATIVE: Final = {
     f"GET {_KEY}": _VALUE,
@@ -197,6 +215,12 @@ _ADMIN: Final = {
     "POST tokens/{token_id}/grant": RequestForm(
         "Add rights to token", admin.TokenInfo, bodies.RightsRequest
     ),
+    "GET trust": RequestForm("List trust rules", admin.TrustList, None, "KV-Consistency"),
+    "POST trust": RequestForm(
+        "Add trust rule", admin.TrustInfo, bodies.TrustRequest, statuses=(201,)
+    ),
+    "DELETE trust/{rule}": RequestForm("Remove trust rule"),
+    "PUT trust/{rule}/keys": RequestForm("Set keys of trust rule", None, bodies.TrustKeysRequest),
     "GET join-tokens": RequestForm("List join tokens", admin.JoinTokenList),
     "POST join-tokens": RequestForm(
         "Create join token", admin.NewJoinToken, bodies.JoinTokenRequest, statuses=(201,)

@@ -74,6 +74,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "write_id": (_with(str, pattern=f"^[0-9a-f]{{{2 * WRITE_ID_BYTES}}}$"), "That of a 202."),
     "state": (Literal["waiting", "rejected", "unknown"], "Only the writes in this state."),
     "token_id": (_TOKEN_ID, ""),
+    "rule": (_with(str, min_length=1), "The name of a trust rule."),
     **dict.fromkeys(("edge", "site.path"), (_with(str, min_length=1), "Its name.")),
     **dict.fromkeys(
         ("history", "watch", "deleted", "url_token", "batch"), (bool, "Selects this form.")

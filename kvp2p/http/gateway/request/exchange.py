@@ -64,7 +64,7 @@ class Route(Enum):
     FLAG = auto()
     ALL_FLAGS = auto()
     FLAG_EVENTS = auto()
-    ADMIN = auto()  # also the console and the metrics
+    ADMIN = auto()  # also the console, the metrics, and signing in
     WAIT = auto()
     OUTBOX = auto()
     NONE = auto()

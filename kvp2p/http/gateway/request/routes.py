@@ -34,6 +34,7 @@ _FIXED: Final = {
     b"/v1": Route.NAMESPACES,
     b"/wait": Route.WAIT,
     b"/outbox": Route.OUTBOX,
+    b"/sign-in": Route.ADMIN,
     **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics", b"/openapi.json"), Route.ADMIN),
 }
 # Query parameters that select another route. Of several, the first in its table counts.
@@ -101,7 +102,7 @@ def resolve(method: bytes, target: bytes, fields: HeaderFields) -> Exchange:
         return Exchange(method, Route.REST_OTHER, fields)
     if path.startswith(b"/outbox/"):
         return Exchange(method, Route.OUTBOX, fields)
-    if path.startswith((b"/admin/", b"/console/")):
+    if path.startswith((b"/admin/", b"/console/", b"/sign-in/")):
         return Exchange(method, Route.ADMIN, fields)
     exchange = Exchange(method, _FIXED.get(path, Route.NONE), fields, query=query)
     if query is not None and exchange.route is Route.NAMESPACES:

@@ -1,0 +1,214 @@
+"""`kvp2p trust`: add, list and remove the rules for signing in, and replace their keys.
+
+Decides: the secret of a client comes from a file, so that it is not in the list of processes.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Annotated
+from urllib.parse import quote
+
+from kvp2p.cli import rights_options as options
+from kvp2p.cli.commands.access import describe_left, grants_left_by
+from kvp2p.cli.commands.keys import moment
+from kvp2p.cli.failures import usage
+from kvp2p.cli.file_arguments import file_or_dash, open_input
+from kvp2p.cli.output import print_table, say, shown
+from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.session import Session, print_json, report, with_session
+from kvp2p.cli.times import parse_bounded_duration_s
+from kvp2p.client.admin_documents import TrustInfo, TrustList
+from kvp2p.client.admin_requests import TrustKeysRequest, TrustRequest
+from kvp2p.client.status.trust import shown_claims, shown_rule_rights
+from kvp2p.client.status.wording import shown_duration
+from kvp2p.core import limits
+
+_Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]
+
+
+@with_session
+def add(
+    session: Session,
+    name: _Name,
+    issuer: Annotated[str, Option(metavar="URL", help="Exactly as the claim iss has it.")],
+    claim: Annotated[
+        list[str], Option(metavar="NAME=VALUE", help="A claim that must match. Repeatable.")
+    ],
+    permission: options.Everywhere = None,
+    read: options.Read = None,
+    write: options.Write = None,
+    write_only: options.WriteOnly = None,
+    evaluate: options.Evaluate = None,
+    admin: options.Admin = None,
+    write_prefix: options.WritePrefix = None,
+    prefix: options.KeyPrefix = None,
+    account: options.Account = None,
+    audience: Annotated[
+        str | None, Option(help="[default: the client id, or else the id of the cluster]")
+    ] = None,
+    lifetime: Annotated[
+        str | None, Option(metavar="DURATION", help="Of each token, up to 24h. [default: 1h]")
+    ] = None,
+    tokens_max: Annotated[
+        int, Option(help="Live tokens of one subject.", min=1, max=limits.RULE_TOKENS_MAX)
+    ] = limits.SUBJECT_TOKENS_DEFAULT,
+    jwks_file: Annotated[
+        Path | None,
+        Option(help="The issuer's public keys. [default: by discovery]", parser=file_or_dash),
+    ] = None,
+    issuer_ca_file: Annotated[
+        Path | None,
+        Option(help="Trust only these certificates for the issuer.", parser=file_or_dash),
+    ] = None,
+    client_id: Annotated[
+        str | None, Option(help="Let people sign in with a browser, as this client of the issuer.")
+    ] = None,
+    client_secret_file: Annotated[
+        Path | None, Option(help="The secret of that client; - is stdin.", parser=file_or_dash)
+    ] = None,
+    scope: Annotated[
+        str | None, Option(help="What the browser asks for. [default: openid email profile]")
+    ] = None,
+) -> None:
+    r"""Add a rule by which members exchange an issuer's JWTs for tokens with a short life.
+
+    All claims must match exactly. A claim that is a list must contain the value. A name such as
+    /kubernetes.io/namespace means a nested claim. email counts only if it is verified.
+
+    The rights are those of `kvp2p token create`, but * in a title matches any text. A token gets
+    the namespaces that match when its owner signs in.
+
+    Your token becomes the parent. The rule inherits its expiry, addresses and rates.
+
+    Examples:
+      kvp2p trust add ci --issuer https://token.actions.githubusercontent.com \
+          --write 'config-*' --claim repository_id=123456 --claim ref=refs/heads/main
+      kvp2p trust add staff --issuer https://login.example.com --client-id kvp2p \
+          --claim groups=ops -p admin
+    """
+    rights = options.rights_fields(
+        permission=permission,
+        read=read,
+        write=write,
+        write_only=write_only,
+        evaluate=evaluate,
+        admin=admin,
+        write_prefix=write_prefix,
+    )
+    lifetime_s = parse_bounded_duration_s(
+        "--lifetime", lifetime, limits.SIGN_IN_SECONDS_MIN, limits.SIGN_IN_SECONDS_MAX
+    )
+    request = TrustRequest(
+        **rights,
+        name=name,
+        issuer=issuer,
+        claims=_parse_claims(claim),
+        audience=audience,
+        account=account,
+        prefixes=prefix,
+        lifetime_s=lifetime_s or limits.SIGN_IN_SECONDS_DEFAULT,
+        tokens_max=tokens_max,
+        keys=jwks_file and _text_of(jwks_file),
+        issuer_ca=issuer_ca_file and _text_of(issuer_ca_file),
+        client_id=client_id,
+        client_secret=client_secret_file and _text_of(client_secret_file),
+        scope=scope,
+    )
+    rule = session.ask(TrustInfo, "POST", "/trust", request)
+    if session.as_json:
+        print_json(rule)
+        return
+    life = shown_duration(1_000 * rule.lifetime_s)
+    say(f"Added the rule {name}. Its tokens live for {life}, with {shown_rule_rights(rule)}.")
+    if rule.expires_at is not None:
+        say(f"Warning: the rule expires with your own token, at {moment(rule.expires_at)}.")
+    if client_id:
+        say(f"To sign in: kvp2p login {name}")
+    else:
+        say(f"A JWT needs the audience {rule.audience}.")
+        say(f"To sign in: kvp2p login {name} --jwt-file FILE")
+
+
+def _parse_claims(texts: list[str]) -> dict[str, str]:
+    claims = {}
+    for text in texts:
+        name, _, value = text.partition("=")
+        if not (name and value):
+            usage(f"invalid --claim {text[:80]!r}; write NAME=VALUE, as in groups=ops")
+        if name in claims:
+            usage(f"the claim {name[:80]} is named twice; for a second value, add a second rule")
+        claims[name] = value
+    return claims
+
+
+def _text_of(file: Path) -> str:
+    with open_input(file) as stream:
+        content = stream.read(limits.INLINE_VALUE_BYTES_MAX + 1)
+    if not content.strip() or len(content) > limits.INLINE_VALUE_BYTES_MAX:
+        usage(f"{stream.name} must have 1 to {limits.INLINE_VALUE_BYTES_MAX} bytes")
+    return content.decode("utf-8-sig", "replace").strip()
+
+
+@with_session
+def list_rules(session: Session) -> None:
+    """List the trust rules, and count their live tokens. --json also shows all other settings.
+
+    Example:
+      kvp2p trust list
+    """
+    document = session.ask(TrustList, "GET", "/trust")
+    if session.as_json:
+        print_json(document)
+        return
+    rows = [
+        (
+            rule.name + ", expired" * (0 < (rule.expires_at or 0) <= time.time()),
+            str(rule.live_tokens),
+            rule.issuer,
+            f"{shown_claims(rule)} -> {shown_rule_rights(rule)}",
+        )
+        for rule in document.rules
+    ]
+    print_table(("RULE", "TOKENS", "ISSUER", "CLAIMS AND RIGHTS"), rows, folds="CLAIMS AND RIGHTS")
+    if not rows:
+        say("The cluster has no trust rules. To add one: kvp2p trust add --help")
+
+
+@with_session
+def set_keys(
+    session: Session,
+    name: _Name,
+    file: Annotated[Path, Argument(help="The key set; - is stdin.", parser=file_or_dash)],
+) -> None:
+    """Replace the keys of a rule that was added with --jwks-file. Its tokens stay.
+
+    Run it when the issuer has added a key, and again when it has withdrawn the old one.
+
+    Example:
+      kubectl get --raw /openid/v1/jwks | kvp2p trust set-keys pods -
+    """
+    session.api("PUT", f"/trust/{quote(name, safe='')}/keys", TrustKeysRequest(_text_of(file)))
+    report(session, {"rule": name}, f"The rule {name} now accepts only these keys.")
+
+
+@with_session
+def remove(session: Session, name: _Name) -> None:
+    """Remove a rule. Its tokens end at once, with all tokens and rules that they have created.
+
+    Machines and object stores that they have added go on. This command lists them.
+
+    Example:
+      kvp2p trust remove ci
+    """
+    rules = session.ask(TrustList, "GET", "/trust").rules
+    session.api("DELETE", f"/trust/{quote(name, safe='')}")
+    rule_id = next((rule.id for rule in rules if rule.name == name), None)
+    grants = [] if rule_id is None else grants_left_by(session, rule_id)
+    if session.as_json:
+        print_json({"removed": name, "access_left": grants})
+        return
+    say(shown(f"Removed the rule {name}, with its tokens."))
+    for line in describe_left(grants, rule_id or ""):
+        say(line)

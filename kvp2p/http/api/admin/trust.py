@@ -1,0 +1,297 @@
+"""Trust rules: list, add and remove them, and replace their keys.
+
+Decides: which rules are valid. `core/data/trust.py` explains a rule and its anchor.
+Keeps true:
+* A rule has a claim that limits who matches. For GitHub, that is an id, and not only a name.
+* No response and no line of the audit log has the secret of a client.
+* A rule's row goes only after all its tokens, so an interrupted removal can be repeated.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import ssl
+import time
+from collections import Counter
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import structs
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import TrustInfo, TrustList
+from kvp2p.client.admin_requests import RightsRequest, TrustKeysRequest, TrustRequest
+from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
+from kvp2p.core.data.edges import NAME_PATTERN, normal_pattern
+from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Put
+from kvp2p.core.data.system_rows import Permission, Token, token_key
+from kvp2p.core.data.trust import TrustRule, claim_path, trust_key, trust_put
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.limits import (
+    INLINE_VALUE_BYTES_MAX,
+    TRUST_CLAIMS_MAX,
+    TRUST_RULES_MAX,
+    TRUST_TEXT_CHARS_MAX,
+)
+from kvp2p.core.state.system_state import require_cluster_version
+from kvp2p.http.api.admin.bodies import read_request
+from kvp2p.http.api.admin.cluster import empty_response
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.token_rights import (
+    TokenRights,
+    parse_prefixes,
+    requested_rights,
+    with_rights,
+)
+from kvp2p.http.api.admin.tokens import new_token, requested_account, revoke_token, token_put
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.sign_in.exchange import rule_not_found
+from kvp2p.http.api.sign_in.jwt_check import parse_key_set
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.inheritance import require_could_create
+from kvp2p.runtime.tokens.signed_in import StoredRule, all_rules, find_rule, live_sign_ins
+
+# Also the issuers of enterprises, which have a further path or a domain of their own.
+_GITHUB: Final = re.compile(
+    r"https://token\.actions\.(githubusercontent\.com|[^/]+\.ghe\.com)", re.IGNORECASE
+)
+_GITHUB_IDS: Final = (["repository_id"], ["repository_owner_id"])
+_SAME_FOR_ALL: Final = (["iss"], ["aud"], ["email_verified"])
+_DEFAULT_SCOPE: Final = "openid email profile"
+_SWEPT_MAX: Final = 50  # ended rules that one new rule removes; guess
+
+
+class AdminTrust:
+    """The routes under /admin/v1/trust."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+        """Return the rules that are not revoked, ordered by name."""
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            live = Counter(found.rule for found in live_sign_ins(view.transaction, time.time()))
+            rules = [
+                trust_info(stored.rule, stored.anchor, live[stored.name])
+                for stored in all_rules(view.transaction)
+                if stored.anchor is not None
+            ]
+        return json_response(TrustList(rules=rules))
+
+    async def add(self, request: Request) -> Response:
+        """Create a rule. The same write removes some rules that have ended."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        asked = await read_request(request, TrustRequest)
+        guarded(request).subject = f"{asked.name} {asked.issuer} {json.dumps(asked.claims)}"
+        _require_valid(asked)
+        require_acked(await self._node.read_index())  # this node may lack the latest rules
+        with self._permissions.view(request, Permission.ADMIN) as (view, creator):
+            txn = view.transaction
+            require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "a trust rule")
+            account = requested_account(view, creator, asked.account)
+            _, child = new_token(view, creator, asked.name, account, TokenRights({}), 0)
+            anchor = structs.replace(child, rule=asked.name, subject="")
+            rule = _rule_of(asked, anchor, txn.identity.cluster.hex())
+            writes = _making_room(asked.name, list(all_rules(txn)))
+            replaced = find_rule(txn, asked.name)
+        put = _put_of(asked.name, rule, None if replaced is None else replaced.version)
+        require_acked(await submit_write(request, self._node, [*writes, token_put(anchor), put]))
+        return json_response(trust_info(rule, anchor, 0), 201)
+
+    async def set_keys(self, request: Request) -> Response:
+        """Replace the key set of a rule. Its tokens stay."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        keys = (await read_request(request, TrustKeysRequest)).keys
+        _require_key_set(keys)
+        stored = await self._find(request)
+        if stored.anchor is None:
+            raise rule_not_found(stored.name)
+        if not stored.rule.keys:
+            message = f"members find the keys of the rule {stored.name} by discovery; it needs none"
+            raise RequestError("bad_request", message)
+        with self._permissions.view(request, Permission.ADMIN) as (view, caller):
+            require_could_create(view.transaction, caller, stored.anchor)
+        provenance = stored.rule.provenance.changed(caller.lineage)
+        rule = structs.replace(stored.rule, keys=keys, provenance=provenance)
+        put = _put_of(stored.name, rule, stored.version)
+        return empty_response(
+            await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
+        )
+
+    async def remove(self, request: Request) -> Response:
+        """Remove a rule, with its tokens and all that they have created."""
+        caller = self._permissions.require(request, Permission.ADMIN)
+        stored = await self._find(request)
+        replica, anchor_id = self._permissions.replica, stored.rule.anchor.hex()[:16]
+        try:
+            require_acked(
+                await revoke_token(
+                    request, replica, self._node, caller, anchor_id, with_children=True
+                )
+            )
+        except RequestError as error:
+            if error.code != "token_not_found":  # otherwise an earlier request has revoked all
+                raise
+        # The rule has ended. This only tidies up, and fails if the caller had signed in by it.
+        await submit_write(
+            request, self._node, [_removal(stored)], acknowledge=Acknowledge.MAJORITY
+        )
+        return Response(status_code=204)
+
+    async def _find(self, request: Request) -> StoredRule:
+        name = request.path_params["rule"]
+        require_acked(await self._node.read_index())  # the rule may be new
+        with self._permissions.view(request, Permission.ADMIN) as (view, _):
+            stored = find_rule(view.transaction, name) if re.match(NAME_PATTERN, name) else None
+        if stored is None:
+            raise rule_not_found(name)
+        return stored
+
+
+def _require_valid(asked: TrustRequest) -> None:
+    paths = [claim_path(name) for name in asked.claims]
+    has_discovery = asked.keys is None or asked.client_id is not None
+    if len(paths) > TRUST_CLAIMS_MAX or any(
+        len(name) > TRUST_TEXT_CHARS_MAX for name in asked.claims
+    ):
+        reason = (
+            f"the limit is {TRUST_CLAIMS_MAX} claims, and {TRUST_TEXT_CHARS_MAX} characters a name"
+        )
+    elif all(path in _SAME_FOR_ALL for path in paths):
+        reason = "each caller of the issuer would match; add a claim such as sub, email or groups"
+    elif _GITHUB.match(asked.issuer) and not any(path in _GITHUB_IDS for path in paths):
+        reason = (
+            "a rule for GitHub needs the claim repository_id or repository_owner_id, because the "
+            "name of a repository can pass to a stranger. `gh api repos/OWNER/NAME --jq .id` "
+            "prints the id"
+        )
+    elif has_discovery and not _is_issuer_url(asked.issuer):
+        reason = (
+            "for discovery, the issuer must be an https:// URL without a query; or give its keys"
+        )
+    elif asked.client_id is None and (asked.client_secret or asked.scope):
+        reason = "a client secret and a scope need a client id"
+    elif asked.scope is not None and "openid" not in asked.scope.split():
+        reason = "the scope must contain openid"
+    else:
+        reason = ""
+    if reason:
+        raise RequestError("bad_request", f"the rule is invalid: {reason}")
+    if asked.keys is not None:
+        _require_key_set(asked.keys)
+    if asked.issuer_ca is not None:
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=asked.issuer_ca)
+        except (OSError, TypeError, ValueError) as error:
+            raise RequestError("bad_request", "issuer_ca must be certificates as PEM") from error
+
+
+def _is_issuer_url(text: str) -> bool:
+    try:
+        parts = urlsplit(text)
+        has_host = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    return has_host and re.fullmatch(r"https://[!-~]+", text) is not None and not {*"?#@"} & {*text}
+
+
+def _require_key_set(text: str) -> None:
+    try:
+        parse_key_set(text)
+    except ValueError as error:
+        raise RequestError("bad_request", f"the key set is invalid: {error}") from error
+
+
+def _rule_of(asked: TrustRequest, anchor: Token, cluster_id: str) -> TrustRule:
+    rights = RightsRequest(asked.permissions, asked.namespaces, asked.only_in, asked.write_prefixes)
+    prefixes = parse_prefixes(asked.prefixes)
+    # This refuses the rights now if each sign-in would.
+    with_rights(anchor, requested_rights(rights, _one_for_each)._replace(prefixes=prefixes))
+    return TrustRule(
+        anchor=anchor.token_hash,
+        issuer=asked.issuer,
+        audience=asked.audience or asked.client_id or cluster_id,
+        claims=asked.claims,
+        rights=msgspec.json.encode(rights).decode(),
+        lifetime_s=asked.lifetime_s,
+        tokens_max=asked.tokens_max,
+        prefixes=prefixes,
+        keys=asked.keys or "",
+        issuer_ca=asked.issuer_ca or "",
+        client_id=asked.client_id or "",
+        client_secret=asked.client_secret or "",
+        scope=asked.scope or (_DEFAULT_SCOPE if asked.client_id else ""),
+    )
+
+
+def _one_for_each(patterns: Sequence[str]) -> frozenset[NamespaceId]:
+    """Return ids as if each pattern matched one namespace of its own."""
+    texts = (normal_pattern(pattern).encode(errors="replace") for pattern in patterns)
+    return frozenset(NamespaceId(blake2b(text, digest_size=ID_BYTES).digest()) for text in texts)
+
+
+def _put_of(name: str, rule: TrustRule, replaces: Version | None) -> Put:
+    put = trust_put(name, rule, replaces)
+    if len(put.value) > INLINE_VALUE_BYTES_MAX:
+        raise RequestError(
+            "value_too_large",
+            f"the rule takes {len(put.value)} bytes; the limit is {INLINE_VALUE_BYTES_MAX}. Leave "
+            "out old keys and certificates",
+            INLINE_VALUE_BYTES_MAX,
+        )
+    return put
+
+
+def _making_room(name: str, rules: Sequence[StoredRule]) -> list[Delete]:
+    """Return the deletes of rules that have ended. Raises RequestError if `name` has no room."""
+    now = time.time()
+    in_force = {stored.name for stored in rules if stored.is_in_force(now)}
+    if name in in_force:
+        message = f"there is a rule {name} already; use another name, or first remove it"
+        raise RequestError("rule_exists", message)
+    if len(in_force) >= TRUST_RULES_MAX:
+        message = f"the cluster has {TRUST_RULES_MAX} trust rules, which is the limit; remove some"
+        raise RequestError("quota_exceeded", message, TRUST_RULES_MAX)
+    ended = [stored for stored in rules if stored.name not in in_force]
+    ended = sorted(ended, key=lambda stored: stored.name != name)[:_SWEPT_MAX]
+    return [
+        *(_removal(stored) for stored in ended if stored.name != name),
+        *(Delete(SYSTEM_NAMESPACE, token_key(old.rule.anchor)) for old in ended if old.anchor),
+    ]
+
+
+def _removal(stored: StoredRule) -> Delete:
+    return Delete(SYSTEM_NAMESPACE, trust_key(stored.name), Condition.VERSION_IS, stored.version)
+
+
+def trust_info(rule: TrustRule, anchor: Token, live_tokens: int) -> TrustInfo:
+    """Return a rule as the API shows it."""
+    rights = msgspec.json.decode(rule.rights, type=RightsRequest)
+    return TrustInfo(
+        name=anchor.rule,
+        id=anchor.token_id,
+        issuer=rule.issuer,
+        audience=rule.audience,
+        claims=rule.claims,
+        account=anchor.account.hex(),
+        permissions=[*map(str, rights.permissions)],
+        namespaces=rights.namespaces,
+        only_in=rights.only_in or {},
+        write_prefixes=rights.write_prefixes or {},
+        prefixes=[prefix.decode("utf-8", "replace") for prefix in rule.prefixes],
+        lifetime_s=rule.lifetime_s,
+        tokens_max=rule.tokens_max,
+        live_tokens=live_tokens,
+        key_ids=[str(key.key_id) for key in parse_key_set(rule.keys)] if rule.keys else None,
+        client_id=rule.client_id or None,
+        expires_at=anchor.expires_at or None,
+        ancestors=list(anchor.lineage[:-1]),
+    )

@@ -1,0 +1,220 @@
+"""The routes under /sign-in: a member exchanges a JWT, or a person's code, for a token.
+
+Decides: the fields of these requests, and the token that a caller gets.
+Keeps true:
+* The token is an ordinary one, and a child of the rule's anchor. Its write names that anchor, so
+  the leader refuses it if the rule was removed meanwhile.
+* Nothing is sent to the leader before the JWT has passed all checks.
+* The audit log has the reason of each refusal, and never the JWT.
+Source: OAuth 2.0 Token Exchange (RFC 8693, 2020), and PKCE (RFC 7636, 2015). Errors have the form
+of all other errors of kvp2p, because clients must know when another node may serve them.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+from urllib.parse import parse_qsl
+
+import msgspec
+import trio
+from msgspec import structs
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import SignedIn, SignInRules, SignInTerms
+from kvp2p.client.admin_requests import RightsRequest
+from kvp2p.core.data.edges import NAME_PATTERN, matches
+from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.data.trust import TrustRule, claim_in, subject_of
+from kvp2p.core.data.unknown_fields import require_supported
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX
+from kvp2p.http.api.admin.token_rights import TokenRights, requested_rights
+from kvp2p.http.api.admin.tokens import new_token, token_put
+from kvp2p.http.api.guard import guarded, submit_write
+from kvp2p.http.api.json_responses import json_response, read_body, require_acked
+from kvp2p.http.api.sign_in.issuers import Issuers
+from kvp2p.http.api.sign_in.jwt_check import (
+    Claims,
+    parse_key_set,
+    precheck,
+    refused,
+    verified_claims,
+)
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
+from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
+from kvp2p.store.reads.replica import Replica
+
+_EXCHANGE: Final = "urn:ietf:params:oauth:grant-type:token-exchange"
+_TOKEN_TYPE: Final = "urn:ietf:params:oauth:token-type:"
+_FIELDS: Final = {
+    _EXCHANGE: ("subject_token", "subject_token_type"),
+    "authorization_code": ("code", "code_verifier", "redirect_uri"),
+}
+_FORM_FIELDS_MAX: Final = 32  # guess
+
+
+class SignIn:
+    """The routes under /sign-in. They need no token."""
+
+    def __init__(self, replica: Replica, node: NodeClient) -> None:
+        self._replica = replica
+        self._node = node
+        self._issuers = Issuers()
+        self._issuing = trio.Lock()  # so that each token counts for the limits of the next one
+
+    async def list(self, _request: Request) -> Response:  # async is required by Endpoints
+        """Return the names of the rules for browsers."""
+        with self._replica.view() as view:
+            rules = [stored for stored in all_rules(view.transaction) if stored.rule.client_id]
+        names = [stored.name for stored in rules if stored.is_in_force(time.time())]
+        return json_response(SignInRules(rules=names))
+
+    async def terms(self, request: Request) -> Response:
+        """Return the audience of a rule, and where a browser begins to sign in."""
+        rule, _ = self._rule(request)
+        terms = SignInTerms(audience=rule.audience)
+        if rule.client_id:
+            found = await self._issuers.of(rule).configuration()
+            terms.authorization_endpoint = found.authorization_endpoint
+            terms.client_id, terms.scope = rule.client_id, rule.scope
+        return json_response(terms)
+
+    async def exchange(self, request: Request) -> Response:
+        """Return a new token for the JWT or the code in a form."""
+        entry = guarded(request)
+        entry.token = None  # a token that came with the request has no part in this
+        try:
+            rule, anchor = self._rule(request)
+            grant_type, fields = _parse_form(await read_body(request))
+            if grant_type == _EXCHANGE:
+                claims = await self._verified(rule, fields["subject_token"])
+            else:
+                claims = await self._redeemed(rule, fields)
+            subject = subject_of(claims)
+            entry.subject = f"{anchor.rule} {subject}"
+            if reason := rule.why_no_match(claims):
+                raise refused(reason)
+            async with self._issuing:
+                return json_response(await self._issue(request, rule, anchor, subject))
+        except RequestError as error:
+            entry.reason = error.message
+            raise
+
+    def _rule(self, request: Request) -> tuple[TrustRule, Token]:
+        """Return the rule in the path, and its anchor."""
+        name = request.path_params["rule"]
+        with self._replica.view() as view:
+            if not view.transaction.bootstrapped:
+                raise RequestError("not_ready", "this node has no data yet; use another member")
+            stored = find_rule(view.transaction, name) if re.match(NAME_PATTERN, name) else None
+        if stored is None or stored.anchor is None or not stored.is_in_force(time.time()):
+            raise rule_not_found(name)
+        require_supported(stored.rule, "this rule")
+        if not allows_address(stored.anchor, address := guarded(request).address):
+            message = f"the rule {name} allows no sign-in from {describe_address(address)}"
+            raise RequestError("address_not_allowed", message)
+        return stored.rule, stored.anchor
+
+    async def _verified(self, rule: TrustRule, text: str) -> Claims:
+        key_id = precheck(text, rule)
+        keys = parse_key_set(rule.keys) if rule.keys else await self._issuers.of(rule).keys(key_id)
+        return verified_claims(text, keys, key_id)
+
+    async def _redeemed(self, rule: TrustRule, fields: Mapping[str, str]) -> Claims:
+        if not rule.client_id:
+            raise RequestError("bad_request", "this rule has no client id, so it takes only JWTs")
+        issuer = self._issuers.of(rule)
+        redeemed = await issuer.redeem(rule, fields)
+        claims = await self._verified(rule, redeemed.id_token)
+        if all(claim_in(claims, name) is not None for name in (*rule.claims, "email")):
+            return claims
+        more = await issuer.user_info(redeemed.access_token)
+        if more.get("sub") != claims["sub"]:
+            return claims
+        if "email" in more:  # an address and its confirmation must have one source
+            claims |= {name: more.get(name) for name in ("email", "email_verified")}
+        return {name: value for name, value in more.items() if name != "email_verified"} | claims
+
+    async def _issue(
+        self, request: Request, rule: TrustRule, anchor: Token, subject: str
+    ) -> SignedIn:
+        require_acked(await self._node.read_index())  # this node may lack titles, or new keys
+        if self._rule(request)[0] != rule:
+            raise RequestError("not_ready", "the rule has just changed; try again")
+        now = int(time.time())
+        expires_at = min(now + rule.lifetime_s, anchor.expires_at or now + rule.lifetime_s)
+        rights = self._rights(rule, anchor)
+        with self._replica.view() as view:
+            text, token = new_token(
+                view,
+                parent=structs.replace(anchor, subject=subject),
+                name=f"{anchor.rule}: {subject}"[:TOKEN_NAME_CHARS_MAX],
+                account=anchor.account,
+                rights=rights,
+                expires_at=expires_at,
+            )
+        entry = guarded(request)
+        entry.token, entry.tokens = token, (anchor.token_hash,)
+        outcome = await submit_write(
+            request, self._node, [token_put(token)], acknowledge=Acknowledge.MAJORITY
+        )
+        require_acked(outcome)
+        assert outcome.version is not None, "an acknowledged write has a version"
+        return SignedIn(
+            access_token=text,
+            issued_token_type=f"{_TOKEN_TYPE}access_token",
+            token_type="Bearer",
+            expires_in=expires_at - now,
+            id=token.token_id,
+            subject=subject,
+            version=outcome.version.hex(),
+        )
+
+    def _rights(self, rule: TrustRule, anchor: Token) -> TokenRights:
+        """Return the rights of a rule, with the namespaces that its patterns match now."""
+        own = [found for found in self._replica.namespaces() if found.account == anchor.account]
+
+        def find(patterns: Sequence[str]) -> frozenset[NamespaceId]:
+            matched = (found for found in own if matches(patterns, found, anchor.account))
+            return frozenset(found.namespace for found in matched)
+
+        rights = requested_rights(msgspec.json.decode(rule.rights, type=RightsRequest), find)
+        if all(there == frozenset() for there in rights.scopes.values()):
+            message = f"no namespace matches the patterns of the rule {anchor.rule}; create one"
+            raise RequestError("namespace_not_found", message)
+        return rights._replace(prefixes=rule.prefixes)
+
+
+def rule_not_found(name: str) -> RequestError:
+    """Return the error for a rule that does not exist, or is not in force."""
+    advice = "`kvp2p trust list` shows all"
+    return RequestError("rule_not_found", f"no trust rule {name[:80]!r} is in force; {advice}")
+
+
+def _parse_form(body: bytes) -> tuple[str, dict[str, str]]:
+    """Return the grant type of a form, and the fields that it needs. Others are ignored."""
+    try:
+        pairs = parse_qsl(body.decode("ascii"), errors="strict", max_num_fields=_FORM_FIELDS_MAX)
+    except ValueError:
+        pairs = []
+    form = dict(pairs)
+    grant_type = form.get("grant_type", "")
+    if grant_type not in _FIELDS or len(form) < len(pairs):
+        raise RequestError(
+            "bad_request",
+            "the body must be a form (application/x-www-form-urlencoded) that has each field once, "
+            f"with the grant_type {' or '.join(_FIELDS)}",
+        )
+    if missing := [name for name in _FIELDS[grant_type] if name not in form]:
+        raise RequestError("bad_request", f"the field {missing[0]} is missing")
+    types = [f"{_TOKEN_TYPE}jwt", f"{_TOKEN_TYPE}id_token"]
+    if grant_type == _EXCHANGE and form["subject_token_type"] not in types:
+        raise RequestError("bad_request", f"subject_token_type must be {' or '.join(types)}")
+    return grant_type, {name: form[name].strip() for name in _FIELDS[grant_type]}

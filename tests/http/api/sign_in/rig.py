@@ -1,0 +1,149 @@
+"""A member with trust rules, and an issuer that tests can make fail."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from scripts.programs.certificates import write_certificate
+from scripts.programs.jwt_signer import JwtSigner
+from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
+
+AUDIENCE = "kvp2p"
+TRUST = "/admin/v1/trust"
+DISCOVERY = "/.well-known/openid-configuration"
+
+
+@cache
+def signer(_number: int = 0) -> JwtSigner:
+    """Return one of several keys. Each takes up to a second to make."""
+    return JwtSigner()
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+def code_of(response: httpx.Response) -> str:
+    return "ok" if response.is_success else str(response.json()["error"]["code"])
+
+
+@dataclass
+class Member:
+    """The data port of a member. Its client has an admin token."""
+
+    rest: Rest
+
+    @property
+    def client(self) -> httpx.AsyncClient:
+        return self.rest.client
+
+    async def add(self, name: str = "ci", token: str = "", **fields: Any) -> httpx.Response:
+        """Add a rule with which the subject `job` may read one namespace."""
+        usual = {
+            "name": name,
+            "issuer": signer().issuer,
+            "audience": AUDIENCE,
+            "claims": {"sub": "job"},
+            "keys": signer().key_set,
+            "permissions": ["read"],
+            "namespaces": [TITLE],
+        }
+        return await self.client.post(
+            TRUST, json=usual | fields, headers=bearer(token or self.rest.token)
+        )
+
+    async def exchange(self, text: str = "", rule: str = "ci") -> httpx.Response:
+        form = {
+            "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
+            "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
+            "subject_token": text or signer().sign(AUDIENCE),
+        }
+        request = self.client.build_request("POST", f"/sign-in/{rule}", data=form)
+        del request.headers["Authorization"]
+        return await self.client.send(request)
+
+    async def sign_in(self, text: str = "", rule: str = "ci") -> str:
+        response = await self.exchange(text, rule)
+        assert response.status_code == 200, response.text
+        return str(response.json()["access_token"])
+
+    async def create_token(self, parent: str = "", **fields: Any) -> httpx.Response:
+        wanted = {"name": "child", "permissions": ["admin"]} | fields
+        headers = bearer(parent or self.rest.token)
+        return await self.client.post("/admin/v1/tokens", json=wanted, headers=headers)
+
+    async def described(self, token: str) -> dict[str, Any] | None:
+        """Return a token as the API shows it, or None if it is not valid."""
+        response = await self.client.get("/admin/v1/self", headers=bearer(token))
+        return response.json()["token"] if response.is_success else None
+
+
+@asynccontextmanager
+async def running_member(directory: Path) -> AsyncIterator[Member]:
+    async with serving_rest(directory) as rest:
+        yield Member(rest)
+
+
+class Issuer:
+    """Serves `answers`, by path, over HTTPS. A number is a status, and None never ends."""
+
+    def __init__(self, url: str, certificate: str) -> None:
+        self.url = url
+        self.rule = {"issuer": url, "issuer_ca": certificate, "keys": None}
+        self.requests: list[str] = []
+        self.has_ended = threading.Event()
+        self.answers: dict[str, Any] = {DISCOVERY: {"issuer": url, "jwks_uri": f"{url}/keys"}}
+        self.publish(signer())
+
+    def publish(self, *signers: JwtSigner) -> None:
+        self.answers["/keys"] = {"keys": [each.public_jwk for each in signers]}
+
+    def jwt(self, number: int = 0, headers: dict[str, Any] | None = None, **claims: Any) -> str:
+        return signer(number).sign(AUDIENCE, headers, **({"iss": self.url} | claims))
+
+
+@contextmanager
+def running_issuer(directory: Path) -> Iterator[Issuer]:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            issuer.requests.append(self.path)
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            answer = issuer.answers.get(self.path, 404)
+            if answer is None:
+                issuer.has_ended.wait()
+                return
+            self.send_response(answer if isinstance(answer, int) else 200)
+            self.send_header("Location", f"{issuer.url}/elsewhere")
+            self.send_header("Content-Length", str(len(body := json.dumps(answer).encode())))
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_POST = do_GET  # noqa: N815  the name that the server looks for
+
+        def log_message(self, *_: Any) -> None:
+            """Print nothing."""
+
+    write_certificate(file := directory / "issuer.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(file)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        certificate = file.with_suffix(".crt").read_text()
+        issuer = Issuer(f"https://127.0.0.1:{server.server_port}", certificate)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield issuer
+        finally:
+            issuer.has_ended.set()
+            server.shutdown()

@@ -1,0 +1,216 @@
+"""Which JWTs a member exchanges, and for which tokens."""
+
+import base64
+import hashlib
+import hmac
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+import trio
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from jwt.algorithms import ECAlgorithm, OKPAlgorithm
+
+from kvp2p.core.data.row import row_expires_at
+from kvp2p.core.data.system_rows import hash_token, token_key
+from kvp2p.core.data.trust import TrustRule, subject_of
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.limits import JWT_BYTES_MAX
+from kvp2p.runtime.tokens import signed_in
+from tests.http.api.sign_in.rig import AUDIENCE, bearer, code_of, running_member, signer
+from tests.runtime.audit.logs import lines_of
+from tests.waiting import until
+
+
+def _encoded(part: object) -> bytes:
+    content = part if isinstance(part, bytes) else json.dumps(part).encode()
+    return base64.urlsafe_b64encode(content).rstrip(b"=")
+
+
+def _signed_with(header: object, sign: Callable[[bytes], bytes]) -> str:
+    start = _encoded(header) + b"." + signer().sign(AUDIENCE).split(".")[1].encode()
+    return (start + b"." + _encoded(sign(start))).decode()
+
+
+def _invalid_jwts() -> list[tuple[str, str]]:
+    """Return each JWT with a part of the reason for its refusal."""
+    own, other, now = signer(), signer(1), int(time.time())
+    public = own.key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    offered = {"jwk": other.public_jwk, "jku": "https://127.0.0.1:1", "x5u": "https://127.0.0.1:1"}
+    return [
+        (own.sign("staging"), 'audience is "staging"'),
+        (own.sign(AUDIENCE, aud=None), "audience is null"),
+        (own.sign(AUDIENCE, aud=f"not-{AUDIENCE}"), "audience"),
+        (own.sign(AUDIENCE, iss=own.issuer + "/"), "issuer"),
+        (own.sign(AUDIENCE, exp=None), "exp is missing"),
+        (own.sign(AUDIENCE, exp=now - 61), "has expired"),
+        (own.sign(AUDIENCE, exp=float("inf")), "malformed"),
+        (own.sign(AUDIENCE, nbf=now + 600), "not valid yet"),
+        (own.sign(AUDIENCE, sub=None), "sub is missing"),
+        (own.sign(AUDIENCE, sub="jobs"), 'sub is "jobs"'),
+        (own.sign(AUDIENCE, padding="x" * JWT_BYTES_MAX), "the limit is"),
+        (_signed_with({"alg": "none"}, lambda _: b""), "algorithm"),
+        (
+            _signed_with(
+                {"alg": "HS256", "kid": own.key_id},
+                lambda start: hmac.digest(public, start, hashlib.sha256),
+            ),
+            "algorithm",
+        ),
+        (_signed_with({"alg": "ES256", "kid": own.key_id}, lambda _: bytes(64)), "signature"),
+        (_signed_with({"alg": ["RS256"], "kid": {}}, lambda _: b""), "malformed"),
+        (other.sign(AUDIENCE, offered), "no key with the id"),
+        (other.sign(AUDIENCE, offered | {"kid": own.key_id}), "signature"),
+        (f"{_encoded(b'[' * 9_000).decode()}.e30.", "malformed"),
+        ("é", "malformed"),
+    ]
+
+
+async def test_invalid_jwt_reaches_no_leader_and_its_reason_is_logged(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+        await member.add()
+        member.rest.node.submitted.clear()
+        invalid = _invalid_jwts()
+        for text, reason in invalid:
+            response = await member.exchange(text)
+            assert response.status_code == 401, reason
+            assert reason in response.json()["error"]["message"]
+        assert not member.rest.node.submitted
+        await member.sign_in(signer().sign(AUDIENCE, exp=int(time.time()) - 30, aud=["a", AUDIENCE]))
+        file = short_tmp_path / "n1/audit.log"
+        await until(lambda: len(lines_of(file)) == len(invalid) + 2)
+    _, *refusals, done = lines_of(file)
+    for line, (text, reason) in zip(refusals, invalid, strict=True):
+        assert (line["operation"], line["outcome"]) == ("token.sign_in", "refused")
+        assert reason in line["reason"]
+        assert text not in json.dumps(line)
+    assert (done["outcome"], done["subject"], done["token_name"]) == ("done", "ci job", "ci: job")
+
+
+@pytest.mark.parametrize("algorithm", ["ES256", "EdDSA", "PS384"])
+async def test_other_algorithms_with_public_keys_work(short_tmp_path: Path, algorithm: str) -> None:
+    curve, edwards = ec.generate_private_key(ec.SECP256R1()), ed25519.Ed25519PrivateKey.generate()
+    keys: dict[str, tuple[Any, dict[str, Any]]] = {
+        "ES256": (curve, ECAlgorithm.to_jwk(curve.public_key(), as_dict=True)),
+        "EdDSA": (edwards, OKPAlgorithm.to_jwk(edwards.public_key(), as_dict=True)),
+        "PS384": (signer().key, signer().public_jwk),
+    }
+    key, public = keys[algorithm]
+    claims = jwt.decode(signer().sign(AUDIENCE), options={"verify_signature": False})
+    async with running_member(short_tmp_path) as member:
+        await member.add(keys=json.dumps({"keys": [public]}))
+        await member.sign_in(jwt.encode(claims, key, algorithm))
+
+
+@pytest.mark.parametrize(
+    ("wanted", "claims", "matches"),
+    [
+        ({"a": "1", "b": "2"}, {"a": "1", "b": "2", "c": "3"}, True),
+        ({"a": "1", "b": "2"}, {"a": "1", "b": "22"}, False),
+        ({"a": "1", "b": "2"}, {"a": "1"}, False),
+        ({"ref": "main*"}, {"ref": "main2"}, False),
+        ({"groups": "ops"}, {"groups": ["dev", "ops"]}, True),
+        ({"groups": "ops"}, {"groups": ["devops"]}, False),
+        ({"groups": "ops"}, {"groups": {"ops": True}}, False),
+        ({"id": "7", "on": "true"}, {"id": 7, "on": True}, True),
+        ({"id": "1"}, {"id": True}, False),
+        ({"/k8s.io/a~1b": "shop"}, {"k8s.io": {"a/b": "shop"}}, True),
+        ({"/k8s.io/a": "shop"}, {"k8s.io": "shop"}, False),
+        ({"email": "a@b"}, {"email": "a@b", "email_verified": True}, True),
+        ({"email": "a@b"}, {"email": "a@b", "email_verified": "false"}, False),
+        ({"email": "a@b"}, {"email": "a@b"}, False),
+        ({"/email": "a@b"}, {"email": "a@b"}, False),
+    ],
+)
+def test_all_claims_must_match_exactly(
+    wanted: dict[str, str], claims: dict[str, object], matches: bool
+) -> None:
+    rule = TrustRule(b"", "", "", wanted, "", 60, 1)
+    assert (rule.why_no_match(claims) == "") == matches
+
+
+def test_subject_is_an_email_address_only_if_that_is_verified() -> None:
+    assert subject_of({"sub": "7", "email": "boss@b", "email_verified": True}) == "boss@b"
+    assert subject_of({"sub": "7", "email": "boss@b"}) == "7"
+    assert subject_of({"sub": "a\nb" * 200}).isprintable()
+
+
+async def test_token_has_the_namespaces_that_match_at_its_exchange(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+        rights = {"permissions": ["write"], "write_prefixes": {"config-*": ["app/"]}}
+        await member.add(namespaces=["config-*"], **rights)
+        assert code_of(await member.exchange()) == "namespace_not_found"
+        await member.client.put("/v1/config-a")
+        first = await member.sign_in()
+        await member.client.put("/v1/config-b")
+        second = await member.sign_in()
+        for token, path, status in (
+            (first, "config-a/app/k", 200),
+            (first, "config-a/k", 403),
+            (first, "config-b/app/k", 404),
+            (second, "config-b/app/k", 200),
+            (second, "words/app/k", 404),
+        ):
+            response = await member.client.put(f"/v1/{path}", headers=bearer(token))
+            assert response.status_code == status, path
+
+
+async def test_token_lives_as_its_rule_says_and_its_row_expires(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+        await member.add()
+        for jwt_life_s in (5, 100_000):
+            text = signer().sign(AUDIENCE, exp=int(time.time()) + jwt_life_s)
+            answer = (await member.exchange(text)).json()
+            assert (answer["expires_in"], answer["token_type"]) == (3_600, "Bearer")
+        token = await member.described(answer["access_token"])
+        assert token is not None
+        assert (token["rule"], token["subject"]) == ("ci", "job")
+        with member.rest.replica.view() as view:
+            row = view.stored_row(SYSTEM_NAMESPACE, token_key(hash_token(answer["access_token"])))
+            assert abs(row_expires_at(row or b"") - token["expires_at"]) <= 120
+            assert view.transaction.usage(member.rest.account).tokens == 3  # two, and the anchor
+
+
+async def test_each_subject_and_each_rule_has_a_limit_of_live_tokens(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(signed_in, "RULE_TOKENS_MAX", 3)
+    codes = []
+
+    async def exchange(subject: str, rule: str = "ci") -> None:
+        text = signer().sign(AUDIENCE, sub=subject, team="a")
+        codes.append(code_of(await member.exchange(text, rule)))
+
+    async with running_member(short_tmp_path) as member:
+        for name in ("ci", "other"):
+            await member.add(name, claims={"team": "a"}, tokens_max=2)
+        async with trio.open_nursery() as nursery:
+            for _ in range(5):
+                nursery.start_soon(exchange, "greedy")
+        assert sorted(codes) == ["ok"] * 2 + ["quota_exceeded"] * 3
+        for subject, rule in (("second", "ci"), ("third", "ci"), ("greedy", "other")):
+            await exchange(subject, rule)
+        assert codes[5:] == ["ok", "quota_exceeded", "ok"]
+        with member.rest.replica.view() as view:
+            assert not signed_in.live_sign_ins(view.transaction, time.time() + 3_601)
+
+
+async def test_request_that_is_no_token_exchange_gets_an_explanation(short_tmp_path: Path) -> None:
+    grant = "grant_type=urn:ietf:params:oauth:grant-type:token-exchange"
+    async with running_member(short_tmp_path) as member:
+        await member.add()
+        for body, advice in (
+            ('{"jwt": "a"}', "must be a form"),
+            (f"{grant}&{grant}", "each field once"),
+            (f"{grant}&subject_token=a", "subject_token_type is missing"),
+            (f"{grant}&subject_token=a&subject_token_type=saml", "subject_token_type must be"),
+            ("grant_type=authorization_code&code=a&code_verifier=b&redirect_uri=c", "only JWTs"),
+        ):
+            response = await member.client.post("/sign-in/ci", content=body)
+            assert (response.status_code, advice in response.text) == (400, True), body
+        assert code_of(await member.exchange(rule="x" * 600)) == "rule_not_found"
