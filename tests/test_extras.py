@@ -39,7 +39,8 @@ main()
 
 
 def module_of(requirement: str) -> str:
-    return re.split("[][<>=]", requirement)[0].replace("-", "_")
+    name = re.split("[][<>=]", requirement)[0].replace("-", "_")
+    return "jwt" if name == "pyjwt" else name
 
 
 @pytest.mark.parametrize("extra", MODULES)

@@ -621,7 +621,7 @@ class Calls:
         write: Iterable[str] = (),
         write_only: Iterable[str] = (),
         queue: Iterable[str] | None = None,
-        write_prefixes: Mapping[str, list[str]] | None = None,
+        write_prefixes: Mapping[str, Iterable[str]] | None = None,
     ) -> Plan[SiteSettings]:
         """Create a site, or replace all its rights. This needs an admin token.
 
@@ -640,7 +640,7 @@ class Calls:
         write: Iterable[str] = (),
         write_only: Iterable[str] = (),
         queue: Iterable[str] = (),
-        write_prefixes: Mapping[str, list[str]] | None = None,
+        write_prefixes: Mapping[str, Iterable[str]] | None = None,
     ) -> Plan[SiteSettings]:
         """Add rights to a site, or create it with them. This needs an admin token."""
         rights = _site_request(read, write, write_only, queue, write_prefixes)
@@ -716,12 +716,13 @@ def _site_request(
     write: Iterable[str],
     write_only: Iterable[str],
     queue: Iterable[str] | None,
-    write_prefixes: Mapping[str, list[str]] | None,
+    write_prefixes: Mapping[str, Iterable[str]] | None,
 ) -> SiteRequest:
-    if any(isinstance(patterns, str) for patterns in (read, write, write_only, queue)):
-        raise TypeError("each right must be a list of patterns, not one text")
+    given = write_prefixes or {}
+    if any(isinstance(texts, str) for texts in (read, write, write_only, queue, *given.values())):
+        raise TypeError("each right must be a list of patterns or prefixes, not one text")
     queued = UNSET if queue is None else tuple(queue)
-    prefixes = UNSET if write_prefixes is None else dict(write_prefixes)
+    prefixes = UNSET if write_prefixes is None else {name: [*given[name]] for name in given}
     return SiteRequest(tuple(read), tuple(write), tuple(write_only), queued, prefixes)
 
 

@@ -34,4 +34,5 @@ class JwtSigner:
         usual = {"iss": self.issuer, "aud": audience, "sub": "job", "exp": int(time.time()) + 600}
         payload = {name: value for name, value in (usual | claims).items() if value is not None}
         named = {"kid": self.key_id} | (headers or {})
-        return jwt.api_jws.encode(json.dumps(payload).encode(), self.key, "RS256", named)
+        key = jwt.Key.load(self.key, "RS256")
+        return jwt.api_jws.encode(json.dumps(payload).encode(), key, "RS256", named)

@@ -77,7 +77,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
         for words, command in all_commands()
         if isinstance(command, _Command) and command._listed.only_reads
     }
-    groups = ("namespace", "account", "token", "member", "site", "edge", "join-token")
+    groups = ("namespace", "account", "token", "member", "site", "edge", "join-token", "trust")
     assert reading == {
         *("serve", "config", "scrub", "get", "list", "export", "status", "sync", "run"),
         *("worker build", "worker serve"),

@@ -44,9 +44,10 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.outbox import OutboxTotals, WriteId
 from kvp2p.core.data.outbox_sessions import RefusedRun, SessionProgress, SessionsRow
-from kvp2p.core.data.provenance import Provenance
+from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.system_rows import Permission, decode_value, encode_value
+from kvp2p.core.data.trust import TrustRule
 from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.formats import ArrayStruct, MapStruct
@@ -100,6 +101,7 @@ EARLIER, LATER = Version(b"1" * 20), Version(b"2" * 20)
 VOTER, OTHER_VOTER = VoterId(NODE), VoterId(NodeId(b"o" * 16), DiskId(b"new disk"))
 KEY = b"k" * 32
 PROVENANCE = Provenance(created_by=("creator",), changed_by=("changer",))
+RIGHTS = sites.Rights(("menu-*",), ("till",), ("sales",), ("orders",))
 SUCCESSION = edges.Succession(generation=1, public_key=KEY, signature=b"s" * 64)
 PURGE = Purge(horizon=EARLIER, expired_upto=b"e" * 24)
 ROW, CHUNK = (SPACE, b"key", b"r" * 48), (ChunkId(b"i" * 32), b"chunk")
@@ -116,6 +118,8 @@ SYSTEM_ROWS = {
             bucket_threshold=2,
             is_moving=True,
             has_flags=True,
+            quota_bytes=3,
+            quota_keys=4,
         ),
         id_in_key=SPACE,
     ),
@@ -135,8 +139,30 @@ SYSTEM_ROWS = {
             ancestors=(system_rows.Ancestor("a" * 16, requests_per_second=5, bytes_per_second=6),),
             prefixes=(b"web/",),
             only_in={Permission.WRITE: frozenset({SPACE})},
+            write_prefixes=((SPACE, b"web/a/"),),
+            provenance=PROVENANCE,
+            rule="ci",
+            subject="job",
         ),
         id_in_key=KEY,
+    ),
+    "trust": system_row(
+        TrustRule(
+            anchor=KEY,
+            issuer="https://issuer",
+            audience="kvp2p",
+            claims={"sub": "job"},
+            rights='{"permissions":["read"]}',
+            lifetime_s=1,
+            tokens_max=2,
+            prefixes=(b"web/",),
+            keys="keys",
+            issuer_ca="certificate",
+            client_id="client",
+            client_secret="secret",
+            scope="openid",
+            provenance=PROVENANCE,
+        )
     ),
     "account": system_row(
         system_rows.Account(
@@ -186,7 +212,7 @@ SYSTEM_ROWS = {
         )
     ),
     "site": system_row(
-        sites.SiteRow(sites.Rights(("menu-*",), ("till",), ("sales",), ("orders",)), PROVENANCE)
+        sites.SiteRow(replace(RIGHTS, write_prefixes=(("sales", "shop/"),)), PROVENANCE)
     ),
     "sessions": system_row(
         SessionsRow(
@@ -442,8 +468,16 @@ OF_COMMANDS_0_2 = {
     "rollout_plan": _json_example(_PLAN),
     "rollout_stage": _json_example(_STAGE),
 }
+_NAMESPACE, _TOKEN = SYSTEM_ROWS["namespace"].record, SYSTEM_ROWS["token"].record
+SYSTEM_ROWS_0_2 = {
+    "namespace_0_2": system_row(replace(_NAMESPACE, quota_bytes=None, quota_keys=None), SPACE),
+    "token_0_2": system_row(
+        replace(_TOKEN, write_prefixes=(), provenance=NO_PROVENANCE, rule="", subject=""), KEY
+    ),
+    "site_0_2": system_row(sites.SiteRow(RIGHTS, PROVENANCE)),
+}
 _PRESENT = SYSTEM_ROWS | META_VALUES | COPIES | OF_COMMANDS
-EXAMPLES = _PRESENT | OF_COMMANDS_0_2
+EXAMPLES = _PRESENT | OF_COMMANDS_0_2 | SYSTEM_ROWS_0_2
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

@@ -110,10 +110,10 @@ def add(
         prefixes=prefix,
         lifetime_s=lifetime_s or limits.SIGN_IN_SECONDS_DEFAULT,
         tokens_max=tokens_max,
-        keys=jwks_file and _text_of(jwks_file),
-        issuer_ca=issuer_ca_file and _text_of(issuer_ca_file),
+        keys=_text_of(jwks_file) if jwks_file else None,
+        issuer_ca=_text_of(issuer_ca_file) if issuer_ca_file else None,
         client_id=client_id,
-        client_secret=client_secret_file and _text_of(client_secret_file),
+        client_secret=_text_of(client_secret_file) if client_secret_file else None,
         scope=scope,
     )
     rule = session.ask(TrustInfo, "POST", "/trust", request)

@@ -60,7 +60,7 @@ def _stored(txn: ReadTransaction, name: str, row: bytes | None) -> StoredRule | 
     return StoredRule(name, rule, row_version(row), anchor)
 
 
-class SignIn(NamedTuple):
+class LiveSignIn(NamedTuple):
     """Who has a token, and until which unix second."""
 
     rule: str
@@ -68,16 +68,18 @@ class SignIn(NamedTuple):
     expires_at: int
 
 
-def live_sign_ins(txn: ReadTransaction, now_s: float) -> list[SignIn]:
+def live_sign_ins(txn: ReadTransaction, now_s: float) -> list[LiveSignIn]:
     """Return an entry for each signed-in token that has not expired."""
     rows = (row for _, row in system_rows_under(txn, TOKEN_PREFIX) if row_expires_at(row) > now_s)
     return [found for found in map(_sign_in_of, rows) if found.expires_at > now_s]
 
 
 @lru_cache(2 * SIGNED_IN_TOKENS_MAX)
-def _sign_in_of(row: bytes) -> SignIn:
+def _sign_in_of(row: bytes) -> LiveSignIn:
     token = decode_value(row_body(row), Token, b"")
-    return SignIn(token.rule, token.subject, token.expires_at) if token else SignIn("", "", 0)
+    return (
+        LiveSignIn(token.rule, token.subject, token.expires_at) if token else LiveSignIn("", "", 0)
+    )
 
 
 def require_room(txn: ReadTransaction, token: Token, now_s: float) -> None:

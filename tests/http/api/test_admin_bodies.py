@@ -25,6 +25,9 @@ REQUIRED: dict[str, object] = {
     "storage": "local",
     "url": "file:///a",
     "key": "a" * 64,
+    "issuer": "https://a",
+    "claims": {"sub": "a"},
+    "keys": "{}",
 }
 
 
@@ -41,9 +44,9 @@ def test_error_names_each_wrong_field_and_never_its_value(kind: type[AdminReques
     unknown = refusal(kind, {"other": 1}).message
     assert unknown.startswith("unknown field 'other'; this request takes ")
     for field in structs.fields(kind):
-        message = refusal(kind, {field.encode_name: {"secret": "secret"}}).message
+        message = refusal(kind, {field.encode_name: {"private": ["private", 1]}}).message
         assert message.startswith(f"{field.encode_name} must be ")
-        assert "secret" not in message
+        assert "private" not in message
         assert field.encode_name in unknown
 
 

@@ -30,6 +30,7 @@ async def test_change_of_a_site_writes_two_rows_and_a_repetition_none(short_tmp_
                 "write": [],
                 "write_only": ["c"],
                 "queue": [],
+                "write_prefixes": {},
                 "edges": 20,
             }
         ]

@@ -90,7 +90,7 @@ async def test_token_reads_one_namespace_and_only_writes_another(short_tmp_path:
 async def test_invalid_rights_are_rejected(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], message: str
 ) -> None:
-    monkeypatch.setattr("kvp2p.http.api.admin.tokens.TOKEN_NAMESPACES_MAX", 2)
+    monkeypatch.setattr("kvp2p.http.api.admin.token_rights.TOKEN_NAMESPACES_MAX", 2)
     async with serving_rest(short_tmp_path) as rest:
         add_namespace(rest)
         wanted = {"name": "test", "permissions": ["read", "write"], **fields}

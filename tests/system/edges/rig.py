@@ -4,6 +4,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from kvp2p import Client
 from kvp2p.client import KeyPut, Queued
@@ -54,7 +55,8 @@ class EdgeCluster(Cluster):
         """
         admin, site = admin or self.admin, site or name
         if all(known.name != site for known in admin.sites()):
-            admin.set_site(site, **{"write" if is_writable else "read": ["menu*"]})
+            rights: dict[str, Any] = {"write" if is_writable else "read": ["menu*"]}
+            admin.set_site(site, **rights)
         join_token = admin.admin("POST", "/join-tokens", {"site": site})["join_token"]
         directory, settings = self.directory / name, {**free_ports(), **(settings or {})}
         if checkout is None:

@@ -15,9 +15,9 @@ from __future__ import annotations
 import base64
 import math
 import ssl
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Final, NamedTuple
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
+from typing import Final, NamedTuple, cast
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 import httpcore2
@@ -203,7 +203,7 @@ class Issuer:
         except trio.TooSlowError as error:
             raise self._unavailable(f"no answer within {_TIMEOUT_S:.0f} s") from error
         except _FAILURES as error:
-            raise self._unavailable(str(error)[:300] or type(error).__name__) from error
+            raise self._unavailable(_reason_of(error)[:300]) from error
 
     def _unavailable(self, why: str) -> RequestError:
         return RequestError("issuer_unavailable", f"this member cannot use {self._url}: {why}")
@@ -225,12 +225,19 @@ class Issuer:
         async with (
             httpcore2.AsyncConnectionPool(self._tls, _proxy_to(url)) as pool,
             pool.stream(method, url, headers=[*lines.items()], content=body) as response,
+            aclosing(cast("AsyncGenerator[bytes]", response.aiter_stream())) as parts,
         ):
-            async for part in response.aiter_stream():
+            async for part in parts:
                 answer += part
                 if len(answer) > _BODY_BYTES_MAX:
                     raise ValueError(f"the answer of {url[:200]} has over {_BODY_BYTES_MAX} bytes")
         return response.status, answer
+
+
+def _reason_of(error: BaseException) -> str:
+    """Return the first text among an error and its causes. That of TLS is the last of three."""
+    cause = error.__cause__ or error.__context__
+    return str(error) or (type(error).__name__ if cause is None else _reason_of(cause))
 
 
 def _is_https(url: str) -> bool:

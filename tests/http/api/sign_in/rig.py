@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import ssl
 import threading
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -24,10 +24,12 @@ TRUST = "/admin/v1/trust"
 DISCOVERY = "/.well-known/openid-configuration"
 
 
-@cache
-def signer(_number: int = 0) -> JwtSigner:
+_SIGNERS: defaultdict[int, JwtSigner] = defaultdict(JwtSigner)
+
+
+def signer(number: int = 0) -> JwtSigner:
     """Return one of several keys. Each takes up to a second to make."""
-    return JwtSigner()
+    return _SIGNERS[number]
 
 
 def bearer(token: str) -> dict[str, str]:

@@ -138,13 +138,20 @@ async def test_issuer_that_hangs_delays_few_callers_and_no_other_rule(
         ({}, {"sub": "other", "email": "a@b", "email_verified": True}, "sign_in_refused"),
         ({"email": "a@b"}, {"sub": "job", "email_verified": True}, "sign_in_refused"),
         ({"email_verified": True}, {"sub": "job", "email": "a@b"}, "sign_in_refused"),
-        ({"aud": "other"}, {"sub": "job", "email": "a@b", "email_verified": True}, "sign_in_refused"),
+        (
+            {"aud": "other"},
+            {"sub": "job", "email": "a@b", "email_verified": True},
+            "sign_in_refused",
+        ),
     ],
 )
 async def test_claims_that_an_id_token_lacks_come_from_the_user_info(
     short_tmp_path: Path, in_id_token: dict[str, Any], user_info: dict[str, Any], code: str
 ) -> None:
-    async with trusting(short_tmp_path, client_id="web", claims={"email": "a@b"}) as (member, issuer):
+    async with trusting(short_tmp_path, client_id="web", claims={"email": "a@b"}) as (
+        member,
+        issuer,
+    ):
         for name in ("authorization", "token", "userinfo"):
             issuer.answers[DISCOVERY][f"{name}_endpoint"] = f"{issuer.url}/{name}"
         issuer.answers["/token"] = {"id_token": issuer.jwt(**in_id_token), "access_token": "a"}

@@ -81,7 +81,9 @@ async def test_invalid_jwt_reaches_no_leader_and_its_reason_is_logged(short_tmp_
             assert response.status_code == 401, reason
             assert reason in response.json()["error"]["message"]
         assert not member.rest.node.submitted
-        await member.sign_in(signer().sign(AUDIENCE, exp=int(time.time()) - 30, aud=["a", AUDIENCE]))
+        await member.sign_in(
+            signer().sign(AUDIENCE, exp=int(time.time()) - 30, aud=["a", AUDIENCE])
+        )
         file = short_tmp_path / "n1/audit.log"
         await until(lambda: len(lines_of(file)) == len(invalid) + 2)
     _, *refusals, done = lines_of(file)
@@ -104,7 +106,7 @@ async def test_other_algorithms_with_public_keys_work(short_tmp_path: Path, algo
     claims = jwt.decode(signer().sign(AUDIENCE), options={"verify_signature": False})
     async with running_member(short_tmp_path) as member:
         await member.add(keys=json.dumps({"keys": [public]}))
-        await member.sign_in(jwt.encode(claims, key, algorithm))
+        await member.sign_in(jwt.encode(claims, jwt.Key.load(key, algorithm), algorithm))
 
 
 @pytest.mark.parametrize(
@@ -142,8 +144,9 @@ def test_subject_is_an_email_address_only_if_that_is_verified() -> None:
 
 async def test_token_has_the_namespaces_that_match_at_its_exchange(short_tmp_path: Path) -> None:
     async with running_member(short_tmp_path) as member:
-        rights = {"permissions": ["write"], "write_prefixes": {"config-*": ["app/"]}}
-        await member.add(namespaces=["config-*"], **rights)
+        await member.add(
+            permissions=["write"], namespaces=["config-*"], write_prefixes={"config-*": ["app/"]}
+        )
         assert code_of(await member.exchange()) == "namespace_not_found"
         await member.client.put("/v1/config-a")
         first = await member.sign_in()
@@ -163,7 +166,8 @@ async def test_token_has_the_namespaces_that_match_at_its_exchange(short_tmp_pat
 async def test_token_lives_as_its_rule_says_and_its_row_expires(short_tmp_path: Path) -> None:
     async with running_member(short_tmp_path) as member:
         await member.add()
-        for jwt_life_s in (5, 100_000):
+        answer = {}
+        for jwt_life_s in (50, 100_000):
             text = signer().sign(AUDIENCE, exp=int(time.time()) + jwt_life_s)
             answer = (await member.exchange(text)).json()
             assert (answer["expires_in"], answer["token_type"]) == (3_600, "Bearer")

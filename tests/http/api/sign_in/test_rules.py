@@ -51,7 +51,9 @@ async def test_only_an_admin_of_a_finalized_cluster_adds_a_rule(short_tmp_path: 
         assert code_of(await member.add()) == "upgrade_incomplete"
 
 
-async def test_audience_defaults_to_the_cluster_and_no_secret_is_shown(short_tmp_path: Path) -> None:
+async def test_audience_defaults_to_the_cluster_and_no_secret_is_shown(
+    short_tmp_path: Path,
+) -> None:
     async with running_member(short_tmp_path) as member:
         await member.add(audience=None)
         added = await member.add("staff", audience=None, client_id="web", client_secret="hush")
