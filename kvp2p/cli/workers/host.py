@@ -88,6 +88,7 @@ class WorkerHost:
         self._restart_at = 0.0
         self._pause_s = 0.0
         self._is_ending = threading.Event()
+        self._has_ended = threading.Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -121,6 +122,7 @@ class WorkerHost:
         finally:  # also after a second Ctrl-C
             for process in filter(None, (self._front, self._process, *self._draining)):
                 process.kill()
+            self._has_ended.set()
             shutil.rmtree(self._running, ignore_errors=True)
 
     def _wait_for_drain(self) -> None:
@@ -225,8 +227,8 @@ class WorkerHost:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _watch(self) -> None:
-        """Never return: on Linux, a process is killed when the thread that started it ends."""
-        while True:
+        """Outlast all processes: on Linux, each is killed when the thread that started it ends."""
+        while not self._has_ended.is_set():
             try:
                 with self._lock:
                     self._end_drained()
