@@ -30,8 +30,10 @@ from kvp2p.core.data.row import (
     STATE_HASH_MASK,
     ChunkId,
     is_tombstone,
+    is_value,
     row_version,
 )
+from kvp2p.core.data.system_rows import TOKEN_PREFIX
 from kvp2p.core.ids import (
     ID_BYTES,
     SYSTEM_NAMESPACE,
@@ -100,10 +102,10 @@ class StoreWriteTransaction(StoreReadTransaction):
     """
 
     __slots__ = (
+        "_are_changes_steady",
         "_backlog_limit",
         "_cache",
         "_changed_facts",
-        "_changed_system_keys",
         "_changed_totals",
         "_history_bytes_before",
         "_history_bytes_max",
@@ -126,7 +128,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._history_bytes_before = self.history_bytes
         self._changed_facts: dict[bytes, Field[Any]] = {}
         self._stored_tail: Tail | None = None  # what the table has, if the tail has changed since
-        self._changed_system_keys: set[bytes] = set()
+        self._are_changes_steady: set[bool] = set()  # of system rows; see STEADY_GENERATION
         self._changed_totals: dict[NamespaceId, None] = {}
         # A cache of the rows that this transaction has read or written: applying an entry reads its
         # row, and the row of its namespace, several times.
@@ -177,7 +179,9 @@ class StoreWriteTransaction(StoreReadTransaction):
             self.tables.put(layout.LONG_KEYS, layout.long_key(full_key), row)
         rows[full_key] = row
         if namespace == SYSTEM_NAMESPACE:
-            self._changed_system_keys.add(key)
+            # Readers cache no unknown token, so a new one leaves their caches valid.
+            is_new_token = before is None and is_value(row) and key.startswith(TOKEN_PREFIX)
+            self._are_changes_steady.add(is_new_token or key.startswith(SESSIONS_PREFIX))
             copy = layout.encode_keyed_row(namespace, key, row)
             self.tables.put(layout.SYSTEM_COPIES, short_hash(full_key), copy)
             if key == CLUSTER_VERSION_KEY:  # the next row may already need the new format [I13]
@@ -211,7 +215,7 @@ class StoreWriteTransaction(StoreReadTransaction):
             return
         self.drop_record_of_row(full_key)
         if namespace == SYSTEM_NAMESPACE:
-            self._changed_system_keys.add(key)
+            self._are_changes_steady.add(key.startswith(SESSIONS_PREFIX))
             self.tables.delete(layout.SYSTEM_COPIES, short_hash(full_key))
         self._index(full_key, before, None)
 
@@ -591,7 +595,7 @@ class StoreWriteTransaction(StoreReadTransaction):
                 self.tables.delete(layout.HASHES, namespace)
             else:
                 self.tables.put(layout.HASHES, namespace, layout.encode_totals(totals))
-        if self._changed_system_keys or SYSTEM_NAMESPACE in self._changed_totals:
+        if self._are_changes_steady or SYSTEM_NAMESPACE in self._changed_totals:
             self._flush_generation()
         self._changed_facts.clear()
         self._changed_totals.clear()
@@ -599,8 +603,8 @@ class StoreWriteTransaction(StoreReadTransaction):
 
     def _flush_generation(self) -> None:
         name = meta.STEADY_GENERATION.name
-        keys, self._changed_system_keys = self._changed_system_keys, set()
-        is_steady = bool(keys) and all(key.startswith(SESSIONS_PREFIX) for key in keys)
+        is_steady = self._are_changes_steady == {True}
+        self._are_changes_steady.clear()
         was_steady = self.tables.get(META, name) is not None
         if is_steady and not was_steady and self.has_outbox:
             totals = self.tables.get(layout.HASHES, SYSTEM_NAMESPACE) or b""

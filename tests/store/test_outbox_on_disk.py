@@ -76,7 +76,7 @@ def test_salvage_counts_damaged_totals_again(store: LmdbStore) -> None:
         assert txn.outbox_totals == totals
 
 
-def test_readers_keep_their_caches_only_while_nothing_but_sessions_changes(
+def test_readers_keep_their_caches_only_while_sessions_change_or_tokens_are_added(
     store: LmdbStore,
 ) -> None:
     progress = Put(SYSTEM_NAMESPACE, sessions_key("till"), b"{}")
@@ -96,3 +96,7 @@ def test_readers_keep_their_caches_only_while_nothing_but_sessions_changes(
             generation_after((revocation, progress)),
         ]
         assert len({steady, *later}) == 3
+        token = Put(SYSTEM_NAMESPACE, b"token/y", b"{}")
+        steady = generation_after((progress,))
+        assert generation_after((token,)) == steady
+        assert generation_after((token,)) != steady  # now it changes a token that may be cached

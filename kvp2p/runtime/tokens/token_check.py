@@ -86,6 +86,7 @@ class TokenChecker:
         self._wall_s = wall_s
         self._system_generation = b""
         self.generation = 0  # grows whenever a granted permission may have ended
+        self.cleared_generation = 0  # after this one, only the expiry of tokens has ended any
         self._is_bootstrapped = self.is_edge = False
         self._loading: tuple[NamespaceId, ...] = ()  # of an edge; part of the system generation
         self._tokens: dict[bytes, Token] = {}
@@ -109,7 +110,7 @@ class TokenChecker:
         """Clear the caches if a system row changed or a token expired. Call this for each view."""
         self._now_s = self._wall_s()
         if 0 < self._first_expiry <= self._now_s:
-            self._clear()
+            self._keep_only(self._unexpired())
         generation = view.system_generation
         if generation != self._system_generation:
             self._loading = view.transaction.edge_progress.loading if view.is_edge else ()
@@ -121,15 +122,28 @@ class TokenChecker:
         if not self._is_bootstrapped:
             self._is_bootstrapped = view.transaction.bootstrapped
 
+    def has_expired(self, token: Token) -> bool:
+        """Return whether a token had expired at the last `refresh`."""
+        return 0 < token.expires_at <= self._now_s
+
+    def _unexpired(self) -> dict[bytes, Token]:
+        return {text: token for text, token in self._tokens.items() if not self.has_expired(token)}
+
     def _clear(self) -> None:
+        self._keep_only({})
+        self.cleared_generation = self.generation
+
+    def _keep_only(self, tokens: dict[bytes, Token]) -> None:
+        """Drop all other tokens, and all that was derived from any token."""
         self.generation += 1
         self.permitted.clear()
-        self._tokens.clear()
+        self._tokens = tokens
         self._holders.clear()
         self._only_flags.clear()
         self.name_lines.clear()
-        self.unlimited.intersection_update({None})
-        self._first_expiry = 0
+        self.unlimited.intersection_update({None, *tokens})
+        expiries = (token.expires_at for token in tokens.values())
+        self._first_expiry = min(filter(None, expiries), default=0)
 
     def token(self, view: View, authorization: bytes) -> Token:
         """Return the token of an Authorization header.
@@ -141,8 +155,8 @@ class TokenChecker:
         known = self._tokens.get(authorization)
         token = self._look_up(view, authorization) if known is None else known
         if token.expires_at and token.expires_at <= self._now_s:
-            # Do not cache the expired token. If a client kept sending it, `refresh` would clear all
-            # caches each time.
+            # Do not cache the expired token. If a client kept sending it, `refresh` would drop it
+            # each time, and the permissions of all others.
             raise RequestError("unauthorized", "the token has expired")
         if known is None:
             if len(self._tokens) >= ACCESS_CACHED_MAX:

@@ -359,6 +359,27 @@ async def test_get_of_one_connection_is_repeated_by_another(short_tmp_path: Path
         assert (statuses[:2], side.routed) == ([304, 304], routed)
 
 
+async def test_token_that_expires_ends_only_its_own_repeated_gets(short_tmp_path: Path) -> None:
+    async with two_gateways(short_tmp_path, 1, "none") as world:
+        side = world.sides[0]
+        world.writer.put(b"a/1", b"v")
+        for life_s, token in enumerate(("first", "second", "third"), 1):
+            expires_at = world.now_ms // 1_000 + life_s
+            world.writer.add_token(token, Permission.READ, expires_at=expires_at)
+
+        async def statuses(*tokens: str) -> list[int]:
+            gets = (request("GET", "/v1/words/a/1", token=token) for token in tokens)
+            return [(await side.ask(0, get)).status for get in gets]
+
+        assert await statuses("first", "second", "third", "prefix") == [200] * 4
+        world.now_ms += 1_000
+        assert await statuses("prefix", "first") == [200, 401]
+        routed = side.routed
+        assert (await statuses("second", "third"), side.routed) == ([200, 200], routed)
+        world.now_ms += 1_000
+        assert await statuses("second", "third", "second") == [401, 200, 401]
+
+
 async def test_address_is_checked_for_each_connection_and_request(short_tmp_path: Path) -> None:
     async with two_gateways(short_tmp_path, 1, "none") as world:
         world.writer.put(b"k", b"v")

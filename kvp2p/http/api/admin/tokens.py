@@ -74,7 +74,9 @@ from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
 
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
-_ROW_STAYS_S: Final = 60  # after a signed-in token has expired; guess, for clocks that differ
+# The row of a signed-in token outlasts it by this long, for clocks that differ, and then until a
+# multiple of it. So rows are purged together: each such Purge empties the caches of gateways.
+_ROW_STAYS_S: Final = 60
 
 
 class AdminTokens:
@@ -201,7 +203,8 @@ def token_put(token: Token, replaces: Version | None = None) -> Put:
     key, value = system_rows.encode_token(token)
     condition = Condition.ABSENT if replaces is None else Condition.VERSION_IS
     # Not `expires_at`: that would be a time of the cluster's clock, which may be ahead.
-    life_s = max(0, token.expires_at - int(time.time())) + _ROW_STAYS_S if token.subject else 0
+    ends_at = (token.expires_at // _ROW_STAYS_S + 2) * _ROW_STAYS_S
+    life_s = max(1, ends_at - int(time.time())) if token.subject else 0
     return Put(SYSTEM_NAMESPACE, key, value, None, 0, condition, replaces, life_s)
 
 

@@ -77,6 +77,7 @@ class _KeptGet:
     exchange: Exchange  # it has no key, no sender and no response
     token: Token | None
     is_restricted: bool
+    size_bytes: int
 
 
 class RepeatedGets:
@@ -120,15 +121,26 @@ class RepeatedGets:
         like = Exchange(exchange.method, exchange.route, fields)
         like.authorization = authorization
         if generation != self._generation or self._kept_bytes >= HTTP_REPEATED_GETS_BYTES_MAX:
-            self._kept.clear()
-            self._kept_bytes = 0
-            self._generation = generation
+            self._drop_outdated()
         name = resolve, before_key, query, staying
+        # `fields` has two more copies of the headers.
+        size_bytes = _OVERHEAD_BYTES + len(before_key + query) + 3 * len(staying)
         if name not in self._kept:
-            # `fields` has two more copies of the headers.
-            self._kept_bytes += _OVERHEAD_BYTES + len(before_key + query) + 3 * len(staying)
+            self._kept_bytes += size_bytes
         is_restricted = token is not None and token.is_restricted
-        self._kept[name] = _KeptGet(namespace, value_format, like, token, is_restricted)
+        self._kept[name] = _KeptGet(namespace, value_format, like, token, is_restricted, size_bytes)
+
+    def _drop_outdated(self) -> None:
+        """Drop the GETs of expired tokens. After any other change, or without room, drop all."""
+        checker = self._checker
+        is_full = self._kept_bytes >= HTTP_REPEATED_GETS_BYTES_MAX
+        if is_full or self._generation < checker.cleared_generation:
+            self._kept.clear()
+        for name, get in list(self._kept.items()):
+            if get.token is not None and checker.has_expired(get.token):
+                del self._kept[name]
+        self._kept_bytes = sum(get.size_bytes for get in self._kept.values())
+        self._generation = checker.generation
 
     def answer(self, resolve: Resolver, sender: Sender, data: bytes) -> bytes | Download | None:
         """Return the response if `data` is exactly one repeated GET. Otherwise return None."""

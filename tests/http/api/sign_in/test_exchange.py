@@ -176,7 +176,7 @@ async def test_token_lives_as_its_rule_says_and_its_row_expires(short_tmp_path: 
         assert (token["rule"], token["subject"]) == ("ci", "job")
         with member.rest.replica.view() as view:
             row = view.stored_row(SYSTEM_NAMESPACE, token_key(hash_token(answer["access_token"])))
-            assert abs(row_expires_at(row or b"") - token["expires_at"]) <= 120
+            assert 0 < row_expires_at(row or b"") - token["expires_at"] < 180
             assert view.transaction.usage(member.rest.account).tokens == 3  # two, and the anchor
 
 
