@@ -19,6 +19,7 @@ figures:
     workers         `worker serve`: KV.get against a plain binding; from an import to new code
     edges           1000 edges or sites at one member; waits; thin lines; what an edge costs
     outbox          a queued write against a PUT; 100 000 of them drain; 200 edges return at once
+    sign-in         what 1000 pods that renew their tokens cost the GETs of a member
     history         overwrites with the history of keys, against a node that keeps none
     archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
     bucket          in SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
@@ -89,6 +90,7 @@ from scripts.programs.bench.figures import (
     repair_bytes,
     replica,
     round_trip,
+    sign_in,
     start,
     watch,
     workers,
@@ -114,6 +116,7 @@ FIGURES: dict[str, Measure] = {
     "workers": workers.measure,
     "edges": edges.measure,
     "outbox": outbox.measure,
+    "sign-in": sign_in.measure,
     "history": history.measure,
     "archive": archive.measure,
     "bucket": bucket.measure,
