@@ -132,10 +132,16 @@ class AdminTokens:
         return json_response(_info(changed[-1]))
 
     async def revoke(self, request: Request) -> Response:
-        """Revoke the token whose id is in the path, unless it is the last admin token."""
-        caller = self._permissions.require(request, Permission.ADMIN)
+        """Revoke the token whose id is in the path, unless it is the last admin token.
+
+        A token from signing in may revoke itself. A lasting one may have other users.
+        """
         replica = self._permissions.replica
         token_id = request.path_params["token_id"]
+        with self._permissions.view_for_any_token(request) as (_, caller):
+            is_signing_out = bool(caller.subject) and caller.token_id == token_id
+        if not is_signing_out:
+            self._permissions.require(request, Permission.ADMIN)
         outcome = await revoke_token(request, replica, self._node, caller, token_id)
         require_acked(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}

@@ -164,3 +164,22 @@ async def test_write_of_a_new_token_names_the_anchor_of_its_rule(short_tmp_path:
         await member.sign_in()
         (carried,) = member.rest.node.submitted[-1].tokens
         assert carried.hex().startswith(rule["id"])
+
+
+async def test_signed_in_token_revokes_itself_and_no_other(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+
+        async def revoke(token: str, by: str) -> str:
+            found = await member.described(token)
+            assert found is not None
+            path = f"/admin/v1/tokens/{found['id']}"
+            return code_of(await member.client.delete(path, headers=bearer(by)))
+
+        await member.add()
+        first, second = await member.sign_in(), await member.sign_in()
+        lasting = (await member.create_token(permissions=["read"])).json()["token"]
+        assert await revoke(lasting, by=lasting) == "forbidden"
+        assert await revoke(second, by=first) == "forbidden"
+        assert await revoke(first, by=first) == "ok"
+        assert await member.described(first) is None
+        assert await member.described(second) is not None
