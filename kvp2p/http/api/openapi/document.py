@@ -54,7 +54,7 @@ _MEDIA: Final[Fields] = {
             name: {"type": "string"}
             for name in (
                 *("grant_type", "subject_token", "subject_token_type"),
-                *("code", "code_verifier", "redirect_uri"),
+                *("code", "code_verifier", "redirect_uri", "iss"),
             )
         },
     },

@@ -122,9 +122,14 @@ class SignIn:
             raise RequestError("address_not_allowed", message)
         return stored.rule, stored.anchor
 
-    async def _verified(self, rule: TrustRule, text: str) -> Claims:
+    async def _verified(
+        self, rule: TrustRule, text: str, *, is_from_issuer: bool = False
+    ) -> Claims:
         key_id = precheck(text, rule)
-        keys = parse_key_set(rule.keys) if rule.keys else await self._issuers.of(rule).keys(key_id)
+        if rule.keys:
+            keys = parse_key_set(rule.keys)
+        else:
+            keys = await self._issuers.of(rule).keys(key_id, skips_pause=is_from_issuer)
         return verified_claims(text, keys, key_id)
 
     async def _redeemed(self, rule: TrustRule, fields: Mapping[str, str]) -> Claims:
@@ -132,7 +137,7 @@ class SignIn:
             raise RequestError("bad_request", "this rule has no client id, so it takes only JWTs")
         issuer = self._issuers.of(rule)
         redeemed = await issuer.redeem(rule, fields)
-        claims = await self._verified(rule, redeemed.id_token)
+        claims = await self._verified(rule, redeemed.id_token, is_from_issuer=True)
         if all(claim_in(claims, name) is not None for name in (*rule.claims, "email")):
             return claims
         more = await issuer.user_info(redeemed.access_token)
@@ -199,7 +204,7 @@ def rule_not_found(name: str) -> RequestError:
 
 
 def _parse_form(body: bytes) -> tuple[str, dict[str, str]]:
-    """Return the grant type of a form, and the fields that it needs. Others are ignored."""
+    """Return the grant type of a form, the fields that it needs, and `iss`, which may be ""."""
     try:
         pairs = parse_qsl(body.decode("ascii"), errors="strict", max_num_fields=_FORM_FIELDS_MAX)
     except ValueError:
@@ -217,4 +222,4 @@ def _parse_form(body: bytes) -> tuple[str, dict[str, str]]:
     types = [f"{_TOKEN_TYPE}jwt", f"{_TOKEN_TYPE}id_token"]
     if grant_type == _EXCHANGE and form["subject_token_type"] not in types:
         raise RequestError("bad_request", f"subject_token_type must be {' or '.join(types)}")
-    return grant_type, {name: form[name].strip() for name in _FIELDS[grant_type]}
+    return grant_type, {name: form.get(name, "").strip() for name in (*_FIELDS[grant_type], "iss")}

@@ -6,6 +6,7 @@ Keeps true:
 * No key is used for longer than ISSUER_KEYS_SECONDS_MAX after the issuer has listed it.
 * I9. Callers need no token, so they can cause only one discovery in _PAUSE_S for each issuer. Only
   a few of them wait for one issuer, so one that hangs delays no other.
+* A code goes only to the issuer that it came from, if issuers name themselves (RFC 9207, 2022).
 In and out: the methods raise RequestError `issuer_unavailable` and `sign_in_refused`.
 Source: OpenID Connect Discovery 1.0 (2014), section 4; Core 1.0, sections 3.1.3 and 5.3.
 """
@@ -60,6 +61,7 @@ class Configuration(msgspec.Struct):
     token_endpoint: str = ""
     userinfo_endpoint: str = ""
     token_endpoint_auth_methods_supported: tuple[str, ...] = ("client_secret_basic",)
+    authorization_response_iss_parameter_supported: bool = False
 
 
 class RedeemedCode(msgspec.Struct):
@@ -105,11 +107,15 @@ class Issuer:
         self._problem = ""  # of the last discovery
         self._waiting = 0
 
-    async def keys(self, key_id: str | None) -> Sequence[jwt.PyJWK]:
-        """Return the issuer's keys. Ask it again if it may have added the one with this id."""
+    async def keys(self, key_id: str | None, *, skips_pause: bool = False) -> Sequence[jwt.PyJWK]:
+        """Return the issuer's keys. Ask it again if it may have added the one with this id.
+
+        `skips_pause` is for an id that the issuer itself has sent. A person cannot retry a code.
+        """
         known = self._usable()
         is_new = known is not None and not keys_with_id(known.keys, key_id)
-        discovery = await self._current(is_urgent=is_new)
+        pause_s = 0 if is_new and skips_pause else _PAUSE_S
+        discovery = await self._current(is_urgent=is_new, pause_s=pause_s)
         if self._problem and not keys_with_id(discovery.keys, key_id):
             raise RequestError("issuer_unavailable", self._problem)
         return discovery.keys
@@ -125,13 +131,13 @@ class Issuer:
         known = self._discovery
         return known if known and trio.current_time() - known.began_at < age_s_max else None
 
-    async def _current(self, *, is_urgent: bool = False) -> _Discovery:
+    async def _current(self, *, is_urgent: bool = False, pause_s: float = _PAUSE_S) -> _Discovery:
         # Renew at half of the time, so that a short outage of the issuer refuses nobody.
         is_due = self._usable(ISSUER_KEYS_SECONDS_MAX / 2) is None
         if is_urgent or self._usable() is None or (is_due and not self._discovering.locked()):
             with self._place():
                 async with self._discovering:
-                    if trio.current_time() >= self._tried_at + _PAUSE_S:
+                    if trio.current_time() >= self._tried_at + pause_s:
                         await self._discover()
         if known := self._usable():
             return known
@@ -155,9 +161,14 @@ class Issuer:
         self._tried_at = trio.current_time()
 
     async def redeem(self, rule: TrustRule, fields: Mapping[str, str]) -> RedeemedCode:
-        """Exchange a code for an ID token. `fields` has `code`, `code_verifier`, `redirect_uri`."""
+        """Exchange a code for an ID token. `fields` has those of the caller's form."""
         found = await self.configuration()
         form = {**fields, "grant_type": "authorization_code", "client_id": rule.client_id}
+        named = form.pop("iss")
+        if named != self._url and (named or found.authorization_response_iss_parameter_supported):
+            why = f"it comes from {named[:80]!r}" if named else "the field iss is missing"
+            message = f"the code is refused, because {why}; the rule's issuer is {self._url}"
+            raise RequestError("sign_in_refused", message)
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         if "client_secret_basic" not in found.token_endpoint_auth_methods_supported:
             form |= {"client_secret": rule.client_secret} if rule.client_secret else {}

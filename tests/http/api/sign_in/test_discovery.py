@@ -159,3 +159,20 @@ async def test_claims_that_an_id_token_lacks_come_from_the_user_info(
         form = dict.fromkeys(("code", "code_verifier", "redirect_uri"), "x")
         form["grant_type"] = "authorization_code"
         assert code_of(await member.client.post("/sign-in/ci", data=form)) == code
+
+
+async def test_new_key_in_a_redeemed_code_is_fetched_without_a_pause(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(issuers, "_PAUSE_S", 600)
+    async with trusting(short_tmp_path, client_id="web") as (member, issuer):
+        for name in ("authorization", "token"):
+            issuer.answers[DISCOVERY][f"{name}_endpoint"] = f"{issuer.url}/{name}"
+        assert code_of(await member.client.get("/sign-in/ci")) == "ok"
+        issuer.publish(signer(1))
+        issuer.answers["/token"] = {"id_token": issuer.jwt(1)}
+        form = dict.fromkeys(("code", "code_verifier", "redirect_uri"), "x")
+        form["grant_type"] = "authorization_code"
+        foreign = await member.client.post("/sign-in/ci", data=form | {"iss": "https://other"})
+        assert (code_of(foreign), "/token" in issuer.requests) == ("sign_in_refused", False)
+        assert code_of(await member.client.post("/sign-in/ci", data=form)) == "ok"
