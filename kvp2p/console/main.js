@@ -8,13 +8,14 @@ import { clusterPage } from "./cluster/cluster.js";
 import { edgesPage } from "./cluster/edges.js";
 import { membersPage } from "./cluster/members.js";
 import { sitesPage } from "./cluster/sites.js";
+import { finishFlow, takeAnswer } from "./code_flow.js";
 import { hasDraft } from "./dialogs.js";
 import { el, fill } from "./dom.js";
 import { flagsPage } from "./flags.js";
 import { keysPage } from "./keys/keys.js";
 import { namespacesPage } from "./keys/namespaces.js";
-import { session, signIn, signOut } from "./session.js";
-import { signInPage } from "./sign_in.js";
+import { session, signIn, signOut, signOutAndRevoke } from "./session.js";
+import { handedOverPage, offerSignInAgain, signInPage } from "./sign_in.js";
 import { tokensPage } from "./tokens.js";
 import { button, toast } from "./widgets.js";
 
@@ -72,8 +73,7 @@ function drawBar(sections, current) {
     const attributes = { href: `#/${section}`, "aria-current": section === current && "page" };
     return el("a", attributes, titleOf(section));
   };
-  const { node, token } = session;
-  const who = `${token.name} (${token.permissions.join(", ")})`;
+  const { node } = session;
   fill(
     document.getElementById("bar"),
     el(
@@ -84,9 +84,29 @@ function drawBar(sections, current) {
       el("span", {}, node.name),
     ),
     el("nav", { "aria-label": "Pages" }, sections.map(link)),
-    el("span.who", { title: who }, who),
-    button("Sign out", () => signOut(), { kind: "quiet" }),
+    el("span.who"),
+    button("Sign out", () => signOutAndRevoke().catch(warnOfToken), { kind: "quiet" }),
   );
+  drawWho();
+}
+
+function drawWho() {
+  const { name, permissions } = session.token;
+  const who = document.querySelector(".who");
+  who.title = who.textContent = `${name} (${permissions.join(", ")})`;
+}
+
+function warnOfToken(error) {
+  if (session.token) return; // the person has signed in again
+  showSignIn(`you are signed out, but your token may work until it expires: ${error.message}`);
+}
+
+async function start() {
+  const answer = takeAnswer();
+  if (answer && !(await finishFlow(answer))) return handedOverPage(root);
+  if (!session.secret) return showSignIn();
+  if (!answer) await signIn(session.secret, session.rule);
+  showPage();
 }
 
 function titleOf(section) {
@@ -102,5 +122,9 @@ addEventListener("beforeunload", (event) => {
   if (hasDraft()) event.preventDefault();
 });
 addEventListener("signedout", ({ detail }) => showSignIn(detail));
-if (session.secret) signIn(session.secret).then(showPage, (error) => showSignIn(error.message));
-else showSignIn();
+addEventListener("tokenended", ({ detail }) => {
+  const dialog = [...document.querySelectorAll("dialog[open]")].at(-1);
+  if (session.rule && dialog) offerSignInAgain(dialog, drawWho);
+  else signOut(session.rule ? `${detail}; sign in again` : detail);
+});
+start().catch((error) => showSignIn(error.message));

@@ -5,11 +5,15 @@ import { Client, KvError } from "../kvp2p.js";
 
 // A proxy may serve the node under a path, and other clusters under other paths.
 const BASE = new URL("..", import.meta.url).href.slice(0, -1);
-const STORED = `kvp2p.token ${BASE}`;
+export const STORED = `kvp2p.token ${BASE}`;
+const STORED_RULE = `${STORED} rule`;
 const TIMEOUT_MS = 15_000; // a node needs at most 6 s for a write
+const FRESH_MS_MAX = 12_000; // a member may lack a new token for so long; guess, below TIMEOUT_MS
+const FRESH_PAUSE_MS = 250;
 
 export const session = {
   secret: sessionStorage.getItem(STORED),
+  rule: sessionStorage.getItem(STORED_RULE), // the trust rule by which this tab has got the token
   node: null, // the response to /healthz
   token: null, // this and `may` come from /admin/v1/self
   may: null,
@@ -17,21 +21,57 @@ export const session = {
   client: null, // for keys and values
 };
 
-export async function signIn(secret) {
+let fresh = { secret: null, until: 0 };
+
+// A load balancer may choose a member that does not know a new token yet. So repeat the requests
+// that get 401: they had no effect [I10]. Replacing `fetch` also covers those of the client.
+const fetchOnce = fetch;
+globalThis.fetch = async (url, options) => {
+  for (;;) {
+    const response = await fetchOnce(url, options);
+    if (response.status !== 401 || Date.now() >= fresh.until) return response;
+    const authorization = new Headers(options.headers).get("Authorization");
+    if (authorization !== `Bearer ${fresh.secret}`) return response;
+    await new Promise((resolve) => setTimeout(resolve, FRESH_PAUSE_MS));
+  }
+};
+
+// Use the token that a member has just issued for a trust rule.
+export function signInBy(rule, { access_token: secret, expires_in: seconds }) {
+  fresh = { secret, until: Date.now() + Math.min(FRESH_MS_MAX, seconds * 500) };
+  return signIn(secret, rule);
+}
+
+export async function signIn(secret, rule = null) {
   if (!/^[!-~]+$/.test(secret)) throw new Error("this is not a token; tokens begin with kv_");
   const { token, may, namespaces } = await request("GET", "/admin/v1/self", { secret });
-  const client = new Client({ url: BASE, token: secret, retrySeconds: 3 });
-  Object.assign(session, { secret, token, may, client, node: await request("GET", "/healthz") });
+  // An open page keeps its client when the person signs in again.
+  const client = new Client({ url: BASE, token: () => session.secret ?? secret, retrySeconds: 3 });
+  const node = await request("GET", "/healthz");
+  Object.assign(session, { secret, rule, token, may, client, node });
   const ids = token.only_in?.write;
   const titles = namespaces.filter(({ id }) => ids?.includes(id)).map(({ title }) => title);
   session.writable = ids && [...ids, ...titles];
   sessionStorage.setItem(STORED, secret);
+  if (rule) sessionStorage.setItem(STORED_RULE, rule);
+  else sessionStorage.removeItem(STORED_RULE);
 }
 
 export function signOut(reason = "") {
   sessionStorage.removeItem(STORED);
-  Object.assign(session, { secret: null, token: null, may: null, client: null });
+  sessionStorage.removeItem(STORED_RULE);
+  Object.assign(session, { secret: null, rule: null, token: null, may: null, client: null });
   dispatchEvent(new CustomEvent("signedout", { detail: reason }));
+}
+
+// Sign out, and revoke the token if this tab has got it by a rule. A pasted one has other users.
+export async function signOutAndRevoke() {
+  const { secret, rule, token } = session;
+  signOut();
+  if (!rule) return;
+  await request("DELETE", `/admin/v1/tokens/${token.id}`, { secret }).catch((error) => {
+    if (error.code !== "unauthorized") throw error;
+  });
 }
 
 // Return `session.may` for the namespace with this id or title.
@@ -48,9 +88,12 @@ export function allowedPrefixes(prefix) {
   return [...new Set(own)].filter((start) => start.startsWith(prefix) && !isNested(start)).sort();
 }
 
-// Sign out if an error says that the token was revoked or has expired.
+// Report it if an error says that the token was revoked or has expired. Just after a sign-in, such
+// an error is about the token before.
 export function noticeEndOfToken(error) {
-  if (error.code === "unauthorized" && session.token) signOut(error.message);
+  const isFresh = session.secret === fresh.secret && Date.now() < fresh.until;
+  if (error.code !== "unauthorized" || !session.token || isFresh) return;
+  dispatchEvent(new CustomEvent("tokenended", { detail: error.message }));
 }
 
 // Send a request below /admin/v1. With `at`, only the node with that id answers it, whichever node
@@ -69,8 +112,9 @@ export function evaluateFlags(namespace, context, signal) {
   return request("POST", `${flagsUrl(namespace, "")}/ofrep/v1/evaluate/flags`, options);
 }
 
-// Errors have the same form as those of the client. No request is sent twice [I10].
-async function request(method, path, { body, secret, signal, isRead = method === "GET" } = {}) {
+// Errors have the same form as those of the client. No change is applied twice [I10].
+export async function request(method, path, options = {}) {
+  const { body, secret, signal, isRead = method === "GET" } = options;
   const lost = (reason) =>
     isRead
       ? new KvError("node_unreachable", reason)
@@ -80,7 +124,7 @@ async function request(method, path, { body, secret, signal, isRead = method ===
     response = await fetch(BASE + path, {
       method,
       headers: secret ? { Authorization: `Bearer ${secret}` } : {},
-      body: body && JSON.stringify(body),
+      body: body instanceof URLSearchParams ? body : body && JSON.stringify(body),
       signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
     });
     text = await response.text();

@@ -1,4 +1,4 @@
-// `kvp2p token list`, `create` and `revoke`.
+// `kvp2p token list`, `create` and `revoke`, and `kvp2p trust list`.
 
 import { ask, inform } from "./dialogs.js";
 import { el, fill, patch } from "./dom.js";
@@ -34,12 +34,13 @@ export function tokensPage(root, signal) {
   const problem = problemArea();
   const actions = el("div");
   const list = el("div");
+  const trust = el("section");
   const refresh = poll(load, POLL_MS, problem, signal);
-  fill(root, heading(1, "Tokens", actions), problem.element, list);
+  fill(root, heading(1, "Tokens", actions), problem.element, list, trust);
 
   async function load() {
     const read = (path) => admin("GET", path, { signal });
-    const [{ tokens }, { accounts }, { namespaces }] = await Promise.all([
+    const [{ tokens }, { accounts }, { namespaces }, { rules }] = await Promise.all([
       read("tokens"),
       read("accounts"),
       // Only the status has the namespaces of other accounts, but it needs the node process.
@@ -48,11 +49,12 @@ export function tokensPage(root, signal) {
         (status) => (status.namespaces[0]?.id === "" ? read("self") : status),
         () => read("self"),
       ),
+      read("trust"),
     ]);
     const titles = new Map(namespaces.map(({ id, title }) => [id, shown(title)]));
     const titleOf = (id) => titles.get(id) ?? id.slice(0, 8);
     const names = new Map(accounts.map(({ id, name }) => [id, name]));
-    const tokenNames = new Map(tokens.map(({ id, name }) => [id, name]));
+    const tokenNames = new Map([...tokens, ...rules].map(({ id, name }) => [id, name]));
     const parentOf = (id) => (id ? clamped(tokenNames.get(id) ?? `${id} (revoked)`) : "none");
     const admins = tokens.filter(administers);
     const revokeButton = (token) =>
@@ -79,7 +81,28 @@ export function tokensPage(root, signal) {
     const onCreate = () => create(accounts).then(refresh);
     patch(actions, button("Create token", onCreate, { kind: "primary" }));
     patch(list, table("Tokens", tokens, columns));
+    patch(trust, rules.length > 0 && trustRules(rules));
   }
+}
+
+function trustRules(rules) {
+  const pairs = (object) => Object.entries(object).map((pair) => pair.join("="));
+  const rights = (rule) => [
+    ...rule.permissions.map(
+      (name) => `${name}: ${(rule.only_in[name] ?? rule.namespaces)?.join(", ") ?? "all"}`,
+    ),
+    ...rule.prefixes.map((prefix) => `prefix ${shown(prefix)}`),
+    ...pairs(rule.write_prefixes).map((pair) => `write prefix ${shown(pair)}`),
+  ];
+  const columns = {
+    Name: ({ name }) => name,
+    Issuer: ({ issuer }) => clamped(issuer),
+    Claims: ({ claims }) => clamped(pairs(claims).map(shown).join(", ")),
+    Rights: (rule) => clamped(rights(rule).join("; ")),
+    Expires: expiry,
+    "Live tokens": (rule) => number(rule.live_tokens),
+  };
+  return [heading(2, "Trust rules"), table("Trust rules", rules, columns)];
 }
 
 function scopes({ namespaces, only_in: onlyIn = {} }, titleOf) {
@@ -94,7 +117,8 @@ function isOver(token) {
 
 function administers(token) {
   const isOwn = token.account === session.token.account;
-  return isOwn && token.permissions.includes("admin") && !token.namespaces && !isOver(token);
+  const isLasting = !token.rule && !isOver(token);
+  return isOwn && token.permissions.includes("admin") && !token.namespaces && isLasting;
 }
 
 function expiry(token) {
@@ -134,6 +158,8 @@ async function create(accounts) {
       ),
       expiryField(),
       note("The token inherits the expiry, rates and addresses of your own, or has less."),
+      session.token.rule &&
+        el("p.warning", {}, "It ends with your sign-in. A lasting token needs a lasting admin."),
       el(
         "details",
         {},
