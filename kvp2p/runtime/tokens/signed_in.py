@@ -4,7 +4,7 @@ Decides: how many live tokens a subject, a rule and all rules may have.
 Keeps true: I9. These tokens use neither the quota of an account nor the room for lasting tokens.
 In and out: a read transaction in; rules, or RequestError, out.
 
-The member that creates a token counts, and not the leader: it takes 8 ms for 4 000 tokens, and no
+The member that creates a token counts, and not the leader: it reads the rows of all tokens, and no
 write should wait for that. So tokens that several members create at once may exceed a limit by one
 each.
 """

@@ -1,0 +1,126 @@
+"""A service account of a real kube-apiserver signs in, as the guide says."""
+
+import json
+import secrets
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvp2p.testing import LocalCluster
+from kvp2p.testing.ports import choose_ports
+from scripts.programs.certificates import write_certificate
+from scripts.programs.third_party.installing import KUBERNETES, installed
+from tests.documents.test_documents import DOCS, code_blocks
+from tests.programs import is_listening, running_program
+from tests.system.sign_in.shell import Shell
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+
+GUIDE = DOCS / "guides/secure/sign-in.md"
+ISSUER = "https://kubernetes.default.svc.cluster.local"
+
+
+@contextmanager
+def running_etcd(folder: Path) -> Iterator[str]:
+    ports = choose_ports(2)
+    url, peer_url = (f"http://127.0.0.1:{port}" for port in ports)
+    command = [
+        installed(KUBERNETES) / "environment/bin/etcd",
+        *(f"--data-dir={folder}/etcd", f"--listen-peer-urls={peer_url}", "--logger=zap"),
+        *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--log-level=error"),
+    ]
+    with running_program(command, is_ready=partial(is_listening, ports[0])):
+        yield url
+
+
+@contextmanager
+def running_api_server(folder: Path, etcd_url: str, *keys: str) -> Iterator[httpx.Client]:
+    """Yield a client of an admin. The server signs with the first key, and publishes all."""
+    (port,) = choose_ports(1)
+    secret = secrets.token_hex()
+    (folder / "users.csv").write_text(f"{secret},admin,admin,system:masters\n")
+    for name in ("server", *keys):
+        if not (file := folder / f"{name}.pem").exists():
+            write_certificate(file)
+    command = [
+        installed(KUBERNETES) / "environment/bin/kube-apiserver",
+        *(f"--etcd-servers={etcd_url}", "--bind-address=127.0.0.1", f"--secure-port={port}"),
+        *("--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none"),
+        *("--tls-cert-file=server.crt", "--tls-private-key-file=server.pem"),
+        *("--token-auth-file=users.csv", "--authorization-mode=RBAC", "--watch-cache=false"),
+        *(f"--service-account-issuer={ISSUER}", "--service-cluster-ip-range=10.0.0.0/24"),
+        f"--service-account-signing-key-file={keys[0]}.pem",
+        *(f"--service-account-key-file={name}.crt" for name in keys),
+    ]
+    client = httpx.Client(
+        base_url=f"https://127.0.0.1:{port}",
+        headers={"Authorization": f"Bearer {secret}"},
+        verify=ssl.create_default_context(cafile=folder / "server.crt"),
+        timeout=WAIT_S,
+        trust_env=False,
+    )
+
+    def is_ready() -> bool:
+        with suppress(httpx.TransportError):
+            return client.get("/readyz").is_success
+        return False
+
+    with (
+        (folder / "kube-apiserver.log").open("a") as log,
+        client,
+        running_program(command, is_ready=is_ready, cwd=folder, stderr=log),
+    ):
+        yield client
+
+
+def jwt_of(api: httpx.Client, account: str, audience: str) -> str:
+    """Ask for a JWT as the kubelet does for a projected volume."""
+    accounts = "/api/v1/namespaces/shop/serviceaccounts"
+    api.post("/api/v1/namespaces", json={"metadata": {"name": "shop"}})
+    api.post(accounts, json={"metadata": {"name": account}})
+    answer = api.post(f"{accounts}/{account}/token", json={"spec": {"audiences": [audience]}})
+    return str(answer.raise_for_status().json()["status"]["token"])
+
+
+def test_pod_signs_in_before_and_after_a_rotation_of_keys(short_tmp_path: Path) -> None:
+    folder = short_tmp_path
+    add_rule, set_keys = code_blocks(GUIDE, "Kubernetes")
+    with LocalCluster(members=1) as cluster, running_etcd(folder) as etcd_url:
+        admin = Shell(folder / "admin", cluster.environment)
+        jwt_file = folder / "jwt"
+        pod = Shell(
+            folder / "pod",
+            {"KVP2P_URL": cluster.urls[0], "KVP2P_RULE": "pods", "KVP2P_JWT_FILE": str(jwt_file)},
+        )
+
+        def with_kubectl(api: httpx.Client, commands: str) -> str:
+            keys = api.get("/openid/v1/jwks").raise_for_status().text
+            return admin.run(f"kubectl() {{ echo '{keys}'; }}\n{commands}")
+
+        def read_as_new_pod(text: str) -> str:
+            jwt_file.write_text(text)
+            return pod.run('HOME=$(mktemp -d "$PWD/XXXX") kvp2p get prices tea || true')
+
+        admin.run("kvp2p namespace create prices; kvp2p put prices tea 2.50")
+        with running_api_server(folder, etcd_url, "old") as api:
+            with_kubectl(api, add_rule)
+            audience = json.loads(admin.run("kvp2p trust list --json"))["rules"][0]["audience"]
+            old = jwt_of(api, "web", audience)
+            assert read_as_new_pod(old).strip() == "2.50"
+            assert "its claim sub is" in read_as_new_pod(jwt_of(api, "other", audience))
+            assert "its audience is" in read_as_new_pod(jwt_of(api, "web", "staging"))
+            jwt_file.write_text(old)
+            assert "permission write" in pod.run("kvp2p put prices tea 0", is_refused=True)
+        with running_api_server(folder, etcd_url, "new") as api:
+            new = jwt_of(api, "web", audience)
+            assert "no key with the id" in read_as_new_pod(new)
+            with_kubectl(api, set_keys)
+        assert read_as_new_pod(new).strip() == "2.50"
+        assert "no key with the id" in read_as_new_pod(old)
+        assert "system:serviceaccount:shop:web" in admin.run("kvp2p token list --signed-in")
