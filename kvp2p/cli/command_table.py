@@ -59,6 +59,8 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
     "scrub": ListedCommand("backups.scrub", only_reads=True, needs_server=True),
     "encrypt": ListedCommand("local_node.encrypt", needs_server=True),
     "compact": ListedCommand("local_node.compact", needs_server=True),
+    "login": ListedCommand("login.login"),
+    "logout": ListedCommand("login.logout"),
     "get": ListedCommand("keys.get", only_reads=True),
     "put": ListedCommand("keys.put"),
     "delete": ListedCommand("keys.delete"),
@@ -121,6 +123,7 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
             "revoke": ListedCommand("tokens.revoke"),
             "recover": ListedCommand("tokens.recover", needs_server=True),
             "url": ListedCommand("tokens.url_token", only_reads=True),
+            "print": ListedCommand("login.print_token", only_reads=True),
         },
     ),
     "trust": ListedGroup(

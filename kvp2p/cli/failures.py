@@ -24,7 +24,10 @@ NOT_STARTED: Final = 127  # only for `run`: the program cannot be started, as in
 INTERRUPTED: Final = 130  # 128 + SIGINT, as in shells
 
 _ADVICE: Final = {
-    "unauthorized": "Pass a token with --token or KVP2P_TOKEN. `kvp2p init` printed the first one.",
+    "unauthorized": (
+        "Pass a token with --token or KVP2P_TOKEN. `kvp2p init` printed the first one.\n"
+        "Or sign in with `kvp2p login RULE`, at the same addresses."
+    ),
     "forbidden": "Use a token with this permission. `kvp2p token list` shows the permissions.",
     "not_ready": "Ask another node, or retry later.",
     "not_caught_up": "The node lacks newer writes. Ask another node, or retry in a moment.",

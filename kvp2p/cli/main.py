@@ -27,7 +27,7 @@ from kvp2p.cli.failures import NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, us
 from kvp2p.cli.file_arguments import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import PROGRAM, DescribedArgument, Option, parameters_of
-from kvp2p.cli.session import Json, Session, print_json
+from kvp2p.cli.session import Json, Session, given_token, print_json
 from kvp2p.cli.standard_streams import NotPrinted, run_program
 from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
 from kvp2p.extras import MissingExtra, require_extra
@@ -170,7 +170,7 @@ def _begin(
 ) -> None:
     """Store the options that all commands share. They are also valid after the command's name."""
     trusted = None if ca_file is None else str(ca_file)
-    session = Session(tuple(url.split(",")), token or None, as_json, ca_file=trusted)
+    session = Session(tuple(url.split(",")), given_token(token), as_json, ca_file=trusted)
     click.get_current_context().obj = session
 
 

@@ -1,7 +1,7 @@
 """The connection of a command to a node.
 
 Decides: where `--url`, `--token` and `--json` come from. Options after the command's name override
-those before it, which override the environment.
+those before it, which override the environment. `client/tokens/sign_in.py` looks for other tokens.
 Keeps true: only this module turns errors of the client into failures of the command.
 In and out: `Session.client` opens a `kvp2p.Client` of all given nodes. `Session.api` sends a
 request for administration to the first node that can serve it.
@@ -13,7 +13,7 @@ import inspect
 import json
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -27,11 +27,15 @@ from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
+from kvp2p.client.tokens.sources import HeldToken, TokenSource
+from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 
 if TYPE_CHECKING:
     from kvp2p.client.addresses import KnownAddress
     from kvp2p.client.client import Client
+    from kvp2p.client.failover import Nodes
+    from kvp2p.client.steps import Plan
 
 TIMEOUT_S: Final = 15.0  # a node needs at most 6 s for a write, except behind a thin line
 
@@ -72,7 +76,7 @@ class Session:
     """
 
     urls: tuple[str, ...]
-    token: str | None
+    tokens: TokenSource
     as_json: bool
     timeout_s: float = TIMEOUT_S
     ca_file: str | None = None
@@ -90,13 +94,15 @@ class Session:
 
         with Client(
             self.urls,
-            self.token or "",
+            "",
             ca_file=self.ca_file or "",
             timeout_s=self.timeout_s,
             retry_s=retry_s,
             wait_for_rate=retry_s > 0,
         ) as client:
-            client._nodes.addresses.share(self.known)  # noqa: SLF001  not for programs
+            nodes = client._nodes  # noqa: SLF001  not for programs
+            nodes.tokens = self.tokens
+            nodes.addresses.share(self.known)
             try:
                 yield client
             except (RequestFailed, OutcomeUnknown) as error:
@@ -118,6 +124,15 @@ class Session:
                         f"Warning: the node may have missed the writes of the last {client.lag_s} "
                         "seconds. Ask another node for the current state."
                     )
+
+    def perform(self, plan: Callable[[Nodes], Plan[T]]) -> T:
+        """Perform a plan for which the client has no call."""
+        with self.client() as client:
+            return client._perform_plan(plan)  # noqa: SLF001  not for programs
+
+    def current_tokens(self) -> Sequence[HeldToken]:
+        """Return the tokens for another program, the newest first. Sign in if that is due."""
+        return self.perform(self.tokens.current)
 
     def namespace_id(self, namespace: str, *, linearizable: bool = True) -> str:
         """Look a title up once, so that all requests of a command go to one namespace.
@@ -218,20 +233,28 @@ def _advice(reason: str) -> str | None:
     return _UNKNOWN_AUTHORITY if "unknown authority" in reason or "not vouch" in reason else None
 
 
-def session_of(url: str | None, token: str | None, as_json: bool) -> Session:
+def session_of(
+    url: str | None, token: str | None, as_json: bool, *, needs_token: bool = True
+) -> Session:
     """Return the session of this command. Raises Failure for an invalid address or token."""
     context = click.get_current_context().find_root()
     root: Session = context.obj
-    session = Session(
-        tuple(_address("--url", part.strip()) for part in (url.split(",") if url else root.urls)),
-        token or root.token,
-        as_json or root.as_json,
-        ca_file=root.ca_file,
-    )
-    if session.token is not None and not (session.token.isascii() and session.token.isprintable()):
-        usage("--token has invalid characters")
-    context.obj = session
+    urls = tuple(_address("--url", part.strip()) for part in (url.split(",") if url else root.urls))
+    tokens = given_token(token) if token or not needs_token else root.tokens
+    if tokens.is_empty and needs_token:
+        from kvp2p.client.tokens.sign_in import default_source
+
+        tokens = default_source(urls, is_command=True)
+    session = context.obj = Session(urls, tokens, as_json or root.as_json, ca_file=root.ca_file)
     return session
+
+
+def given_token(text: str | None) -> TokenSource:
+    """Return the source for the text of --token. Raises Failure if it is invalid."""
+    try:
+        return TokenSource(text or "")
+    except ConfigError:
+        usage("--token has invalid characters")
 
 
 def with_session(command: Callable[..., None]) -> Callable[..., None]:

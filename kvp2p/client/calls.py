@@ -596,7 +596,8 @@ class Calls:
 
     def health(self) -> Plan[Health]:
         """Return the name, the ids and the address of a node. This needs no token."""
-        return _typed(_document((yield from self._nodes.ask("GET", "/healthz"))), Health)
+        response = yield from self._nodes.ask("GET", "/healthz", has_token=False)
+        return _typed(_document(response), Health)
 
     def status(self) -> Plan[NodeStatus]:
         """Return the state of a node. This needs an admin token."""

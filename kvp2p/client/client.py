@@ -12,7 +12,6 @@ from __future__ import annotations
 import functools
 import inspect
 import os
-import re
 import time
 from collections.abc import (
     AsyncGenerator,
@@ -31,6 +30,8 @@ from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
 from kvp2p.client.steps import FileBody, Headers, Plan, Series
+from kvp2p.client.tokens.sign_in import SignedInTokens, default_source, login_by_jwt
+from kvp2p.client.tokens.sources import TokenFile, TokenSource
 from kvp2p.client.transport.blocking import BlockingStream, BlockingTransport
 from kvp2p.client.transport.connections import Trust, client_headers, endpoint_of
 from kvp2p.core.errors import ConfigError
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from kvp2p.client.transport.asynchronous import AsyncStream, AsyncTransport
 
 MIRROR_BYTES_MAX: Final = 64 << 20  # guess
-_TOKEN: Final = re.compile("[!-~]*")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -75,6 +75,9 @@ class _Base:
         url: str | Sequence[str] | None = None,
         token: str | None = None,
         *,
+        token_file: str | os.PathLike[str] | None = None,
+        jwt_file: str | os.PathLike[str] | None = None,
+        rule: str | None = None,
         ca_file: str | os.PathLike[str] | None = None,
         timeout_s: float = 15.0,
         retry_s: float = 10.0,
@@ -86,7 +89,12 @@ class _Base:
         url          the data port of a node, or of several nodes of one cluster: a list, or one
                      text with commas. Behind a proxy, it may have a path. Default: KVP2P_URL, or
                      else http://127.0.0.1:8787
-        token        default: KVP2P_TOKEN
+        token        default: the first of KVP2P_TOKEN, KVP2P_TOKEN_FILE, KVP2P_JWT_FILE with
+                     KVP2P_RULE, and the token that `kvp2p login` has stored for `url`
+        token_file   a file with the token, instead of `token`. It may be replaced at any time
+        jwt_file     a file with a JWT, instead of `token`. The client signs in at a member in
+                     `url`, and reads the file again to renew its token at half of its life
+        rule         the name of the trust rule for `jwt_file`
         ca_file      certificates to trust besides those of this machine: the path of a PEM file, or
                      its text. The file may be replaced at any time. Default: KVP2P_CA_FILE
         timeout_s    how long a node may be silent during a request. A write takes at most 6 s.
@@ -102,11 +110,9 @@ class _Base:
         ]
         if not urls:
             raise ConfigError("url is an empty list; name at least one node")
-        token = os.environ.get("KVP2P_TOKEN", "") if token is None else token
-        if not _TOKEN.fullmatch(token):
-            raise ConfigError("the token has invalid characters, such as a space or a line break")
+        tokens = _token_source(urls, token, token_file, jwt_file, rule)
         ca_file = os.environ.get("KVP2P_CA_FILE") if ca_file is None else os.fspath(ca_file)
-        self._headers = client_headers(token)
+        self._headers = client_headers()
         needs_trust = ca_file or any(endpoint_of(url).is_encrypted for url in urls)
         self._trust = Trust(ca_file or None) if needs_trust else None
         # The transports of other processes are left alone: two processes that read from one socket
@@ -116,7 +122,12 @@ class _Base:
         self._mirrors: dict[int, ThreadMirror] = {}  # the open ones, by id
         start_probe = self._blocking_transports.start_probe
         self._nodes = Nodes(
-            urls, timeout_s, retry_s, wait_for_rate=wait_for_rate, start_probe=start_probe
+            urls,
+            timeout_s,
+            retry_s,
+            wait_for_rate=wait_for_rate,
+            start_probe=start_probe,
+            tokens=tokens,
         )
         self._calls = Calls(self._nodes, acknowledge)
 
@@ -145,6 +156,24 @@ class _Base:
             raise ValueError("a mirror without values has no file; leave out `file` or `values`")
         path = None if file is None else Path(file).absolute()
         return MirrorSource(self._nodes, namespace, prefix, path, bytes_max, has_values=values)
+
+
+def _token_source(
+    urls: Sequence[str],
+    token: str | None,
+    token_file: str | os.PathLike[str] | None,
+    jwt_file: str | os.PathLike[str] | None,
+    rule: str | None,
+) -> TokenSource:
+    if sum(given is not None for given in (token, token_file, jwt_file)) > 1:
+        raise ConfigError("pass only one of token, token_file and jwt_file")
+    if jwt_file is not None and rule:
+        return SignedInTokens(login_by_jwt(urls, rule, jwt_file))
+    if jwt_file is not None or rule is not None:
+        raise ConfigError("jwt_file and rule need each other; pass both")
+    if token_file is not None:
+        return TokenFile(token_file)
+    return default_source(urls) if token is None else TokenSource(token)
 
 
 def _perform(transports: _BlockingTransports, series: Series[T]) -> Generator[T, None, None]:
@@ -342,6 +371,11 @@ class Client(_Base):
         """
         source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
         return self._open_mirror(source)
+
+    def _perform_plan(self, plan: Callable[[Nodes], Plan[T]]) -> T:
+        """Perform a plan that is no public call, for commands."""
+        [result] = _perform(self._blocking_transports, _as_series(plan(self._nodes)))
+        return result
 
     def _follow_names(self, namespace: str, prefix: str, awaited_prefix: str) -> ThreadMirror:
         """Return a mirror without values at once, for `kvp2p sync` and `run`."""

@@ -26,6 +26,7 @@ from kvp2p.client.addresses import ALTERNATIVES_S, SILENT_S, Addresses, StartPro
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.own_writes import OwnWrites
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
+from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 
 # Guesses. A new leader takes over within a second or a few.
@@ -63,7 +64,9 @@ class Nodes:
         *,
         wait_for_rate: bool = False,
         start_probe: StartProbe | None = None,
+        tokens: TokenSource | None = None,
     ) -> None:
+        self.tokens = tokens or TokenSource()
         self.urls = urls
         self.timeout_s = timeout_s
         self.retry_s = retry_s
@@ -145,6 +148,12 @@ class Nodes:
         rounds = Rounds(self, self.retry_s, self.queuing)
         return self.ask(method, f"/outbox{rest}", is_write=method != "GET", rounds=rounds)
 
+    def ask_without_token(
+        self, method: str, target: str, headers: Headers, body: bytes
+    ) -> Plan[Response]:
+        """Try each node once, for a token source. The call that needs the token retries."""
+        return self.ask(method, target, headers, body, rounds=Rounds(self, 0), has_token=False)
+
     def ask(
         self,
         method: str,
@@ -155,6 +164,7 @@ class Nodes:
         is_write: bool = False,
         is_stream: bool = False,
         rounds: Rounds | None = None,
+        has_token: bool = True,
     ) -> Plan[Response]:
         """Send a request until a node serves it, or until it must not be sent again.
 
@@ -170,9 +180,15 @@ class Nodes:
         rounds = rounds or Rounds(self, self.retry_s)
         while True:
             yield from rounds.choose_node()
-            result: Response | ConnectionLost = yield steps.SendRequest(
+            step = steps.SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
+            result: Response | ConnectionLost
+            try:
+                result = (yield from self.tokens.send(self, step)) if has_token else (yield step)
+            except RequestFailed as lack_of_token:
+                yield from rounds.move_on(lack_of_token)
+                continue
             if isinstance(result, Response):
                 self.answered_url, self.lag_s = rounds.url, result.lag_s
                 if 200 <= result.status < 300:

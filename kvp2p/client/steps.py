@@ -140,6 +140,14 @@ class SendRequest:
     is_write: bool = False
     is_stream: bool = False
 
+    def with_token(self, token: str) -> SendRequest:
+        """Return this request with a token. `dataclasses.replace` would take twice as long."""
+        headers = ((b"Authorization", b"Bearer " + token.encode()), *self.headers)
+        first = self.method, self.url, self.target
+        return SendRequest(
+            *first, headers, self.body, self.timeout_s, self.is_write, self.is_stream
+        )
+
     @property
     def silent_s(self) -> float:
         """`timeout_s`, and the time for which a large request may wait in a node."""

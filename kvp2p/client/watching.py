@@ -2,6 +2,7 @@
 
 Decides: when to leave a node: when its stream ends, when it is silent, and when a better address is
 current. The watch then continues there, after the last position. Only a node can end a watch.
+If the token can change, a watch whose token has ended continues with the next one.
 Keeps true: the events of an atomic write are delivered only when all of them have arrived. So a
 break never makes the caller see a part of a group, or a group twice. At `ready`, the caller has all
 keys, also those whose large values were read apart from the stream. Events of a later release
@@ -16,6 +17,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, get_args
@@ -46,6 +48,10 @@ _NOT_READY: Final = (
 )
 _DELIVERED: Final = get_args(EventKind)
 _KNOWN: Final = frozenset({*_DELIVERED, "heartbeat", "end"})
+# The errors that may end when a file gets a new token or JWT, or a rule is added again.
+_LACKS_TOKEN: Final = frozenset(
+    {"unauthorized", "no_token", "sign_in_refused", "rule_not_found", "quota_exceeded"}
+)
 
 # Gets why the watch lacks the newest state, or None, and whether the node is catching up.
 OnWaiting = Callable[[str | None, bool], object]
@@ -77,6 +83,8 @@ def watch_events(
         if stream.has_events:
             has_begun = True
             rounds.start_again(math.inf)
+        if has_begun and failure is not None:
+            failure = _retried_if_token_can_change(nodes, failure)
         if has_begun and on_break is not None and isinstance(failure, Unavailable):
             on_break(failure)
         if failure is not None:
@@ -87,11 +95,13 @@ def _follow(
     nodes: Nodes, rounds: Rounds, stream: EventStream, target: str, headers: Headers
 ) -> Generator[Step | Deliver[Change], Any, RequestFailed | None]:
     """Deliver the events of one connection. Return why it ended, or None if it has only returned
-    to an address that is well again.
+    to an address that is well again, or only needs the next token.
     """
-    result = yield SendRequest(
-        "GET", stream.url, target, headers, b"", SILENCE_S_MAX, is_stream=True
-    )
+    step = SendRequest("GET", stream.url, target, headers, b"", SILENCE_S_MAX, is_stream=True)
+    try:
+        result = yield from nodes.tokens.send(nodes, step)
+    except RequestFailed as failure:
+        return _retried_if_foreign(failure)
     lag_s = result.lag_s if isinstance(result, Response) else 0
     try:
         if not (isinstance(result, Response) and result.status == 200):
@@ -103,6 +113,8 @@ def _follow(
                 raise failure_of(received, stream.url, is_write=False)
             for event in stream.feed(received):
                 yield Deliver(event)
+            with suppress(RequestFailed):  # a client that only watches must also renew in time
+                yield from nodes.tokens.current(nodes)
             if (lag := stream.take_heartbeat()) is not None:
                 nodes.addresses.note_answer(rounds.node, lag)
                 if (yield from rounds.finds_better_node()):
@@ -110,6 +122,9 @@ def _follow(
                     return lags if lag else None
         raise Unavailable("connection_lost", f"{stream.url} closed the connection")
     except RequestFailed as failure:
+        is_ended_by_token = failure.code == "unauthorized" and not failure.status
+        if is_ended_by_token and stream.has_events and nodes.tokens.can_change:
+            return None
         if failure.status or failure.retryable:  # not the event that ends a watch for good
             rounds.note_failure(failure, lag_s)
         return _retried_if_foreign(failure)
@@ -117,6 +132,12 @@ def _follow(
 
 def _retried_if_foreign(failure: RequestFailed) -> RequestFailed:
     if not is_foreign(failure):
+        return failure
+    return Unavailable(failure.code, failure.message, failure.status, failure.retry_after_s)
+
+
+def _retried_if_token_can_change(nodes: Nodes, failure: RequestFailed) -> RequestFailed:
+    if not (nodes.tokens.can_change and failure.code in _LACKS_TOKEN):
         return failure
     return Unavailable(failure.code, failure.message, failure.status, failure.retry_after_s)
 
@@ -285,5 +306,5 @@ class ValueFetcher:
             if b"kv-version" not in response.headers:
                 raise failure_of(response, "the server", is_write=False)
         except RequestFailed as failure:
-            raise _retried_if_foreign(failure) from None
+            raise _retried_if_token_can_change(self._nodes, _retried_if_foreign(failure)) from None
         return response.body

@@ -21,6 +21,7 @@ from kvp2p.client.admin_documents import Finalization, MemberInfo, NodeStatus
 from kvp2p.client.client import Client
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S
 from kvp2p.client.status.report import remarks_about_edge
+from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.cli.test_leader import add_members
 
@@ -261,13 +262,13 @@ def test_given_address_of_a_tunnel_is_used_if_the_advertised_one_does_not_answer
     node: Node,
 ) -> None:
     member = MemberInfo(node_id="1" * 32, data_url="http://127.0.0.1:1")
-    assert url_of(Session((node.url,), None, as_json=False), member) == node.url
+    assert url_of(Session((node.url,), TokenSource(), as_json=False), member) == node.url
 
 
 def test_advertised_address_is_preferred_because_the_given_one_may_be_a_load_balancer(
     node: Node,
 ) -> None:
-    session = Session((node.url.replace("127.0.0.1", "localhost"),), None, as_json=False)
+    session = Session((node.url.replace("127.0.0.1", "localhost"),), TokenSource(), as_json=False)
     assert url_of(session, MemberInfo(node_id="1" * 32, data_url=node.url)) == node.url
     silent = MemberInfo(node_id="2" * 32, data_url="http://127.0.0.1:1")
     assert url_of(session, silent) == silent.data_url

@@ -108,7 +108,7 @@ def dev(
         usage("--env and --without are only for a project; name its folder")
     program = None if print_config else find_workerd(worker, workerd)
     session = session_of(url, token, as_json=False)
-    if not session.token:
+    if session.tokens.is_empty:
         usage("the bindings need a token: use --token or KVP2P_TOKEN")
     default_binding = [] if is_project else [f"KV={worker.stem}"]
     given = MachineSettings(
@@ -130,7 +130,8 @@ def dev(
         machine = replace(machine, session=replace(session, urls=(session.url,)))
         # workerd expects a path relative to the configuration, which is for the current folder.
         folder = os.path.relpath(worker.parent)
-        sys.stdout.write(plain_config(of_module, machine, folder, f"{LOOPBACK}:{port}"))
+        text = session.current_tokens()[0].text
+        sys.stdout.write(plain_config(of_module, machine, folder, f"{LOOPBACK}:{port}", text))
         return
     require_unix("kvp2p dev")
     with ExitStack() as stack:
@@ -138,7 +139,7 @@ def dev(
         stack.enter_context(exiting_on_signals())
         listener = stack.enter_context(options.listen("--port", LOOPBACK, port))
         state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvp2p-dev-")))
-        host = WorkerHost(program, listener, state, is_behind_proxy=is_behind_proxy)
+        host = WorkerHost(program, listener, state, session, is_behind_proxy=is_behind_proxy)
         stack.enter_context(host.running())
         watched = [worker]
 

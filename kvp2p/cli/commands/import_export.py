@@ -229,7 +229,8 @@ def import_file(
             from kvp2p.cli.from_cloudflare.source import open_source
 
             assert from_cloudflare is not None
-            with open_source(from_cloudflare, prefix, session.token, is_exact=is_exact) as source:
+            own_token = session.current_tokens()[0].text if not session.tokens.is_empty else None
+            with open_source(from_cloudflare, prefix, own_token, is_exact=is_exact) as source:
                 wait = plan_wait(session, namespace, site, timeout, waits=waits)
                 namespace = wait.namespace if wait else session.namespace_id(namespace)
                 if not is_dry_run:

@@ -170,7 +170,7 @@ def serve(
     """
     require_unix("kvp2p worker serve")
     session = session_of(url, token, as_json=False)
-    if not session.token:
+    if session.tokens.is_empty:
         usage("the release and the bindings need a token: use --token or KVP2P_TOKEN")
     machine = MachineSettings(
         session=session,
@@ -198,7 +198,7 @@ def serve(
         stack.enter_context(stderr_without_waiting())
         has_lock = stack.enter_context(locked(directory))
         listener = stack.enter_context(options.listen("--listen", *host_and_port))
-        host = WorkerHost(program, listener, state, is_behind_proxy=is_behind_proxy)
+        host = WorkerHost(program, listener, state, session, is_behind_proxy=is_behind_proxy)
         stack.enter_context(host.running())
         reporter = reporter_for(stack, session, directory, reports, name, report_lifetime)
         client = stack.enter_context(session.client(READ_RETRY_S))

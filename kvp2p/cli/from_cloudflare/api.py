@@ -135,7 +135,7 @@ def open_api(namespace_id: str, own_token: str | None) -> Iterator[CloudflareApi
         endpoint = None
     if endpoint is None or url == base or not (endpoint.is_encrypted or is_loopback(endpoint.host)):
         usage(f"CLOUDFLARE_API_BASE_URL must look like {_URL_DEFAULT}, with https; or unset it")
-    transport = BlockingTransport(client_headers(""), Trust(None))
+    transport = BlockingTransport(client_headers(), Trust(None))
     with closing(transport.pool):
         if base != _URL_DEFAULT and _is_node(transport, url):
             usage(f"CLOUDFLARE_API_BASE_URL is the address of a kvp2p node. {_SET_VARIABLES}")

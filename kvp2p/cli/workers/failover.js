@@ -3,6 +3,7 @@
 //
 // Keeps true: a write is sent again only with proof that it was not applied [I10]. A read shows
 // the earlier writes of this process at any node, and those that its predecessor has handed over.
+// If a node does not know the newest token yet, the request is sent with the one before.
 
 import { waitUntil } from "cloudflare:workers";
 import { Addresses, KvError, OwnWrites, Rounds, healthAt, lagOf, largeMs, sleep } from "kvp2p.js";
@@ -14,6 +15,7 @@ const LATE_MS = 500; // while a response is this late, its node is probed
 // A larger body is streamed, so its transfer is not repeated when it breaks. Guess.
 const BUFFERED_BYTES_MAX = 2 ** 20;
 const WITH_HEAD_BYTES = 512; // such a body arrives in the packet of its head
+const OLD_TOKEN_MS = 1_000; // after a node has refused the newest token; sources.py has the same
 const VERSION_LOST = "will never reach this node"; // a binding has no error codes
 const MAY_BE_APPLIED = "the write may or may not have been applied";
 
@@ -21,13 +23,14 @@ let cluster = null;
 
 class Cluster {
   #urls;
-  #token;
+  #tokens; // the newest first
+  #refusedAt = []; // by node, when it has last refused the newest token
   #addresses;
   #namespaces;
   #written = new OwnWrites();
 
-  constructor({ urls, token, namespaces, versions }) {
-    [this.#urls, this.#token, this.#namespaces] = [urls, token, namespaces];
+  constructor({ urls, tokens, namespaces, versions }) {
+    [this.#urls, this.#tokens, this.#namespaces] = [urls, tokens, namespaces];
     this.#addresses = new Addresses(urls, waitUntil);
     for (const [name, version] of Object.entries(versions)) this.#written.note(version, name);
   }
@@ -45,6 +48,7 @@ class Cluster {
   // Try each node once, and then retry with pauses. With `onlyFirst`, succeed only if the first
   // node is the best one, and does not lag: `direct_reads.js` then reads from it for a moment.
   async serve(request, { namespace, linearizable, onlyFirst }) {
+    if (this.#tokens.length === 0) return failure(503, "this machine has not signed in yet");
     const isWrite = request.method === "PUT" || request.method === "DELETE";
     const length = request.body ? Number(request.headers.get("Content-Length") ?? Infinity) : 0;
     const isStreamed = request.method === "PUT" && length > BUFFERED_BYTES_MAX;
@@ -76,11 +80,24 @@ class Cluster {
 
   // Return the response of a node, if it is a success or a missing key. Throws KvError.
   async #sendTo(node, call) {
+    const prefersOld = performance.now() < this.#refusedAt[node] + OLD_TOKEN_MS;
+    const [first, second] = prefersOld ? this.#tokens.toReversed() : this.#tokens;
+    try {
+      return await this.#sendWith(first, node, call);
+    } catch (error) {
+      if (error.status !== 401 || !second) throw error;
+      this.#refusedAt[node] = prefersOld ? -Infinity : performance.now();
+      if (call.isSpent) throw error;
+      return this.#sendWith(second, node, call);
+    }
+  }
+
+  async #sendWith(token, node, call) {
     const { request, namespace, linearizable, isWrite } = call;
     const url = this.#urls[node];
     const headers = new Headers(request.method === "GET" ? undefined : request.headers);
     if (call.bytes) headers.delete("Content-Length"); // see `bodyOf`
-    headers.set("Authorization", `Bearer ${this.#token}`);
+    headers.set("Authorization", `Bearer ${token}`);
     headers.set("X-KV-Namespace", namespace);
     const own = isWrite || linearizable ? "" : this.#versionFor(namespace);
     if (own) headers.set("KV-Min-Version", own);
@@ -116,7 +133,7 @@ class Cluster {
     const error = await this.#errorOf(node, response, isWrite);
     if (!own || status !== 400 || !error.message.includes(VERSION_LOST)) throw error;
     this.#written.forget(own);
-    return this.#sendTo(node, call);
+    return this.#sendWith(token, node, call);
   }
 
   // Return the error for a response, and record what it shows about the address.

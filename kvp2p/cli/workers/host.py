@@ -4,6 +4,7 @@ Decides:
 * The *front* is a workerd that has the socket. A release runs in another one, in one of two slots.
 * A new release starts beside the old one. Then the front switches, and the old one drains.
 * A process that has ended, or that has not answered for SILENT_S, is replaced.
+* A new token or CA file is in the configuration of a new process, which takes over in the same way.
 Keeps true:
 * A release that does not start changes nothing. A switch closes no visitor's connection.
 * Each process has its own links to the files, so a switch changes nothing for one that drains.
@@ -27,6 +28,7 @@ from typing import Final, NamedTuple
 from kvp2p.cli.delivery.followed_keys import StateRefused
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import say
+from kvp2p.cli.session import Session
 from kvp2p.cli.workers.release import ASSETS, SITE, WorkerRelease, read_release
 from kvp2p.cli.workers.workerd import START_S_MAX, Workerd, WorkerdProcess
 from kvp2p.cli.workers.workerd_config import (
@@ -36,6 +38,7 @@ from kvp2p.cli.workers.workerd_config import (
     front_config,
     release_config,
 )
+from kvp2p.client import RequestFailed
 
 SILENT_S: Final = 30.0  # on Cloudflare, a request may use this much processor time
 DRAIN_S: Final = 30.0  # as for `waitUntil` on Cloudflare
@@ -45,6 +48,8 @@ STABLE_S: Final = 10.0  # a crash is reported until the next process has run for
 FIRST_RELEASE_S: Final = 10.0  # until then, visitors wait for a release. Later, they get 503
 RESTART_PAUSE_S_MAX: Final = 5.0
 CACHE_BYTES_MAX: Final = 2**30
+FIRST_TOKEN_S: Final = 2.0  # the start waits this long for a sign-in, and then goes on without
+_TOKEN_EVERY_S: Final = 0.2
 _TRIM_EVERY_S: Final = 10.0
 _ASK_EVERY_S: Final = 1.0
 _POLL_S: Final = 0.05
@@ -67,11 +72,20 @@ class WorkerHost:
     """
 
     def __init__(
-        self, workerd: Workerd, listener: socket.socket, state: Path, *, is_behind_proxy: bool
+        self,
+        workerd: Workerd,
+        listener: socket.socket,
+        state: Path,
+        session: Session,
+        *,
+        is_behind_proxy: bool,
     ) -> None:
         self.problem = ""
         self._workerd = workerd
         self._listener = listener
+        self._session = session
+        self._tokens: tuple[str, ...] = ()  # for the next process, the newest first
+        self._has_asked_for_token = threading.Event()
         self._is_behind_proxy = is_behind_proxy
         self._running = state.absolute() / "running"
         self._cache = state.absolute() / "cache"
@@ -84,7 +98,7 @@ class WorkerHost:
         self._process: WorkerdProcess | None = None
         self._draining: dict[WorkerdProcess, float] = {}  # with the time at which each is killed
         self._versions: dict[str, str] = {}
-        self._authorities = b""  # the CA file that the process has
+        self._access: object = None  # the CA file and the newest token that the process has
         self._restart_at = 0.0
         self._pause_s = 0.0
         self._is_ending = threading.Event()
@@ -103,9 +117,10 @@ class WorkerHost:
                 REFUSED, "bad_directory", f"cannot use {self._running}: {error}"
             ) from error
         self._restart_at = time.monotonic() + FIRST_RELEASE_S
-        for work in (self._watch, self._trim_cache):
+        for work in (self._watch, self._trim_cache, self._follow_tokens):
             threading.Thread(target=work, daemon=True).start()
         try:
+            self._has_asked_for_token.wait(FIRST_TOKEN_S)
             yield
         finally:
             self._end()
@@ -143,10 +158,11 @@ class WorkerHost:
             loaded = _Loaded(identity, self._prepare(files, folder, machine), machine, folder)
             with self._lock:
                 self._is_loading = True
+                access = self._access_of(machine)
                 process = self._spawn(loaded, slot := self._other_slot)
             process.wait_until_ready()  # meanwhile, the old release is still watched
             with self._lock:
-                self._take_over(loaded, slot, process)
+                self._take_over(loaded, slot, process, access)
                 self.problem, self._pause_s = "", 0.0
         except OSError as error:
             raise StateRefused(f"workerd cannot be started: {error}") from error
@@ -189,12 +205,15 @@ class WorkerHost:
             slot=slot,
             cache=self._cache if self._workerd.has_assets_and_cache else None,
             versions=self._versions,
+            tokens=self._tokens,
         )
         (self._running / slot).unlink(missing_ok=True)
         return WorkerdProcess(self._workerd, loaded.folder, config)
 
-    def _take_over(self, loaded: _Loaded, slot: str, process: WorkerdProcess) -> None:
-        self._authorities = _authorities_of(loaded.machine)
+    def _take_over(
+        self, loaded: _Loaded, slot: str, process: WorkerdProcess, access: object
+    ) -> None:
+        self._access = access
         earlier, self._loaded = self._loaded, loaded
         self._switch_to(slot, process)
         if earlier is not None:
@@ -267,7 +286,7 @@ class WorkerHost:
         self._pause_s = min(2 * self._pause_s or 0.25, RESTART_PAUSE_S_MAX)
 
     def _restart_if_due(self) -> None:
-        """Start each process again that is gone. A new CA file also needs a new process."""
+        """Start each process again that is gone. A new token or CA file also needs a new one."""
         if time.monotonic() < self._restart_at:
             return
         try:
@@ -275,14 +294,29 @@ class WorkerHost:
                 self._start_front()
             if (loaded := self._loaded) is None:
                 return
-            has_new_authorities = self._authorities != _authorities_of(loaded.machine)
-            if self._process is None or (has_new_authorities and not self._is_loading):
+            access = self._access_of(loaded.machine)
+            if self._process is None or (access != self._access and not self._is_loading):
                 slot = self._other_slot if self._process else self._slot
                 process = self._spawn(loaded, slot)
                 process.wait_until_ready()
-                self._take_over(loaded, slot, process)
+                self._take_over(loaded, slot, process, access)
         except (StateRefused, OSError) as error:
             self._note_failure(str(error))
+
+    def _access_of(self, machine: MachineSettings) -> object:
+        """Call this before `_spawn`, so that a change during the start of a process is noticed."""
+        return _authorities_of(machine), self._tokens[:1]
+
+    def _follow_tokens(self) -> None:
+        """Ask the token source in a thread of its own, because signing in may take long."""
+        with self._session.client() as client:
+            while True:
+                with suppress(RequestFailed):  # the requests of the command report it
+                    tokens = client._perform_plan(self._session.tokens.current)  # noqa: SLF001
+                    self._tokens = tuple(token.text for token in tokens)
+                self._has_asked_for_token.set()
+                if not self._session.tokens.can_change or self._is_ending.wait(_TOKEN_EVERY_S):
+                    return
 
     def _trim_cache(self) -> None:
         while not self._is_ending.wait(_TRIM_EVERY_S):

@@ -90,10 +90,12 @@ def release_config(
     slot: str,
     cache: Path | None,
     versions: Mapping[str, str],
+    tokens: Sequence[str],
 ) -> str:
     """Return the configuration for the release in `folder / RELEASE`.
 
-    `versions` are the last writes of the process before, as `failover.js` reports them.
+    `versions` are the last writes of the process before, as `failover.js` reports them. `tokens`
+    has the newest one first, and is empty until the machine has signed in.
     """
     _require_bindings(release, machine)
     first = "assets" if release.assets else "main"
@@ -105,7 +107,7 @@ def release_config(
             {"unread_body.js": _script("unread_body.js")},
             {"APPLICATION": f'service = "{first}"'},
         ),
-        *_failover(machine, versions),
+        *_failover(machine, versions, tokens),
     ]
     bindings = {name: _binding(found, first) for name, found in release.bindings.items()}
     bindings |= {name: f"text = {_quoted(text)}" for name, text in machine.variables.items()}
@@ -115,8 +117,8 @@ def release_config(
     for name, namespace in machine.namespaces.items():
         is_linearizable = name in machine.linearizable
         inner = {"KV": _with_failover(namespace, linearizable=is_linearizable)}
-        if has_direct_reads and not is_linearizable:
-            services.append(_node(f"kv-{name}", namespace, machine.session))
+        if has_direct_reads and tokens and not is_linearizable:
+            services.append(_node(f"kv-{name}", namespace, machine.session, tokens[0]))
             inner["DIRECT"] = f'kvNamespace = "kv-{name}"'
             inner["CHECKED"] = _with_failover(namespace, onlyFirst=True)
         wrapped = f'wrapped = (moduleName = "{_DIRECT_READS}", innerBindings = {_bindings(inner)})'
@@ -140,7 +142,7 @@ def release_config(
 
 
 def plain_config(
-    release: WorkerRelease, machine: MachineSettings, source: str, address: str
+    release: WorkerRelease, machine: MachineSettings, source: str, address: str, token: str
 ) -> str:
     """Return a short configuration for a user to edit. Its bindings use only the first node.
 
@@ -150,7 +152,7 @@ def plain_config(
     services, bindings = [], {}
     for name, namespace in machine.namespaces.items():
         service = f"kv-{name}"
-        services.append(_node(service, namespace, session))
+        services.append(_node(service, namespace, session, token))
         if session.is_behind_proxy:
             url = f"text = {_quoted(session.urls[0])}"
             of_proxy = {"PROXY": f'service = "{service}"', "URL": url}
@@ -245,12 +247,14 @@ def _control_socket(worker: str) -> str:
     return f'(name = "{CONTROL_SOCKET}", http = (), service = {service})'
 
 
-def _failover(machine: MachineSettings, versions: Mapping[str, str]) -> list[str]:
+def _failover(
+    machine: MachineSettings, versions: Mapping[str, str], tokens: Sequence[str]
+) -> list[str]:
     """Return the Worker that has the token, and the network in which it finds the nodes."""
     session = machine.session
     cluster = {
         "urls": session.urls,
-        "token": session.token,
+        "tokens": tokens,
         "namespaces": list(map(_in_header, machine.namespaces.values())),
         "versions": versions,
     }
@@ -280,7 +284,7 @@ def _is_on_this_machine(url: str) -> bool:
     return False
 
 
-def _node(service: str, namespace: str, session: Session) -> str:
+def _node(service: str, namespace: str, session: Session, token: str) -> str:
     """Return a service that adds the token and a namespace to each request to the first node."""
     url = urlsplit(session.urls[0])
     protocol, end = "http = (", ")"
@@ -290,7 +294,7 @@ def _node(service: str, namespace: str, session: Session) -> str:
         end = f"), {_tls_options(session)}, certificateHost = {_quoted(url.hostname or '')})"
     return f"""(name = "{service}", external = (address = "{url.netloc}", {protocol}
       injectRequestHeaders = [
-        (name = "Authorization", value = {_quoted(f"Bearer {session.token}")}),
+        (name = "Authorization", value = {_quoted(f"Bearer {token}")}),
         (name = "X-KV-Namespace", value = "{_in_header(namespace)}"),
       ]{end}))"""
 

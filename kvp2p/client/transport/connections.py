@@ -66,10 +66,9 @@ def endpoint_of(url: str) -> Endpoint:
     return Endpoint(is_encrypted, host, port, authority.encode("ascii"), base_path)
 
 
-def client_headers(token: str) -> Headers:
+def client_headers() -> Headers:
     """Return the headers of all requests of a client. A proxy must not compress the responses."""
-    headers = (b"User-Agent", b"kvp2p/" + __version__.encode()), (b"Accept-Encoding", b"identity")
-    return (*headers, (b"Authorization", b"Bearer " + token.encode())) if token else headers
+    return (b"User-Agent", b"kvp2p/" + __version__.encode()), (b"Accept-Encoding", b"identity")
 
 
 def request_headers(step: SendRequest, endpoint: Endpoint, of_client: Headers) -> Headers:

@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 from kvp2p.cli.failures import Failure
+from kvp2p.cli.session import Session
 from kvp2p.cli.workers import host, wrangler
 from kvp2p.cli.workers.workerd import Workerd
+from kvp2p.client.tokens.sources import TokenSource
+from kvp2p.net.addresses import URL_DEFAULT
 from tests.waiting import WAIT_S
 
 
@@ -34,7 +37,10 @@ def test_watch_of_workerd_reports_a_bug_and_goes_on(
     monkeypatch.setattr(host, "RESTART_PAUSE_S_MAX", 0)
     monkeypatch.setattr(host.WorkerHost, "_check_processes", check)
     with socket.socket() as listener:
-        watched = host.WorkerHost(Workerd("none", ""), listener, tmp_path, is_behind_proxy=False)
+        session = Session((URL_DEFAULT,), TokenSource("kv_secret"), as_json=False)
+        watched = host.WorkerHost(
+            Workerd("none", ""), listener, tmp_path, session, is_behind_proxy=False
+        )
         with watched.running():
             assert has_gone_on.wait(WAIT_S)
     assert "planted" in watched.problem
