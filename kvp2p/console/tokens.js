@@ -73,6 +73,8 @@ export function tokensPage(root, signal) {
       Prefixes: tokens.some((token) => token.prefixes) &&
         (({ prefixes }) =>
           clamped(prefixes?.map((prefix) => shown(prefix)).join(", ") ?? "all keys")),
+      "Write prefixes": tokens.some((token) => token.write_prefixes) &&
+        ((token) => clamped(writePrefixes(token, titleOf))),
       Expires: expiry,
       Parent: ({ ancestors }) => parentOf(ancestors?.at(-1)),
       Limits: limits,
@@ -124,6 +126,13 @@ function administers(token) {
 function expiry(token) {
   if (token.expires_at === null) return "never";
   return [dateTime(token.expires_at * 1000), " ", isOver(token) && badge("over", "bad")];
+}
+
+function writePrefixes({ write_prefixes: byNamespace = {} }, titleOf) {
+  const pairs = Object.entries(byNamespace).flatMap(([id, prefixes]) =>
+    prefixes.map((prefix) => `${titleOf(id)}=${shown(prefix)}`),
+  );
+  return pairs.join(", ") || "none";
 }
 
 function limits({ requests_per_second: requests, bytes_per_second: bytes, addresses }) {

@@ -237,7 +237,7 @@ def _withdrawn(before: Rights, after: Rights, namespaces: Sequence[Namespace]) -
     limited = dict(before.write_prefixes)
     lost += [
         f"write {pattern} outside its prefix"
-        for pattern, _ in after.write_prefixes
+        for pattern in dict(after.write_prefixes)
         if pattern not in limited and covers(before.written, pattern)
     ]
     hiding = set(after.write_only) - set(before.write_only)

@@ -148,11 +148,8 @@ class _Limited:
         quota, usage, change = self.quota, self.usage.minus(purged), change.plus(purged)
         owner, advice, deleted_min = "account", _RAISE, QUOTA_DELETED_BYTES_MIN
         if self.namespace is not None:
-            owner, advice, deleted_min = (
-                "namespace",
-                _RAISE_OF_NAMESPACE,
-                NAMESPACE_DELETED_BYTES_MIN,
-            )
+            owner, advice = "namespace", _RAISE_OF_NAMESPACE
+            deleted_min = NAMESPACE_DELETED_BYTES_MIN
         for unit, limit, used, more in (
             ("keys", quota.keys, usage.keys, change.keys),
             ("bytes", quota.bytes, usage.bytes, change.bytes),

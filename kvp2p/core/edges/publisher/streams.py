@@ -183,10 +183,9 @@ def read_log(txn: ReadTransaction, after: Version, held: Container[bytes]) -> It
             if stored is not None and row_version(stored) >= position:
                 # A token may have gained namespaces just before it was revoked. Their streams must
                 # not get it, because its tombstone goes only to those that are known to have it.
-                is_revoked = is_tombstone(stored) and _is_token(row_key)
-                row = (
-                    None if is_revoked else written_row(txn, position, row_key, stored)
-                ) or stored
+                row = stored
+                if not (is_tombstone(stored) and _is_token(row_key)):
+                    row = written_row(txn, position, row_key, stored) or stored
         yield Logged(position, row_key, row)
 
 

@@ -115,6 +115,8 @@ def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
     for token in sorted(lasting, key=lambda token: token.created_ms):
         is_own = token.account == view.transaction.identity.account
         account = "" if is_own else f"; account {token.account.hex()}"
+        # Whoever has made it an admin may have used it to create further tokens.
+        is_raised = token.provenance.changed_by and token.has(Permission.ADMIN)
         yield Grant(
             kind="token",
             id=token.token_id,
@@ -123,7 +125,8 @@ def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
             expires_at=token.expires_at or None,
             created_by=token.lineage[:-1],
             changed_by=token.provenance.changed_by,
-            end_command=f"kvp2p token revoke {token.token_id}",
+            end_command=f"kvp2p token revoke {token.token_id}"
+            + (" --with-children" if is_raised else ""),
         )
     for join_token in usable_join_tokens(view):
         yield Grant(

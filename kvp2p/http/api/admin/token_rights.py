@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import NamedTuple
 
 from msgspec import structs
 
 from kvp2p.client.admin_requests import RightsRequest
+from kvp2p.core.data.sites import SITE_MARK
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
@@ -52,11 +54,15 @@ def requested_rights(asked: RightsRequest, find: FindNamespaces) -> TokenRights:
             raise RequestError(
                 "bad_request", f"only_in has a namespace for {name} that is not in namespaces"
             )
+    by_title = {
+        title: parse_prefixes(texts) for title, texts in (asked.write_prefixes or {}).items()
+    }
+    _require_few_prefixes(sum(map(len, by_title.values())))  # first, because `find` is slow
+    if any(SITE_MARK.encode() in prefix for prefixes in by_title.values() for prefix in prefixes):
+        message = f"only the write prefix of a site can have {SITE_MARK}; write the name instead"
+        raise RequestError("bad_request", message)
     write_prefixes = frozenset(
-        (namespace, prefix)
-        for title, texts in (asked.write_prefixes or {}).items()
-        for prefix in parse_prefixes(texts)
-        for namespace in find([title])
+        pair for title, prefixes in by_title.items() for pair in product(find([title]), prefixes)
     )
     return TokenRights(scopes, (), write_prefixes)
 
@@ -157,11 +163,14 @@ def _require_valid_prefixes(rights: TokenRights) -> None:
     if written is not None and any(namespace not in written for namespace, _ in pairs):
         message = "a write prefix is for a namespace that the token may not write; add that right"
         raise RequestError("bad_request", message)
-    if len(pairs) > TOKEN_WRITE_PREFIXES_MAX:
+    _require_few_prefixes(len(pairs))
+
+
+def _require_few_prefixes(count: int) -> None:
+    if count > TOKEN_WRITE_PREFIXES_MAX:
         raise RequestError(
             "bad_request",
-            f"the token would have {len(pairs)} write prefixes; the limit is "
-            f"{TOKEN_WRITE_PREFIXES_MAX}",
+            f"the token would have {count} write prefixes; the limit is {TOKEN_WRITE_PREFIXES_MAX}",
             TOKEN_WRITE_PREFIXES_MAX,
         )
 
