@@ -56,6 +56,46 @@ def test_withdrawal_warns_without_a_terminal_and_a_wider_right_does_not(
     assert "withdraws from the site oslo: write orders" in cli("site", "import", str(file)).err
 
 
+def test_only_set_and_import_remove_a_write_prefix_and_they_warn(cli: Cli, tmp_path: Path) -> None:
+    file = tmp_path / "sites.toml"
+    for command, prefixes, withdrawn in (
+        ("grant --write a", {}, []),
+        ("grant --write-prefix a={site}/", {"a": ["rome/"]}, ["write a outside its prefix"]),
+        ("grant --queue a", {"a": ["rome/"]}, []),
+        ("set --queue a", {}, ["write-prefix a=rome/"]),
+    ):
+        result = cli("site", *command.split(), "rome", "--json")
+        assert [result.document["write_prefixes"], result.document["withdrawn"]] == [
+            prefixes,
+            withdrawn,
+        ]
+        assert ("the keys of all other sites" in result.err) == command.startswith("set")
+    for option, message in (
+        ("a={site}", "end with /"),
+        ("a", "NAMESPACE=PREFIX"),
+        ("b=c", "no right"),
+    ):
+        result = cli("site", "grant", "rome", "--write-prefix", option)
+        assert (result.status, message in result.err) == (2, True)
+    file.write_text('[sites.rome]\nqueue = ["a"]\nwrite_prefixes = { a = ["{site}/"] }')
+    assert b"+write-prefix a=rome/" in cli("site", "import", str(file)).out
+    assert cli("site", "import", str(file), "--json").document["changes"] == []
+    assert b"\ta=rome/\n" in cli("site", "list").out
+    file.write_text('[sites.rome]\nqueue = ["a"]')
+    assert "rome: write-prefix a=rome/" in cli("site", "import", str(file)).err
+
+
+def test_undo_changes_only_the_keys_below_the_write_prefix_of_its_token(cli: Cli) -> None:
+    cli("namespace", "create", "undone")
+    versions = [cli("put", "undone", key, "old").out.decode().strip() for key in ("own/k", "other")]
+    token = cli("token", "create", "t", "--write", "undone", "--write-prefix", "undone=own/").out
+    for key in ("own/k", "other"):
+        cli("put", "undone", key, "new")
+    result = cli("undo", "undone", "--to", versions[-1], "--yes", token=token.decode().strip())
+    assert (result.status, "may here write only" in result.err) == (3, True), result.err
+    assert [cli("get", "undone", key).out for key in ("own/k", "other")] == [b"old", b"new"]
+
+
 @contextmanager
 def refused_at_terminal(cli: Cli, *arguments: str) -> Iterator[int]:
     """Run a command that must end with 3, and yield the descriptor of its terminal."""

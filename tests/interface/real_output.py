@@ -179,6 +179,7 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run = recorder.run
     run("namespace create", "flags")
     run("namespace set-flags", "flags on")
+    run("namespace quota", "flags --keys 5 --bytes 1MB")
     run("namespace list")
     run("namespace keep-deleted")
     run("namespace delete", "flags --yes")
@@ -191,7 +192,8 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run("token url", "menu")
     run("token url", "menu --key tea")
     parent = run("token create", "parent -p admin")
-    run("token create", f"child -p read --token {parent['token']}")
+    child = run("token create", f"child -p read --token {parent['token']}")
+    run("token grant", f"{child['id']} --write menu --write-prefix menu=own/")
     run("token list")
     run("access")
     for option in ("", "--with-children"):

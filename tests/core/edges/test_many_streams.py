@@ -11,6 +11,7 @@ import pytest
 
 from kvp2p.core.data.edges import matches
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put, RenameNamespace
+from kvp2p.core.data.row import is_value
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges import events
@@ -124,6 +125,35 @@ def revoke_token_of_shop(chain: Chain) -> None:
     key = chain.world.add_token("own", shop(3))
     chain.settle()
     chain.world.write(Delete(SYSTEM_NAMESPACE, key))
+
+
+def test_token_reaches_the_stream_of_a_namespace_that_it_gains_and_so_does_its_end() -> None:
+    chain = Chain(3)
+    key = chain.world.add_token("own", shop(0))
+    chain.settle()
+    chain.world.add_token("own", shop(0), shop(1))
+    assert has_token(chain.settle(), key) == {0: True, 1: True}
+    chain.world.write(Delete(SYSTEM_NAMESPACE, key))
+    assert has_token(chain.settle(), key) == {0: False, 1: False}
+
+
+def test_token_that_gains_a_namespace_just_before_its_end_stays_at_no_edge() -> None:
+    chain = Chain(3)
+    key = chain.world.add_token("own", shop(0))
+    chain.settle()
+    chain.world.add_token("own", shop(0), shop(1))
+    chain.world.write(Delete(SYSTEM_NAMESPACE, key))
+    assert has_token(chain.settle(), key) == {0: False}
+
+
+def has_token(deltas: list[tuple[int, Delta]], key: bytes) -> dict[int, bool]:
+    """Return whether the last row of a token is a value, for each link that gets one."""
+    return {
+        link: is_value(row)
+        for link, delta in deltas
+        for _, sent_key, row, _ in delta.writes
+        if key.startswith(sent_key)
+    }
 
 
 CHANGES: dict[str, tuple[Callable[[Chain], object], list[int]]] = {

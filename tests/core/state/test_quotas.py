@@ -1,4 +1,4 @@
-"""The usage of accounts is exact, and the leader refuses what would exceed a quota."""
+"""Usage is exact, and the leader refuses what exceeds the quota of an account or a namespace."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from msgspec import structs
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
+    Condition,
     CreateNamespace,
     Delete,
     DeleteNamespace,
     Operation,
     Put,
     RenameNamespace,
+    UndeleteNamespace,
     refused,
 )
 from kvp2p.core.data.system_rows import Permission, Quota, Token, hash_token
@@ -35,6 +37,14 @@ OVER = "quota_exceeded"
 def quota(account: AccountId = SHOP, **limits: Any) -> Put:
     value = system_rows.encode_account("shop", Quota(**limits))
     return Put(SYSTEM_NAMESPACE, system_rows.account_key(account), value)
+
+
+def own_quota(namespace: NamespaceId = GOODS, **limits: int) -> Put:
+    """Return the write that gives a namespace of `shop` a quota."""
+    title = "goods" if namespace == GOODS else "more"
+    fields: dict[str, Any] = {f"quota_{unit}": limit for unit, limit in limits.items()}
+    stored = system_rows.StoredNamespace(namespace, SHOP, title, 0, **fields)
+    return Put(SYSTEM_NAMESPACE, *system_rows.encode_namespace(stored))
 
 
 def shop(**limits: Any) -> Log:
@@ -137,9 +147,49 @@ def test_changes_of_quotas_and_namespaces_count_within_their_group() -> None:
     assert [outcome.code for outcome in outcomes] == ["", "", OVER, "", "", OVER, "", "", OVER]
 
 
+def test_write_must_fit_the_quota_of_its_namespace_and_that_of_its_account() -> None:
+    log = shop(keys=3)
+    log.write(own_quota(keys=1), own_quota(MORE, keys=5))
+    log.write(Put(GOODS, b"a", b""))
+    message = log.outcome(Put(MORE, b"a", b""), Put(GOODS, b"b", b"")).message
+    assert message.startswith("the namespace has 1 keys, and the write adds 1; its quota is 1")
+    assert "`kvp2p namespace quota`" in message
+    log.write(Put(GOODS, b"a", b"longer"), Put(MORE, b"a", b""), Put(MORE, b"b", b""))
+    assert log.outcome(Put(MORE, b"c", b"")).message.startswith("the account has 3 keys")
+
+
+def test_quota_of_a_namespace_holds_within_its_group_and_survives_a_rename_and_a_delete() -> None:
+    log = shop()
+    a, b, c = (Put(GOODS, key, b"") for key in (b"a", b"b", b"c"))
+    writes: list[Operation] = [a, own_quota(keys=1), b, own_quota(keys=2), b, c]
+    assert [outcome.code for outcome in log.group(*zip(writes))] == ["", "", OVER, "", "", OVER]
+    log.write(RenameNamespace(GOODS, "renamed"))
+    log.write(DeleteNamespace(GOODS, is_undoable=True))
+    log.write(UndeleteNamespace(GOODS, "back"))
+    assert log.outcome(c).code == OVER
+
+
+def test_namespace_with_half_the_quota_cannot_block_its_account_with_tombstones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(quotas, "QUOTA_DELETED_BYTES_MIN", 0)
+    monkeypatch.setattr(quotas, "NAMESPACE_DELETED_BYTES_MIN", 0)
+    log = shop(bytes=1_000)
+    log.write(own_quota(bytes=500))
+    keys = [b"%02d" % number for number in range(40)]  # each row counts 50 bytes
+    log.write(*(Put(GOODS, key, b"") for key in keys[30:]))
+    for key in keys:
+        log.outcome(Delete(GOODS, key))
+    assert usage(log).deleted_bytes == 1_000
+    assert "deleted keys of the namespace" in log.outcome(Put(GOODS, b"new", b"")).message
+    log.write(Put(MORE, b"new", b""))
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_judge_agrees_with_a_model_whatever_part_of_the_tail_is_applied(seed: int) -> None:
     random, log = Random(seed), shop(keys=8, bytes=900)
+    own = {"keys": 4, "bytes": 500} if seed % 2 else {}
+    log.write(own_quota(GOODS, **own))
     sizes: dict[tuple[NamespaceId, bytes], int] = {}
     refusals = 0
 
@@ -159,6 +209,8 @@ def test_judge_agrees_with_a_model_whatever_part_of_the_tail_is_applied(seed: in
                 if isinstance(change, Put):
                     after[change.namespace, change.key] = 49 + len(change.value)
             fits = len(after) <= 8 and sum(after.values()) <= 900
+            goods = [size for (namespace, _), size in after.items() if namespace == GOODS]
+            fits &= not own or (len(goods) <= own["keys"] and sum(goods) <= own["bytes"])
             sizes, refusals = after if fits else sizes, refusals + (not fits)
             expected.append("" if fits else OVER)
         tail = state(log.store).tail
@@ -197,6 +249,13 @@ def test_tokens_of_accounts_leave_room_for_those_of_the_cluster(
     assert by(log, "other", token("c", other), token("d", other)) == ["", OVER]
     assert by(log, "root", *(token(name, SHOP) for name in "efg")) == ["", "", OVER]
     assert by(log, "", token("recovered", ACCOUNT)) == [""]
+
+
+def test_account_with_all_its_tokens_can_change_one() -> None:
+    log, made = shop(tokens=1), token("shop", SHOP)
+    version = log.outcome(made).version
+    changed = structs.replace(made, condition=Condition.VERSION_IS, if_version=version)
+    assert by(log, "shop", token("more", SHOP), changed) == [OVER, ""]
 
 
 def test_cluster_changes_tokens_and_quotas_on_a_full_disk() -> None:

@@ -33,16 +33,18 @@ WRITES: tuple[tuple[Put | Delete, ...], ...] = (
 )
 SYSTEM_ROWS = {
     "quota": (account_key(ACCOUNT), encode_account("shop", Quota(bytes=1_000))),
+    "own quota": encode_namespace(StoredNamespace(MENU, ACCOUNT, "menu", 0, quota_keys=2)),
     "flags": encode_namespace(StoredNamespace(MENU, ACCOUNT, "menu", 0, has_flags=True)),
 }
 
 
-@pytest.mark.parametrize("rule", ["none", "key interval", *SYSTEM_ROWS])
+@pytest.mark.parametrize("rule", ["none", "key interval", "prefix", *SYSTEM_ROWS])
 def test_run_of_puts_has_the_rows_and_refusals_of_single_writes(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = World()
-    world.set_site("shop", Rights(queue=("menu",)))
+    prefixes = (("menu", "a"), ("menu", "d")) if rule == "prefix" else ()
+    world.set_site("shop", Rights(queue=("menu",), write_prefixes=prefixes))
     world.write(edge_put("till", EdgeRow(KEY, "shop"), None))
     if rule in SYSTEM_ROWS:
         world.write(Put(SYSTEM_NAMESPACE, *SYSTEM_ROWS[rule]))
