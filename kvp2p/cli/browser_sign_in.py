@@ -124,6 +124,7 @@ def code_form(
         "code": answer["code"],
         "code_verifier": verifier,
         "redirect_uri": redirect_uri,
+        "iss": answer.get("iss", ""),  # the member checks it (RFC 9207, 2022)
     }
 
 

@@ -61,7 +61,9 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "https_required": ErrorStatus(403, "this client must use HTTPS"),
     "address_not_allowed": ErrorStatus(403, "the token is bound to other addresses"),
     "admin_address_required": ErrorStatus(403, "the client is not in `admin_addresses`"),
-    "quota_exceeded": ErrorStatus(403, "an account, a namespace or a trust rule has reached its limit"),
+    "quota_exceeded": ErrorStatus(
+        403, "an account, a namespace or a trust rule has reached its limit"
+    ),
     "key_not_found": ErrorStatus(404, "the key does not exist, or has expired"),
     "version_not_found": ErrorStatus(404, "the node does not have this version"),
     "namespace_not_found": ErrorStatus(404, "no namespace has this title or id"),

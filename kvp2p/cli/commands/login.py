@@ -157,8 +157,8 @@ def _knows_token(node: Session) -> bool:
 def logout(url: Url = None, as_json: Json = False) -> None:
     """Remove the token that `kvp2p login` has stored for these addresses.
 
-    An admin token is also revoked. Any other one stays valid until it expires, so a copy of it
-    would still work. This does not sign you out at the issuer.
+    It also revokes the token, with all tokens and rules that it has created. This does not sign
+    you out at the issuer.
 
     Examples:
       kvp2p logout

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
+import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,10 +20,11 @@ from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in
 from tests.console.conftest import browser, cluster, kv, namespace, node, page
 from tests.console.person import accessibility_faults, confirm, dialog, fetch, row_with
+from tests.programs import KVP2P, output_of, running_program
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import kvp2p_at
 from tests.system.sign_in.provider import CLIENT_SECRET, CONFIDENTIAL, PUBLIC, Provider
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 __all__ = ["browser", "cluster", "kv", "namespace", "node", "page"]
 pytestmark = pytest.mark.long
@@ -213,6 +216,31 @@ def test_tokens_work_while_the_issuer_is_down_and_its_new_key_needs_no_command(
         provider.start()
     enter(page.context.new_page(), node, rule)
     assert fetch(ana, namespace, "issuer").text == "down"
+
+
+def test_login_opens_the_browser_and_later_commands_use_its_token(
+    page: Page, node: Node, namespace: str, add_rule: AddRule, tmp_path: Path
+) -> None:
+    rule = add_rule(client_id=CONFIDENTIAL, client_secret=CLIENT_SECRET)
+    opener, address = tmp_path / "browser", tmp_path / "address"
+    opener.write_text(f'#!/bin/sh\nprintf %s "$1" >{address}.new && mv {address}.new {address}\n')
+    opener.chmod(0o700)
+    env = {name: value for name, value in os.environ.items() if not name.startswith("KVP2P_")}
+    env |= {"KVP2P_URL": node.url, "XDG_STATE_HOME": str(tmp_path), "BROWSER": str(opener)}
+    piped: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with running_program(
+        [*KVP2P, "login", rule], is_ready=address.exists, env=env, **piped
+    ) as login:
+        page.goto(address.read_text())
+        continue_as(page, "ana")
+        expect(page.get_by_text("You can close this page")).to_be_visible()
+        assert "Signed in as ana@example.com" in login.communicate(timeout=WAIT_S)[0]
+    output_of([*KVP2P, "put", namespace, "theme", "dark"], env=env)
+    assert fetch(node, namespace, "theme").text == "dark"
+    ana = node.with_token(output_of([*KVP2P, "token", "print"], env=env).strip())
+    assert own_token(ana) is not None
+    output_of([*KVP2P, "logout"], env=env)
+    assert own_token(ana) is None
 
 
 def test_expired_sign_in_leads_to_the_sign_in_page(
