@@ -67,7 +67,8 @@ def test_later_commands_use_the_stored_token_until_logout(run_command: Run, tena
         with Client(token=token) as client:
             assert client.get(tenant.name, "key") == b"value"
     assert tenant.signed_in() == [result.document["id"]]
-    assert "not revoked" in run_command("logout").err
+    assert run_command("logout").err.strip() == "Signed out."
+    assert tenant.signed_in() == []
     assert get(run_command, tenant).status == run_command("token", "print").status == 3
 
 
