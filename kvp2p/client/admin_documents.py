@@ -22,6 +22,7 @@ class Health(Struct, kw_only=True):
     data_url: str = ""
     through_proxy: bool = False  # whether the request had the header X-Forwarded-For
     is_edge: bool = False
+    site: str | None = None  # of an edge, from its first contact with a member on
 
 
 class MemberInfo(Struct, kw_only=True):

@@ -42,8 +42,10 @@ from kvp2p.client.documents import (
     KeyPage,
     KeyPut,
     Namespace,
+    NamespaceSites,
     PageAt,
     PastVersion,
+    SiteAccess,
     UrlToken,
     WrittenVersion,
     key_page,
@@ -613,6 +615,14 @@ class Calls:
         """Return the sites with their rights, ordered by name. This needs an admin token."""
         response = yield from self._nodes.read(None, "/admin/v1/sites", linearizable=linearizable)
         return _typed(_document(response), SiteList).sites
+
+    def namespace_sites(
+        self, namespace: str, *, linearizable: bool = False
+    ) -> Plan[builtins.list[SiteAccess]]:
+        """Return the sites that hold or may write a namespace. The token must read all of it."""
+        target = f"/sites?{urlencode({'namespace': namespace})}"
+        response = yield from self._nodes.read(None, target, linearizable=linearizable)
+        return _typed(_document(response), NamespaceSites).sites
 
     def set_site(
         self,

@@ -35,6 +35,7 @@ from kvp2p.client.tokens.sources import TokenFile, TokenSource
 from kvp2p.client.transport.blocking import BlockingStream, BlockingTransport
 from kvp2p.client.transport.connections import Trust, client_headers, endpoint_of
 from kvp2p.core.errors import ConfigError
+from kvp2p.core.limits import KEY_BYTES_MAX
 from kvp2p.net.addresses import URL_DEFAULT
 
 if TYPE_CHECKING:
@@ -333,6 +334,7 @@ class Client(_Base):
     status = _blocking(Calls.status)
     members = _blocking(Calls.members)
     sites = _blocking(Calls.sites)
+    namespace_sites = _blocking(Calls.namespace_sites)
     set_site = _blocking(Calls.set_site)
     grant_rights = _blocking(Calls.grant_rights)
     remove_site = _blocking(Calls.remove_site)
@@ -381,6 +383,13 @@ class Client(_Base):
         """Return a mirror without values at once, for `kvp2p sync` and `run`."""
         source = self._mirror_source(namespace, prefix, None, MIRROR_BYTES_MAX, values=False)
         source.awaited_prefix, source.waits = awaited_prefix, False
+        return self._open_mirror(source)
+
+    def _follow_small_values(self, namespace: str, accepts: Callable[[str], bool]) -> ThreadMirror:
+        """Return a mirror of some keys, for `kvp2p rollout`. Large values count as missing."""
+        source = self._mirror_source(namespace, "", None, MIRROR_BYTES_MAX, values=True)
+        source.accepts = accepts
+        source.awaited_prefix = "-" * (KEY_BYTES_MAX + 1)  # no key is that long
         return self._open_mirror(source)
 
     def _open_mirror(self, source: MirrorSource) -> ThreadMirror:
@@ -447,6 +456,7 @@ class AsyncClient(_Base):
     status = _awaited(Calls.status)
     members = _awaited(Calls.members)
     sites = _awaited(Calls.sites)
+    namespace_sites = _awaited(Calls.namespace_sites)
     set_site = _awaited(Calls.set_site)
     grant_rights = _awaited(Calls.grant_rights)
     remove_site = _awaited(Calls.remove_site)

@@ -364,6 +364,21 @@ class Arrival(Struct, kw_only=True):
     missing: list[MissingNode]
 
 
+class SiteAccess(Struct, kw_only=True):
+    """What a site may do in one namespace. Without `write_prefixes`, a write may have any key."""
+
+    name: str
+    holds: bool
+    may_write: bool
+    write_prefixes: list[str]
+
+
+class NamespaceSites(Struct, kw_only=True):
+    """The sites that hold or may write one namespace."""
+
+    sites: list[SiteAccess]
+
+
 def change_of(
     kind: EventKind, data: dict[str, Any], position: str | None, *, has_more: bool
 ) -> Change:

@@ -37,7 +37,7 @@ from collections.abc import (
     ValuesView,
 )
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar
 from urllib.parse import quote
@@ -283,6 +283,8 @@ class MirrorSource:
     has_values: bool = True
     awaited_prefix: str = ""  # only large values of these keys delay the others
     waits: bool = True  # for the first state. Otherwise the caller must look at the mirror
+    # With this, the mirror has only the keys that it accepts, and fetches no large value.
+    accepts: Callable[[str], bool] | None = None
     _saved_at: float = 0.0  # the `current_at` in the file
     _save_error: int | None = None
     _loaded_at: float = 0.0  # the `current_at` before the first watch
@@ -354,19 +356,26 @@ class MirrorSource:
         watch = watch_events(
             self.nodes, target_after, None, note_break, draft.note_lag, note_waiting, headers
         )
-        if self.has_values:
+        if self.has_values and self.accepts is None:
             watch = ValueFetcher(self.nodes, self.namespace, note_failure, note_replaced).add_to(
                 watch
             )
         step = next(watch)
         while True:
             if isinstance(step, Deliver):
-                draft.take(step.item)
+                draft.take(self._accepted(step.item))
                 if mirror._current_at != self._loaded_at:
                     has_answer.set()
                 step = next(watch)
             else:
                 step = watch.send((yield step))
+
+    def _accepted(self, change: Change) -> Change:
+        """Turn the put of a key that the mirror must not have into a delete."""
+        if self.accepts is None or change.event != "put":
+            return change
+        is_accepted = change.value is not None and self.accepts(change.key)
+        return change if is_accepted else replace(change, event="delete", value=None)
 
     def _note_end(
         self, mirror: Mirror, has_answer: anyio.Event | threading.Event, error: Exception

@@ -454,7 +454,12 @@ OF_COMMANDS = {
         "rollout_stage_0_3": replace(
             _STAGE,
             rules=StageRules(
-                warm_up_s=3, closed_max="5%", failed_checks_max="4", is_repair=True, timeout_s=6
+                warm_up_s=3,
+                closed_max="5%",
+                failed_checks_max="4",
+                is_repair=True,
+                timeout_s=6,
+                requires_sites=True,
             ),
             changed="v1",
             bake=BakeTimes(7, 8),

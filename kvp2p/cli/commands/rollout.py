@@ -11,6 +11,7 @@ Keeps true:
 from __future__ import annotations
 
 import secrets
+import shlex
 import signal
 import sys
 import time
@@ -32,6 +33,7 @@ from kvp2p.cli.delivery.rollout.records import (
     StageRecord,
     is_tolerance,
 )
+from kvp2p.cli.delivery.rollout.report_scope import possible_forgers, sites_of
 from kvp2p.cli.delivery.rollout.stage import RulesChange, Stage, StageLost
 from kvp2p.cli.delivery.rollout.stage_health import StageFailed, StageHealth
 from kvp2p.cli.delivery.rollout.status import StatusReader, describe_status, undo_command
@@ -57,7 +59,9 @@ from kvp2p.cli.session import Session, failure_for, print_json, report, with_ses
 from kvp2p.cli.spool import open_spool
 from kvp2p.cli.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.wording import shown_duration
+from kvp2p.core.data.sites import SITE_MARK
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
@@ -84,6 +88,10 @@ def rollout(
     reports: Annotated[
         str | None, Option(metavar="NAMESPACE", help="Where `kvp2p sync --reports` writes.")
     ] = None,
+    requires_sites: Annotated[
+        bool,
+        Option("--require-sites", help="Count only reports that members can trace to a site."),
+    ] = False,
     bake: Annotated[
         str, Option(metavar="DURATION", help="How long to watch each stage, such as 30s or 5m.")
     ] = "1m",
@@ -140,19 +148,23 @@ def rollout(
     fails, or if another writer changes a key. That key is left alone. A machine that runs the
     change and is then shut down counts for --closed-max. One machine must finish the bake.
 
+    A report under the key SITE/NAME counts only for the stages that this site holds. Other reports
+    count for all stages, unless you pass --require-sites. That also refuses to start if a site may
+    write reports outside SITE/.
+
     With --repair, a check that fails before the change cannot fail that stage. Any other failure
     stops the rollout, and undoes nothing.
 
     The state and the old values are in the stages, below .kvp2p/. So a second rollout is refused,
-    and any machine can take over with --continue or --undo. --continue keeps --repair, --warm-up
-    and the tolerances, unless you give new ones.
+    and any machine can take over with --continue or --undo. --continue keeps --require-sites,
+    --repair, --warm-up and the tolerances, unless you give new ones.
 
     Ask a member, with a token that may read and write the stages, and read the reports.
 
     Exit codes: 0 done; 3 refused, and no stage has changed; 8 failed, and undone; 9 unfinished.
 
     Examples:
-      kvp2p rollout ./config --stage config-canary --stage config-rest --reports health --bake 5m
+      kvp2p rollout ./config --stage canary --stage rest --reports health --require-sites --bake 5m
       kvp2p rollout ./config --stage eu --stage us --check ./error-rate-is-low --closed-max 5%
       kvp2p rollout ./earlier --stage eu --stage us --check ./error-rate-is-low --repair
       kvp2p rollout --status
@@ -160,8 +172,10 @@ def rollout(
     """
     if undoes + continues + shows_status > 1:
         usage("give only one of --continue, --undo and --status")
+    if requires_sites and reports is None:
+        usage("--require-sites is only for --reports")
     if shows_status:
-        _show_status(session, titles or [], reports)
+        _show_status(session, titles or [], reports, requires_sites=requires_sites)
         return
     require_unix("kvp2p rollout")
     if not titles:
@@ -180,6 +194,7 @@ def rollout(
         closed_max=_valid_tolerance("--closed-max", closed_max),
         failed_checks_max=_valid_tolerance("--failed-checks-max", failed_checks_max),
         is_repair=is_repair,
+        requires_sites=requires_sites,
     )
     stages: list[Stage] = []
     with open_spool() as spool, session.client(RETRY_S) as client:
@@ -201,7 +216,10 @@ def rollout(
                     _require_free(client, stages)
             health = StageHealth(client, timeout, show)
             if record.reports is not None:
-                _follow_reports(health, record.reports, undoes=undoes)
+                kept = any(stage.rules.requires_sites for stage in stages)
+                if (requires_sites or kept) and not undoes:
+                    _require_own_prefixes(client, record.reports)
+                _follow_reports(health, record.reports, stages, options, undoes=undoes)
             steps = Rollout(stages, health, options, show)
             claim = take_over if undoes or continues else _claim
             own = replace(record.shared_part, owner=secrets.token_hex(8))
@@ -223,11 +241,15 @@ def _valid_tolerance(option: str, text: str | None) -> str | None:
     return text
 
 
-def _show_status(session: Session, titles: Sequence[str], reports: str | None) -> None:
+def _show_status(
+    session: Session, titles: Sequence[str], reports: str | None, *, requires_sites: bool
+) -> None:
     with open_spool() as spool, session.client() as client:
         named = [client.namespace_id(title, linearizable=True) for title in titles]
         open_stage = partial(Stage, client, spool=spool, show=lambda _: None)
-        status = StatusReader(client, open_stage, reports).read(named)
+        status = StatusReader(client, open_stage, reports, requires_sites=requires_sites).read(
+            named
+        )
     if session.as_json:
         print_json(status)
     else:
@@ -255,11 +277,31 @@ def _find_stage(client: Client, title: str) -> Namespace:
     return client.find_namespace(title, linearizable=True)
 
 
-def _follow_reports(health: StageHealth, namespace: str, *, undoes: bool) -> None:
+def _require_own_prefixes(client: Client, reports: str) -> None:
+    """Refuse unless members check that each site writes only its own reports."""
+    if (sites := sites_of(client, reports)) is None:
+        message = "--require-sites needs members of 0.3.0 or later"
+        raise Failure(REFUSED, "upgrade_required", message, "Upgrade them, and finalize.")
+    if forgers := possible_forgers(sites):
+        names = some_of(forgers, len(forgers))
+        message = f"sites may write reports outside their own prefix: {names}"
+        option = shlex.quote(f"{client.find_namespace(reports).title}={SITE_MARK}/")
+        advice = f"Give each of them --write-prefix {option}, and no other prefix there."
+        raise Failure(REFUSED, "rollout_not_begun", message, advice)
+
+
+def _follow_reports(
+    health: StageHealth,
+    namespace: str,
+    stages: Sequence[Stage],
+    options: RolloutOptions,
+    *,
+    undoes: bool,
+) -> None:
     try:
-        health.follow_reports(namespace)
+        health.follow_reports(namespace, stages, requires_sites=options.requires_sites)
     except RequestFailed as error:
-        why = "their namespace has over 64 MiB" if error.code == "mirror_too_large" else error
+        why = "they have over 64 MiB" if error.code == "mirror_too_large" else error
         if not undoes:  # no shop may prevent an undo
             raise Failure(REFUSED, error.code, f"the reports cannot be read: {why}") from error
         say(f"Warning: no machine can confirm the undo, because the reports cannot be read: {why}")

@@ -60,7 +60,8 @@ Reports = Annotated[
     Option(metavar="NAMESPACE", help="Write a report for `kvp2p rollout` to this namespace."),
 ]
 ReportName = Annotated[
-    str | None, Option(help="Key of the report. It must be unique. Default: HOSTNAME:DIRECTORY.")
+    str | None,
+    Option(help="A unique name for the report, below its site. Default: HOSTNAME:DIRECTORY."),
 ]
 ReportLifetime = Annotated[
     int,

@@ -1,14 +1,18 @@
 """The report of a machine: `kvp2p sync --reports` writes it, and `kvp2p rollout` reads it.
 
-Decides: a report is a plain put with a lifetime, so it passes an edge that may only write.
+Decides:
+* A report is a plain put with a lifetime, so it passes an edge that may only write.
+* Behind an edge, its key is `SITE/NAME`, so a write prefix can reserve it for that site.
 Keeps true: a report that cannot be written never delays the files, and delays the end only briefly.
 In and out: `Reporter` gets each new report, and its thread sends the newest one.
 """
 
 from __future__ import annotations
 
+import re
 import secrets
 import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -17,6 +21,7 @@ from msgspec.structs import replace
 
 from kvp2p.cli.output import say
 from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.formats import MapStruct
 
 if TYPE_CHECKING:
@@ -28,10 +33,11 @@ _RETRY_PAUSE_S: Final = 1.0  # guess
 _END_WAIT_S: Final = 5.0  # `docker stop` kills after 10 s
 # A rollout that is continued on the next morning must still find the clean end.
 _ENDED_LIFETIME_S: Final = 86_400
+_SITE_NAME: Final = re.compile(NAME_PATTERN)
 
 
 class SyncReport(MapStruct, frozen=True):
-    """The value of a report, as JSON. Its key is the name of the machine.
+    """The value of a report, as JSON. Its key has the site and the name of the machine.
 
     `running` has each namespace, with the version of the newest key in the files, or null.
     `refused` says why the files are not those of the last state that the machine has tried.
@@ -69,13 +75,21 @@ def parse_report(value: bytes) -> SyncReport | None:
         return None
 
 
+def site_in(key: str) -> str | None:
+    """Return the site that the key of a report names. `HOSTNAME:/etc/till` names none."""
+    site, slash, _ = key.partition("/")
+    return site if slash and _SITE_NAME.match(site) else None
+
+
 class Reporter:
-    """Writes the reports of one machine to the key `name`."""
+    """Writes the reports of one machine. A `name` that has a site already is the whole key."""
 
     def __init__(self, client: Client, namespace: str, name: str, lifetime_s: int) -> None:
         self._client = client
         self._namespace = namespace
         self._name = name
+        self._key = name  # until an edge names its site
+        self._last_key = name  # at the start, that of an earlier process of 0.2
         self._lifetime_s = lifetime_s
         self._report: SyncReport | None = None
         self._is_due = threading.Event()
@@ -96,7 +110,7 @@ class Reporter:
         if (last := self._report) is not None:
             self.update(replace(last, running={}, ended=last.running))
             if not self._is_end_sent.wait(_END_WAIT_S):
-                say(f"Warning: the report {self._name} does not say that this machine has ended.")
+                say(f"Warning: the report {self._key} does not say that this machine has ended.")
 
     def _renew(self) -> None:
         while True:
@@ -114,23 +128,33 @@ class Reporter:
         ends_in_rollout = report.has_ended and report.rollouts
         try:
             node = self._client.health()
+            if node.site is not None and site_in(self._name) is None:
+                self._key = f"{node.site}/{self._name}"
             self._client.put(
                 self._namespace,
-                self._name,
+                self._key,
                 msgspec.json.encode(replace(report, edge=node.name if node.is_edge else None)),
                 headers={"content-type": "application/json"},
                 expires_in_s=_ENDED_LIFETIME_S if ends_in_rollout else self._lifetime_s,
             )
+            self._delete_moved_report()
         except RuntimeError:  # the command has given up its last report, and closed the client
             if not report.has_ended:
                 raise
             return False
         except (RequestFailed, OutcomeUnknown) as error:
             if not self._is_failing:
-                say(f"Warning: the report {self._name} cannot be written: {error}")
+                say(f"Warning: the report {self._key} cannot be written: {error}")
             self._is_failing = True
             return False
         if self._is_failing:
             say("The report is written again.")
         self._is_failing = False
         return True
+
+    def _delete_moved_report(self) -> None:
+        """A report under an earlier key would look like a silent machine."""
+        last, self._last_key = self._last_key, self._key
+        if last != self._key:
+            with suppress(RequestFailed, OutcomeUnknown):  # it then expires
+                self._client.delete(self._namespace, last)

@@ -51,6 +51,7 @@ from kvp2p.http.api.endpoints import Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, exposition
+from kvp2p.http.api.namespace_sites import SitesRoute
 from kvp2p.http.api.outbox import OutboxRoutes
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.http.api.sign_in.exchange import SignIn
@@ -112,6 +113,7 @@ class Api:
         route = self.endpoints.route
         edges = AdminEdges(permissions, node, self.edges)
         sites = AdminSites(permissions, node, self.edges)
+        namespace_sites = SitesRoute(permissions, self.edges)
         accounts = AdminAccounts(permissions, node)
         tokens = AdminTokens(permissions, node)
         trust = AdminTrust(permissions, node)
@@ -140,6 +142,7 @@ class Api:
             route("/kvp2p.js", GET=(console_files.client, None)),
             route("/openapi.json", GET=(console_files.openapi, None)),
             route("/wait", GET=(self._waits.wait, audit_log.AWAIT_ARRIVAL)),
+            route("/sites", GET=(namespace_sites.list, audit_log.LIST_NAMESPACES)),
             route("/outbox", GET=(outbox.list, audit_log.LIST_OUTBOX)),
             route(
                 "/outbox/{write_id}",

@@ -25,7 +25,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 
 Handler = Callable[[Request], Awaitable[Response]]
 
-_FOR_PROGRAMS = ("/wait", "/outbox", "/sign-in")  # these are no administration
+_FOR_PROGRAMS = ("/wait", "/sites", "/outbox", "/sign-in")  # these are no administration
 _ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
 # The query parameters of administration. Others are rejected: with a misspelt `with_children`, the
 # children of a token would stay valid.
@@ -39,6 +39,7 @@ _QUERY_PARAMETERS = {
     "/admin/v1/tokens/{token_id}": ("with_children",),
     "/admin/v1/traffic": ("after",),
     "/outbox": ("state", "cursor"),
+    "/sites": ("namespace",),
     "/wait": ("namespace", "version", "site", "timeout"),
 }
 _LOG = structlog.get_logger("kvp2p.api")
@@ -54,7 +55,7 @@ class Endpoints:
 
     def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
         """Return a route. `methods` has the handler of each method, and its operation in the audit
-        log. The handler of GET also serves HEAD. Only /wait, /outbox, /sign-in and routes
+        log. The handler of GET also serves HEAD. Only those of `_FOR_PROGRAMS`, and routes
         without an operation are open to clients outside `admin_addresses`.
         """
 
@@ -73,7 +74,8 @@ class Endpoints:
     ) -> Response:
         try:
             needs_member = (
-                route.startswith(("/admin/", "/sign-in")) and route not in _ROUTES_OF_EDGES
+                route.startswith(("/admin/", "/sign-in", "/sites"))
+                and route not in _ROUTES_OF_EDGES
             )
             is_admin = operation is not None and not route.startswith(_FOR_PROGRAMS)
             self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)

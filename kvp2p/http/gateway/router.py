@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from kvp2p.client.admin_documents import Health
+from kvp2p.core.edges.messages import EdgeCertificate, decode_signed
 from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.http.cloudflare.errors import method_not_allowed
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
@@ -53,8 +54,8 @@ _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
 _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _WITHOUT_CORS: Final = REST | {Route.ADMIN}
 _NO_ROUTE: Final = (
-    "this port serves /v1, /wait, /outbox, /flags, /ofrep, /client/v4, /sign-in, /admin/v1, "
-    "/console/, /metrics, /healthz and /readyz"
+    "this port serves /v1, /wait, /sites, /outbox, /flags, /ofrep, /client/v4, /sign-in, "
+    "/admin/v1, /console/, /metrics, /healthz and /readyz"
 )
 _NO_ENVELOPE: Final = (
     "/proxy/{token} serves Miniflare's remote bindings, which send the header MF-URL; "
@@ -261,7 +262,9 @@ class Router:
         return json_response(body, 200 if is_ready else 503)
 
     def _health(self, exchange: Exchange) -> bytes:
-        identity = self._view.open().transaction.identity
+        transaction = self._view.open().transaction
+        identity, enrolment = transaction.identity, transaction.enrolment
+        signed = enrolment and (enrolment.certificate or enrolment.voided)
         document = Health(
             name=identity.name,
             node_id=identity.node.hex(),
@@ -270,5 +273,6 @@ class Router:
             data_url=self._config.data_url,
             through_proxy=is_from_proxy(exchange.head),
             is_edge=self._view.replica.is_edge,
+            site=decode_signed(signed, EdgeCertificate).site if signed else None,
         )
         return json_response(msgspec.json.encode(document))

@@ -32,6 +32,7 @@ def show_rollout(cluster: Cluster, summary: Summary) -> None:
             kv.create_namespace(stage)
             kv.put(stage, FILE, "{}")
             edge = cluster.add_edge(read=[stage], write_only=["health"], site=shop)
+            kv.grant_rights(shop, write_only=["health"], write_prefixes={"health": ["{site}/"]})
             options = ("--to", directory / shop, "--check", check)
             reports = ("--reports", "health", "--name", f"till-{shop}")
             stack.enter_context(edge.with_token(token).running("sync", stage, *options, *reports))
@@ -50,7 +51,7 @@ def _roll_out(directory: Path, member: Node, text: str, expected_status: int) ->
     (source := directory / "config").mkdir(exist_ok=True)
     (source / FILE).write_text(text)
     options = [word for stage in STAGE_OF_SHOP.values() for word in ("--stage", stage)]
-    options += ["--reports", "health", "--bake", "1s"]
+    options += ["--reports", "health", "--require-sites", "--bake", "1s"]
     console.print(f"  $ echo '{text}' > config/{FILE}")
     console.print(f"  $ kvp2p rollout config {' '.join(options)}")
     with member.running("rollout", source, *options, output=subprocess.PIPE) as rollout:

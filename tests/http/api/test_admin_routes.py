@@ -221,6 +221,7 @@ async def test_healthz_identifies_the_node_and_needs_no_token(short_tmp_path: Pa
             "data_url": str(served.client.base_url).rstrip("/"),
             "through_proxy": False,
             "is_edge": False,
+            "site": None,
         }
 
 

@@ -331,6 +331,7 @@ async def test_healthz_and_readyz_need_no_token(short_tmp_path: Path) -> None:
             *(
                 "name",
                 "is_edge",
+                "site",
                 "node_id",
                 "cluster_id",
                 "release",

@@ -115,9 +115,12 @@ class Fleet:
         defaults = ("--quiet-ms", 20, "--timeout", 100, "--check", REFUSES_BAD)
         reports = ("--reports", self.health, "--name", name)
         running = self.start("sync", namespace, "--to", name, *defaults, *reports, *options)
-        wait_until(lambda: running.process.poll() is not None or self.kv.get(self.health, name))
+        wait_until(lambda: running.process.poll() is not None or self._has_report(name))
         assert running.process.poll() is None, running.output
         return running
+
+    def _has_report(self, name: str) -> bool:
+        return any(f"/{key.name}".endswith(f"/{name}") for key in self.kv.list(self.health))
 
     def held_in_check(self, *arguments: object, then: str = "true") -> Running:
         """Start a rollout. Its first check after a change lasts until `go`, and ends as `then`."""

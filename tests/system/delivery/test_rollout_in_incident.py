@@ -201,7 +201,7 @@ def test_shop_that_is_shut_down_counts_once_whichever_ends_first(
     assert edge.stop() == 0
     fleet.go()
     why = "it has ended" if first == "sync" else "its edge was shut down"
-    assert f"closed after the change: till: {why}" in running.ends_with(0)
+    assert f"closed after the change: {shop}/till: {why}" in running.ends_with(0)
     assert fleet.keys(stage) == NEW
 
 

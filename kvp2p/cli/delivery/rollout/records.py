@@ -58,6 +58,7 @@ class StageRules(MapStruct, frozen=True, kw_only=True):
     failed_checks_max: _Tolerance = field(name="failed_checks_max", default="0")
     is_repair: bool = field(name="is_repair", default=False)
     timeout_s: int = field(name="timeout_s", default=TIMEOUT_S_DEFAULT)
+    requires_sites: bool = field(name="requires_sites", default=False)
 
 
 class BakeTimes(MapStruct, frozen=True):

@@ -9,6 +9,8 @@ Keeps true:
 * An *answer* is a report with the present version of the stage's reserved key. So no old report,
   and no clock, can let a stage pass.
 * A refusal counts even if a later report has replaced it.
+* Only the reports in the scope of a stage decide about it (`report_scope.py`). Those that are in no
+  scope are dropped as they arrive, and so are large values.
 In and out: the methods raise StageFailed, StageLost, and the errors of the client.
 """
 
@@ -16,16 +18,18 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport, parse_report
 from kvp2p.cli.delivery.rollout.records import RollCall, tolerated_of
+from kvp2p.cli.delivery.rollout.report_scope import ReportScope, scope_of, sites_of
 from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.output import shown
-from kvp2p.client import Arrival, MissingNode, NotArrived
+from kvp2p.client import Arrival, MissingNode, NotArrived, RequestFailed
 from kvp2p.client.status.arrival import describe_missing
 from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import WAIT_LISTED_MAX
@@ -36,6 +40,8 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 0.05
 _WAIT_STEP_S: Final = 1  # no refusal is noticed during one request of `wait`
+_SCOPE_AGE_S_MAX: Final = 10.0  # shorter than the report of a removed site lives by default
+_NO_SCOPE: Final = ReportScope(requires_sites=False)
 _WITHOUT_CONTACT: Final = ("silent", "no_report")
 # `wait` lists a limited number of missing nodes. This entry represents the rest.
 _UNLISTED: Final = MissingNode(
@@ -71,6 +77,9 @@ class StageHealth:
         self._timeout_s = timeout_s
         self._show = show
         self._mirror: Mirror | None = None
+        self._namespace = ""  # of the reports
+        self._scopes: dict[Stage, ReportScope] = {}  # replaced as a whole: the mirror reads it
+        self._scopes_read_at = 0.0
         # The thread of the mirror writes these five, so this thread reads only copies.
         self._reports: dict[str, SyncReport] = {}
         self._last_reports: dict[str, SyncReport] = {}  # also those that have expired
@@ -83,9 +92,19 @@ class StageHealth:
         self._cut_off: dict[str, SyncReport] = {}
         self._given_up: set[str] = set()  # the machines that have let a wait time out
 
-    def follow_reports(self, namespace: str) -> None:
-        """Read the reports in a namespace from now on, and require some for each stage."""
-        mirror = self._client.mirror(namespace)
+    def follow_reports(
+        self, namespace: str, stages: Sequence[Stage], *, requires_sites: bool
+    ) -> None:
+        """Read the reports in a namespace from now on, and require some for each stage.
+
+        Without `requires_sites`, a stage demands sites if its own record does.
+        """
+        self._namespace = namespace
+        self._scopes = {
+            stage: ReportScope(requires_sites or stage.rules.requires_sites) for stage in stages
+        }
+        self._read_scopes(stages)
+        mirror = self._client._follow_small_values(namespace, self._counts_anywhere)  # noqa: SLF001
         mirror.on_change(self._note_reports)
         self._mirror = mirror
         for name, value in mirror.items():
@@ -94,6 +113,25 @@ class StageHealth:
                 self._reports.setdefault(name, report)
                 if not report.has_ended:
                     self._running_since.setdefault(name, time.monotonic())
+
+    def _read_scopes(self, stages: Collection[Stage]) -> None:
+        """Ask which sites hold some stages now. A member of 0.2 changes no scope."""
+        if not (self._scopes and stages):
+            return
+        self._scopes_read_at = time.monotonic()
+        if (of_reports := sites_of(self._client, self._namespace)) is None:
+            return
+        for stage in stages:
+            if (of_stage := sites_of(self._client, stage.id)) is not None:
+                requires_sites = self._scopes[stage].requires_sites
+                scope = scope_of(of_stage, of_reports, requires_sites=requires_sites)
+                self._scopes = self._scopes | {stage: scope}
+
+    def _counts_anywhere(self, name: str) -> bool:
+        return any(scope.counts(name) for scope in self._scopes.values())
+
+    def _counting(self, stage: Stage, names: Iterable[str]) -> set[str]:
+        return set(filter(self._scopes.get(stage, _NO_SCOPE).counts, names))
 
     def _note_reports(self, changes: Mapping[str, bytes | None]) -> None:
         for name, value in changes.items():
@@ -124,14 +162,18 @@ class StageHealth:
 
     def _reports_of(self, stage: Stage) -> dict[str, SyncReport]:
         """Return the reports of the machines that use a stage, and have not ended."""
-        reports = self._reports.copy().items()
+        reports = self._reports.copy()
+        names = (name for name, report in reports.items() if stage.is_in(report))
         return {
-            name: report for name, report in reports if stage.is_in(report) and not report.has_ended
+            name: reports[name]
+            for name in self._counting(stage, names)
+            if not reports[name].has_ended
         }
 
     def _answers(self, stage: Stage) -> set[str]:
         reports = self._reports.copy().items()
-        return {name for name, report in reports if stage.version in report.rollouts.values()}
+        names = (name for name, report in reports if stage.version in report.rollouts.values())
+        return self._counting(stage, names)
 
     def _missing_nodes(self, stage: Stage) -> list[MissingNode]:
         """Wait a moment for the reserved key to arrive, and return the nodes that lack it."""
@@ -193,6 +235,7 @@ class StageHealth:
 
     def call_roll(self, stage: Stage) -> tuple[RollCall, list[str]]:
         """Find out who can confirm a change. Also return a line for each one that cannot."""
+        stage.retrying(lambda: self._read_scopes([stage]))
         stage.touch()
         known: set[str] = set()
         answers: set[str] = set()
@@ -215,7 +258,10 @@ class StageHealth:
         if excess := self._excess(stage, known | answers, silent, edges):
             raise StageFailed(stage, excess, lines)
         if self._needs_machine(stage) and not answers:
-            message = "no machine reports on this namespace; start `kvp2p sync` with --reports"
+            message = (
+                "no machine reports on this namespace; start `kvp2p sync` with --reports, or see "
+                "`kvp2p rollout --status --reports NAMESPACE` for reports that do not count"
+            )
             raise StageFailed(stage, message, lines)
         return RollCall(sorted(answers), sorted(edge.name for edge in edges), sorted(silent)), lines
 
@@ -229,9 +275,9 @@ class StageHealth:
     def observe(self, stage: Stage, roll_call: RollCall) -> None:
         """Require the health of a stage from now on, until the end of the rollout."""
         self._watched[stage] = _WatchedStage(
-            set(roll_call.machines),
+            self._counting(stage, roll_call.machines),
             set(roll_call.closed_edges),
-            {*(roll_call.closed_machines or ())},
+            self._counting(stage, roll_call.closed_machines or ()),
         )
 
     def open_machines(self, stage: Stage) -> int:
@@ -258,18 +304,28 @@ class StageHealth:
 
     def require_health(self) -> None:
         """Fail if a machine of any changed stage has refused the change, or has fallen silent."""
+        if time.monotonic() > self._scopes_read_at + _SCOPE_AGE_S_MAX:
+            self._drop_withdrawn_sites()
         reports, refusals = self._reports.copy(), self._refusals.copy()
         for stage, watched in self._watched.items():
             if lines := [
-                _describe_refusal(name, report)
-                for name, report in refusals.items()
-                if not stage.changed_versions.isdisjoint(report.rollouts.values())
+                _describe_refusal(name, refusals[name])
+                for name in self._counting(stage, refusals)
+                if not stage.changed_versions.isdisjoint(refusals[name].rollouts.values())
             ]:
                 message = f"{counted(len(lines), 'machine')} refused the change"
                 raise StageFailed(stage, message, lines)
             if expired := watched.machines - reports.keys():
                 self._require_closed(stage, expired)
             watched.machines.update(self._answers(stage))  # a closed shop has opened
+
+    def _drop_withdrawn_sites(self) -> None:
+        """Stop watching the machines of each site that no longer holds their stage."""
+        with suppress(RequestFailed):  # the last scopes stay
+            self._read_scopes(self.stages)
+        for stage, watched in self._watched.items():
+            watched.machines = self._counting(stage, watched.machines)
+            watched.closed_machines = self._counting(stage, watched.closed_machines)
 
     def _require_closed(self, stage: Stage, expired: set[str]) -> None:
         silent = {name for name in expired if not self._is_closed(stage, name)}

@@ -11,6 +11,7 @@ import shlex
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
@@ -22,11 +23,12 @@ from kvp2p.cli.delivery.rollout.records import (
     StageRecord,
     StageRules,
 )
+from kvp2p.cli.delivery.rollout.report_scope import ReportScope, scope_of, sites_of
 from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.delivery.rollout.steps import LINES_SHOWN_MAX
 from kvp2p.cli.delivery.rollout.takeover import require_agreement
 from kvp2p.cli.failures import Failure
-from kvp2p.client import Namespace, RequestFailed, Unavailable
+from kvp2p.client import KeyPage, Namespace, RequestFailed, Unavailable
 from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.wording import counted, shown_duration
 
@@ -67,7 +69,10 @@ class BakeStatus(Struct, kw_only=True):
 
 
 class StageStatus(Struct, kw_only=True):
-    """A stage. Without a record, `phase` is free. `rules` are its options."""
+    """A stage. Without a record, `phase` is free. `rules` are its options.
+
+    `ignored_reports` are the keys of the reports that name this stage, but do not count for it.
+    """
 
     namespace: str
     rollout: str | None = None
@@ -77,6 +82,7 @@ class StageStatus(Struct, kw_only=True):
     check_failed_before: bool = False
     closed_edges: list[str] = []
     machine_states: list[MachineStatus] = []
+    ignored_reports: list[str] = []
     problem: str | None = None
 
 
@@ -111,9 +117,16 @@ class StatusReader:
     """Reads the status. `reports` is for the stages whose record names no such namespace."""
 
     def __init__(
-        self, client: Client, open_stage: Callable[[Namespace], Stage], reports: str | None
+        self,
+        client: Client,
+        open_stage: Callable[[Namespace], Stage],
+        reports: str | None,
+        *,
+        requires_sites: bool,
     ) -> None:
         self._client = client
+        self._requires_sites = requires_sites
+        self._sites_of = cache(partial(sites_of, client))
         self._visible = {each.id: open_stage(each) for each in client.namespaces(linearizable=True)}
         self._default_reports = reports and client.namespace_id(reports)
         self._reports: dict[str, dict[str, SyncReport]] = {}
@@ -197,23 +210,42 @@ class StatusReader:
             except (Failure, RequestFailed) as error:
                 if record.phase not in (StagePhase.PASSED, StagePhase.DONE, StagePhase.UNDONE):
                     status.problem = str(error)  # in those phases, the end deletes the plan
+        if (namespace := (record and record.reports) or self._default_reports) is None:
+            return status
         try:
-            reports = self._reports_in((record and record.reports) or self._default_reports)
+            reports, scope = self._reports_in(namespace), self._scope_of(stage, namespace)
         except RequestFailed as error:
             status.problem = f"the reports cannot be read: {error}"
             return status
         names = expected | {name for name, report in reports.items() if stage.is_in(report)}
-        status.machine_states = [_machine(stage, name, reports.get(name)) for name in sorted(names)]
+        counting = sorted(filter(scope.counts, names))
+        status.machine_states = [_machine(stage, name, reports.get(name)) for name in counting]
+        status.ignored_reports = sorted(names.difference(counting))
         return status
+
+    def _scope_of(self, stage: Stage, reports: str) -> ReportScope:
+        of_stage, of_reports = self._sites_of(stage.id), self._sites_of(reports)
+        if of_stage is None or of_reports is None:
+            return ReportScope(requires_sites=False)
+        requires_sites = self._requires_sites or stage.rules.requires_sites
+        return scope_of(of_stage, of_reports, requires_sites=requires_sites)
 
     def _reports_in(self, namespace: str | None) -> Mapping[str, SyncReport]:
         if namespace is None:
             return {}
         if namespace not in self._reports:
-            keys = self._client.list(namespace, values=True, linearizable=True)
-            parsed = ((key.name, parse_report(key.value or b"")) for key in keys)
-            self._reports[namespace] = {name: report for name, report in parsed if report}
+            self._reports[namespace] = dict(self._read_reports(namespace))
         return self._reports[namespace]
+
+    def _read_reports(self, namespace: str) -> Iterator[tuple[str, SyncReport]]:
+        """A page lacks the large values. They are no reports, so they are not fetched."""
+        read = partial(self._client.list_page, namespace, values=True, linearizable=True)
+        page: KeyPage | None = read()
+        while page is not None:
+            for key in page.keys:
+                if report := parse_report(key.value or b""):
+                    yield key.name, report
+            page = None if page.cursor is None else read(cursor=page.cursor)
 
 
 def _now_ms() -> int:
@@ -292,6 +324,8 @@ def _describe_stage(stage: StageStatus) -> Iterator[str]:
         yield "  its check had failed before the change"
     if edges := stage.closed_edges:
         yield f"  edges that were closed before the change: {some_of(edges, len(edges))}"
+    if ignored := stage.ignored_reports:
+        yield f"  reports that do not count: {some_of(ignored, len(ignored))}"
     groups: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for machine in stage.machine_states:
         files = _FILES[machine.files] if machine.files else f"the version {machine.version or '-'}"
@@ -331,6 +365,7 @@ def _describe_bake(bake: BakeStatus | None) -> str:
 
 def _options_of(rules: StageRules) -> str:
     options = {
+        "--require-sites": rules.requires_sites,
         "--repair": rules.is_repair,
         f"--warm-up {rules.warm_up_s}s": rules.warm_up_s,
         f"--closed-max {rules.closed_max}": rules.closed_max != "0",

@@ -81,6 +81,7 @@ class RolloutOptions:
     closed_max: str | None
     failed_checks_max: str | None
     is_repair: bool
+    requires_sites: bool
 
     def rules_after(self, earlier: StageRules) -> StageRules:
         """Return the rules of a stage: these options, and otherwise those of its record."""
@@ -91,6 +92,7 @@ class RolloutOptions:
             failed_checks_max=self.failed_checks_max or earlier.failed_checks_max,
             is_repair=self.is_repair or earlier.is_repair,
             timeout_s=self.timeout_s,
+            requires_sites=self.requires_sites or earlier.requires_sites,
         )
 
 

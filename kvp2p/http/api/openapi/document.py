@@ -19,7 +19,7 @@ import msgspec
 
 from kvp2p.client import admin_documents as admin
 from kvp2p.client import admin_requests as bodies
-from kvp2p.client.documents import Arrival
+from kvp2p.client.documents import Arrival, NamespaceSites
 from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
 from kvp2p.http.api.admin.other_nodes import PROXIED
 from kvp2p.http.api.openapi import schemas
@@ -145,6 +145,9 @@ _NATIVE: Final = {
     "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name cursor {_READ}"),
     "GET /wait": RequestForm(
         "Wait for arrival", Arrival, None, "namespace.wait version.wait site.wait timeout"
+    ),
+    "GET /sites": RequestForm(
+        "List sites of namespace", NamespaceSites, None, "namespace.wait KV-Consistency"
     ),
     "GET /outbox": RequestForm("List outbox", OutboxPage, None, "state cursor"),
     "GET /outbox/{write_id}": RequestForm("Get queued write", QueuedWrite),

@@ -33,6 +33,7 @@ _FIXED: Final = {
     b"/readyz": Route.READINESS,
     b"/v1": Route.NAMESPACES,
     b"/wait": Route.WAIT,
+    b"/sites": Route.ADMIN,
     b"/outbox": Route.OUTBOX,
     b"/sign-in": Route.ADMIN,
     **dict.fromkeys((b"/", b"/console", b"/kvp2p.js", b"/metrics", b"/openapi.json"), Route.ADMIN),
