@@ -73,6 +73,7 @@ PLANTED_BUGS: dict[str, type[Host]] = {
     "transit member pushes nothing": forwarding_bugs.TransitPushesNothing,
     "increment forgets its counter": judge_bugs.CounterForgotten,
     "quota checked against an old usage": judge_bugs.UsageOfLastSecond,
+    "full namespace blocks the others": judge_bugs.QuotaOfNeighbour,
     # large values
     "chunk freed while referenced": chunk_bugs.ChunkFreed,
     "chunk counted twice": chunk_bugs.ChunkCountedTwice,
@@ -136,6 +137,7 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "rejected write called applied": outbox_bugs.RefusalsIgnored,
     "dropped session taken as new": outbox_bugs.DroppedSessionIsNew,
     "session reused after a put-back": outbox_bugs.SessionReused,
+    "leader ignores write prefixes": outbox_bugs.PrefixLeftToEdge,
 }
 
 # With one of these, every seed has an archive.
@@ -190,6 +192,7 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
     "transit member pushes nothing": ("members_without_leader_link",),
     "increment forgets its counter": ("counters",),
     "quota checked against an old usage": ("quotas",),
+    "full namespace blocks the others": ("quotas",),
     "arriving bytes are no progress": ("thin_line",),
     "watch ignores the log start": ("return_after_purge",),
     "watch ignores expiries": ("expiry",),
@@ -217,6 +220,7 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
     "repeated batch applied again": ("put_edge_back", "kill_links"),
     "dropped session taken as new": ("put_edge_back",),
     "session reused after a put-back": ("put_edge_back",),
+    "leader ignores write prefixes": ("limit_prefixes",),
     "hold by the wall clock": ("clock",),
     "copy removes its source": ("force_leader",),
     "move without a condition": ("bucket_slow",),

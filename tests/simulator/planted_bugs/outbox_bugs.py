@@ -10,6 +10,7 @@ from kvp2p.core.data.edges import SESSIONS_PREFIX, decode_row_value
 from kvp2p.core.data.outbox import NO_WRITE_ID, split_write_id
 from kvp2p.core.data.outbox_sessions import SessionsRow
 from kvp2p.core.data.row import ROW_HEAD_BYTES
+from kvp2p.core.data.sites import SITE_PREFIX, SiteRow
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.edges.messages import EdgeMessage, OutboxRequest
 from kvp2p.core.edges.outbox.store import WAITING, EnqueueBatch, SettleBatch, rebuild_outbox
@@ -82,3 +83,18 @@ class DroppedSessionIsNew(ProgressForgotten):
 
     def misread(self, sessions: SessionsRow) -> SessionsRow:
         return structs.replace(sessions, dropped_upto=b"")
+
+
+class PrefixLeftToEdge(Host):
+    """A leader leaves the write prefixes of queued writes to the edge [E6]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        def read(namespace: NamespaceId, key: bytes) -> bytes | None:
+            row = txn.ignoring_losses().row(namespace, key)
+            site = key.startswith(SITE_PREFIX) and decode_row_value(row, SiteRow)
+            if row and site:
+                rights = structs.replace(site.rights, write_prefixes=())
+                return row[:ROW_HEAD_BYTES] + encode_value(SiteRow(rights))
+            return row
+
+        return super().judge(changed_view(txn, row=read), group)

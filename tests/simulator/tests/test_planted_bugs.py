@@ -98,6 +98,7 @@ SEEDS: dict[str, tuple[RunPlan, str, bool]] = {
         "check_no_alarm",
         ALONE,
     ),
+    "full namespace blocks the others": (needs("quotas"), "check_no_alarm", ALONE),
     "chunk freed while referenced": (LARGE, "check_chunk_counts", AMONG_OTHERS),
     "chunk counted twice": (LARGE, "check_chunk_counts", ALONE),
     "value shown before its chunks arrive": (LARGE, "check_nothing_invented", AMONG_OTHERS),

@@ -2,7 +2,8 @@
 
 Decides: which edge gets which write, with which token.
 Keeps true: it raises an alarm unless all of this holds.
-* E6. A write is acknowledged only if its token and the site of its edge permitted it.
+* E6. A write is acknowledged only if its token and the site of its edge permitted it. That
+  includes the write prefixes of the site.
 * E3. The condition of a write is judged only in a namespace that the site holds.
 * I10. It ends once and in time. An acknowledged write is committed, and a refused one never is.
 * I3. A write that is reported as visible can be read at the edge. So can an awaited version, and
@@ -290,6 +291,7 @@ class EdgeClients:
                 if write.operations[0].condition != Condition.ALWAYS:
                     writable &= state.held(grant_of(rights))
                 row = state.rows.get((SYSTEM_NAMESPACE, token_key(token.token_hash)))
-                if namespace in writable and row is not None and is_value(row):
+                is_within = state.is_within_prefixes(rights, write.operations)
+                if is_within and namespace in writable and row is not None and is_value(row):
                     return
         yield Problem("E6", f"has passed on write {write.number}, which nothing permits")

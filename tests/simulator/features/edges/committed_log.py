@@ -8,12 +8,13 @@ In and out: the batches of members in; states and rights out.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey
+from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.row import ROW_HEAD_BYTES, is_value, row_expires_at
 from kvp2p.core.data.sites import SITE_PREFIX, Rights, SiteRow
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, decode_namespace
@@ -71,6 +72,18 @@ class State:
     def held(self, grant: Grant) -> set[NamespaceId]:
         """Return the namespaces whose keys an edge with a grant has."""
         return self.matching(grant.held) - self.matching(grant.write_only)
+
+    def is_within_prefixes(self, rights: Rights, operations: Iterable[Put | Delete]) -> bool:
+        """Return whether each key has one of the write prefixes for its namespace, if any."""
+        for operation in operations:
+            prefixes = [
+                prefix.encode()
+                for pattern, prefix in rights.write_prefixes
+                if operation.namespace in self.matching((pattern,))
+            ]
+            if prefixes and not any(map(operation.key.startswith, prefixes)):
+                return False
+        return True
 
     def rights_of(self, name: str, public_key: bytes) -> Rights | None:
         """Return the rights of the edge with a name and a key, or None if it is not admitted."""

@@ -55,6 +55,7 @@ CACHED: Final = ((), (), ("*",), ("kept", "title 1"))  # settings of edges
 _MANY_SESSIONS: Final = REMEMBERED + 8  # a session without a queued write does not count
 _SYNCED_MS: Final = 160  # two syncs of the slowest disk
 _EVERY_S: Final = 8.0  # each kind strikes about this often
+_PREFIXES: Final = (*(f"key {number}" for number in (0, 1, 2, 3, 7)), "sale", "absent")
 
 
 class RemovedMember(PublisherHost):
@@ -465,6 +466,19 @@ def withdraw_queue(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     nemesis.repair_later(lambda: nemesis.change_rights(edge.lan, given))
 
 
+def limit_prefixes(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Give a site other write prefixes while writes are on their way. Most keys stay allowed."""
+    random = nemesis.random
+
+    def limited(rights: Rights) -> Rights:
+        patterns = [pattern for pattern in dict.fromkeys(rights.written) if random.random() < 0.7]
+        pairs = [(pattern, text) for pattern in patterns for text in random.sample(_PREFIXES, 5)]
+        return structs.replace(rights, write_prefixes=tuple(pairs))
+
+    nemesis.callers.queue(edge, 3)
+    nemesis.change_rights(edge.lan, limited)
+
+
 def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Move an edge to the other site of its LAN."""
     first, second = sites_in(edge.lan)
@@ -543,6 +557,7 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
         restart_offline,
         put_edge_back,
         withdraw_queue,
+        limit_prefixes,
         damage_outbox,
     )
 }

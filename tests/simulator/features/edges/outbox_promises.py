@@ -6,7 +6,8 @@ Keeps true: it raises an alarm unless all of this holds.
 * O2. A log has a write at most once, and the writes of a directory in the order of their 202s.
   A counter is the sum of its increments.
 * O3. An applied write is committed by its `min_version`. A rejected or refused one never is.
-* E6. A write is committed only while the site of its edge may queue it.
+* E6. A write is committed only while the site of its edge may queue it, and its keys lie
+  below the write prefixes of that site.
 * I9. An outbox counts its bytes exactly, and stays within its limit.
 In and out: what callers send and hear in. The writes also enter the history, so the checkers of the
 members judge their values, conditions, titles and lifetimes.
@@ -261,4 +262,5 @@ def _is_permitted(write: Queued, state: State) -> bool:
         is_increment = isinstance(operation, Put) and operation.is_increment
         if is_increment or operation.condition is not Condition.ALWAYS:
             permitted &= state.held(grant_of(rights))
-    return write.operations[0].namespace in permitted
+    is_within = state.is_within_prefixes(rights, write.operations)
+    return is_within and write.operations[0].namespace in permitted
