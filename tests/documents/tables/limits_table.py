@@ -138,7 +138,7 @@ SECTIONS: Final = {
         "SITES_MAX": "sites",
         "SITES_PER_WRITE_MAX": "sites that change in one atomic write",
         "EDGE_NAME_CHARS_MAX": "the name of an edge or a site",
-        "EDGE_PATTERNS_MAX": "patterns that a site has; each one to queue counts twice",
+        "EDGE_PATTERNS_MAX": "patterns that a site has; one to queue, or a prefix, counts twice",
         "WAITS_MAX": "requests of `kvp2p wait` at one member; a token may have half of them",
         "WAIT_SECONDS_MAX": "the timeout of one such request; the clients repeat it",
         "EDGE_WRITES_MAX": "writes that wait at one edge",
