@@ -194,6 +194,15 @@ class CacheStatus(Struct, kw_only=True):
     limit_bytes: int = 0
 
 
+class ExpiringToken(Struct, frozen=True, kw_only=True):
+    """A token or a trust rule that is in use, and expires at a unix second."""
+
+    id: str
+    name: str
+    expires_at: int
+    is_rule: bool
+
+
 class NodeStatus(Struct, kw_only=True):
     """The state of one node: `/admin/v1/status`. A field for a problem is "" if all is well."""
 
@@ -227,6 +236,8 @@ class NodeStatus(Struct, kw_only=True):
     copied_nodes: dict[str, str] = {}  # a description for each id that two processes use
     stuck_parts: dict[str, str] = {}  # a description for each, such as `disk` or `process`
     audit_log: str = ""
+    expiring_tokens: list[ExpiringToken] = []  # the first few of those that expire soon
+    keeps_no_authors: bool = False  # no audit file gets the writes of signed-in tokens
     problems: list[str] = []  # other things that the operator should correct
     logged_problems: list[str] = []  # problems that were logged within the last hour
     # Clocks
@@ -526,14 +537,18 @@ class TokenInfo(Struct, kw_only=True, omit_defaults=True):
     ancestors: list[str] = []  # ids; the last is its parent, the token that has created it
     rule: str = ""  # the trust rule by which it, or an ancestor, has signed in
     subject: str = ""  # the person or the job that did so
+    # Only in the list, and not for signed-in tokens. Without both, the last use is unknown.
+    last_used_at: int | None = None  # the start of that day in UTC, in unix seconds
+    is_unused: bool = False  # no member has seen it since it was created
     token: str = ""
     version: str = ""
 
 
 class TokenList(Struct, kw_only=True):
-    """All tokens, the oldest first."""
+    """All tokens, the oldest first. Members count their uses since a unix time, or not yet."""
 
     tokens: list[TokenInfo]
+    counted_since_ms: int | None = None
 
 
 class TrustInfo(Struct, kw_only=True):

@@ -402,11 +402,14 @@ class Calls:
         response = yield from self._nodes.read(namespace, target, linearizable=linearizable)
         return key_page(_document(response), response.lag_s)
 
-    def history(self, namespace: str, key: str) -> Series[PastVersion]:
-        """Yield the versions of a key that the node still knows, newest first."""
+    def history(self, namespace: str, key: str, *, authors: bool = False) -> Series[PastVersion]:
+        """Yield the versions of a key that the node still knows, newest first.
+
+        With `authors`, a member asks all members who wrote them. That may take 4 s for each 100.
+        """
         cursor = None
         while True:
-            target = target_of(namespace, key, history=True, cursor=cursor)
+            target = target_of(namespace, key, history=True, authors=authors, cursor=cursor)
             page = _document((yield from self._nodes.read(namespace, target)))
             for listed in page["versions"]:
                 yield steps.Deliver(past_version_of(listed))

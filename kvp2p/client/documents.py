@@ -15,7 +15,7 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Literal
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from kvp2p.client.steps import Response
 
@@ -214,10 +214,17 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Author:
-    """The name and the id of the token that made a write."""
+    """The name and the id of the token that made a write.
+
+    `subject` is the person or the job that had signed in, by the trust rule `rule`. `is_claim`: the
+    write was queued, so only an edge says who made it. `token` and `token_id` are then empty.
+    """
 
     token: str
     token_id: str
+    subject: str = ""
+    rule: str = ""
+    is_claim: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +232,8 @@ class PastVersion:
     """One version of a key, written at the unix time `time_ms`.
 
     `is_current`: reads return this version now. `has_value`: it can be read by its version. `by` is
-    set if the audit log of the asked node has the write, and the token of the client may write.
+    set if an audit file has the write, and the token of the client may write. `silent_members` is
+    set if the members were asked, and `by` is None. It is empty if all of them have answered.
     """
 
     version: str
@@ -238,6 +246,7 @@ class PastVersion:
     expires_at: int | None
     by: Author | None
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+    silent_members: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,7 +410,8 @@ def change_of(
 def past_version_of(listed: dict[str, Any]) -> PastVersion:
     """Return one version of a history."""
     writer = listed.get("by")
-    author = None if writer is None else Author(writer["token"], writer["token_id"])
+    author = None if writer is None else convert(writer, Author)
+    silent = listed.get("silent_members")
     return PastVersion(
         listed["version"],
         listed["event"],
@@ -413,4 +423,5 @@ def past_version_of(listed: dict[str, Any]) -> PastVersion:
         listed.get("expires_at"),
         author,
         listed.get("headers", {}),
+        None if silent is None else tuple(silent),
     )

@@ -14,6 +14,7 @@ import {
 
 const POLL_MS = 10_000;
 const NAMED_MAX = 20;
+const WHAT_IS_COUNTED = "The last use is a day in UTC, at a member. Edges are not counted.";
 const PERMISSIONS = {
   read: "get and list keys, read metrics",
   write: "put and delete keys; does not include read",
@@ -76,13 +77,14 @@ export function tokensPage(root, signal) {
       "Write prefixes": tokens.some((token) => token.write_prefixes) &&
         ((token) => clamped(writePrefixes(token, titleOf))),
       Expires: expiry,
+      "Last used": lastUse,
       Parent: ({ ancestors }) => parentOf(ancestors?.at(-1)),
       Limits: limits,
       "": revokeButton,
     };
     const onCreate = () => create(accounts).then(refresh);
     patch(actions, button("Create token", onCreate, { kind: "primary" }));
-    patch(list, table("Tokens", tokens, columns));
+    patch(list, table("Tokens", tokens, columns), note(WHAT_IS_COUNTED));
     patch(trust, rules.length > 0 && trustRules(rules));
   }
 }
@@ -133,6 +135,12 @@ function writePrefixes({ write_prefixes: byNamespace = {} }, titleOf) {
     prefixes.map((prefix) => `${titleOf(id)}=${shown(prefix)}`),
   );
   return pairs.join(", ") || "none";
+}
+
+function lastUse({ last_used_at: day, is_unused: isUnused, rule }) {
+  if (day) return el("time", {}, new Date(day * 1000).toISOString().slice(0, 10));
+  if (rule) return "-";
+  return isUnused ? "never" : "unknown";
 }
 
 function limits({ requests_per_second: requests, bytes_per_second: bytes, addresses }) {

@@ -152,10 +152,16 @@ LOG_BUFFER_BYTES_MAX: Final = 1024 * 1024
 STUCK_MS: Final = 5_000
 # The history of a key looks for its authors in this much of the file: the last 200 000 lines.
 AUDIT_SEARCH_BYTES_MAX: Final = 64 * 1024 * 1024
-AUDIT_SEARCHES_MAX: Final = 8  # that wait in one gateway; each takes up to 0.2 s (measured)
+AUDIT_SEARCHES_MAX: Final = 8  # that wait in one process; a file takes up to 0.2 s (measured)
+AUTHORS_PAGE_MAX: Final = 100  # versions in one question to the members; they must fit its name
 
 # --- Limits of tokens
 
+# How often a gateway stores the last uses. Guess: after midnight, a few writes take them all.
+TOKEN_USE_STORE_SECONDS: Final = 60
+TOKEN_USES_PER_WRITE_MAX: Final = 200  # guess: reads wait for about 3 ms while they are looked up
+TOKEN_IN_USE_DAYS: Final = 35  # a token is in use for so long: a monthly job still counts
+TOKEN_EXPIRY_WARNING_DAYS: Final = 7  # as in the alert Kvp2pTokenExpires
 TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
 TOKEN_PREFIXES_MAX: Final = 16  # key prefixes of a token; guess
 TOKEN_WRITE_PREFIXES_MAX: Final = 64  # in all its namespaces; each write compares all. Guess

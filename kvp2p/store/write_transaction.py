@@ -33,7 +33,7 @@ from kvp2p.core.data.row import (
     is_value,
     row_version,
 )
-from kvp2p.core.data.system_rows import TOKEN_PREFIX
+from kvp2p.core.data.system_rows import TOKEN_PREFIX, USED_PREFIX
 from kvp2p.core.ids import (
     ID_BYTES,
     SYSTEM_NAMESPACE,
@@ -92,6 +92,8 @@ class WriteCache:
     totals: dict[NamespaceId, NamespaceTotals] | None = None
     tail: Tail | None = None
     state_hash: int = 0  # the sum of the hashes in `totals`
+
+_NEVER_CACHED: Final = (SESSIONS_PREFIX, USED_PREFIX)  # system rows; see STEADY_GENERATION
 
 
 class StoreWriteTransaction(StoreReadTransaction):
@@ -181,7 +183,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         if namespace == SYSTEM_NAMESPACE:
             # Readers cache no unknown token, so a new one leaves their caches valid.
             is_new_token = before is None and is_value(row) and key.startswith(TOKEN_PREFIX)
-            self._are_changes_steady.add(is_new_token or key.startswith(SESSIONS_PREFIX))
+            self._are_changes_steady.add(is_new_token or key.startswith(_NEVER_CACHED))
             copy = layout.encode_keyed_row(namespace, key, row)
             self.tables.put(layout.SYSTEM_COPIES, short_hash(full_key), copy)
             if key == CLUSTER_VERSION_KEY:  # the next row may already need the new format [I13]
@@ -215,7 +217,7 @@ class StoreWriteTransaction(StoreReadTransaction):
             return
         self.drop_record_of_row(full_key)
         if namespace == SYSTEM_NAMESPACE:
-            self._are_changes_steady.add(key.startswith(SESSIONS_PREFIX))
+            self._are_changes_steady.add(key.startswith(_NEVER_CACHED))
             self.tables.delete(layout.SYSTEM_COPIES, short_hash(full_key))
         self._index(full_key, before, None)
 

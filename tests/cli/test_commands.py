@@ -356,7 +356,16 @@ def test_token_is_created_with_limits_and_listed_with_them(kvp2p: Run, node: Nod
     assert free.keys().isdisjoint(limits)
     node.tokens[0] |= limits
     lines = kvp2p("token", "list").out.decode().splitlines()
-    assert lines[0].endswith("\tLIMITS")
+    assert lines[0].endswith("\tUSED\tLIMITS")
+    for use, text in (
+        ({}, "unknown"),
+        ({"is_unused": True}, "never"),
+        ({"last_used_at": 20_000 * 86_400}, "2024-10-04"),
+    ):
+        node.tokens[0] |= use
+        result = kvp2p("token", "list")
+        assert result.out.decode().splitlines()[1].split("\t")[-2] == text
+        assert "Edges are n" in result.err
     assert lines[1].endswith("\t5 requests/s,1000 bytes/s,10.0.0.0/8,!10.0.0.1")
 
 

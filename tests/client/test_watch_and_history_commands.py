@@ -166,10 +166,10 @@ def test_history_names_the_authors_that_other_nodes_know(
         assert result.document["list_complete"] is False
         return [past.get("by", {}).get("token") for past in result.document["versions"]], result.err
 
-    names, remark = authors("--token", tokens[0])
-    assert (names, "Only this node was asked" in remark) == ([None, None, "ada"], True)
-    names, remark = authors("--url", f"{NOWHERE},{urls[0]},{urls[1]}")
-    assert (names, f"no history came from {NOWHERE}" in remark) == ([None, "bob", "ada"], True)
+    assert authors("--token", tokens[0]) == (["eve", "bob", "ada"], "")
+    reader = run_command("token", "create", "reader", "-p", "read").out.decode().strip()
+    names, remark = authors("--token", reader)
+    assert (names, "a token that may write this key" in remark) == ([None] * 3, True)
     assert run_command("history", space, "never").status == 1
 
 

@@ -16,6 +16,7 @@ from playwright.sync_api import Page, Route, expect
 
 from kvp2p import Client
 from scripts.programs.cluster.node import Node
+from scripts.programs.jwt_signer import JwtSigner
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, LOGO, USUAL, many_keys
 from tests.console.person import (
@@ -27,7 +28,7 @@ from tests.console.person import (
     row_with,
     shown_value,
 )
-from tests.system.cluster.rig import kvp2p_at
+from tests.system.cluster.rig import exchange, kvp2p_at
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -221,6 +222,26 @@ def test_history_restores_a_deleted_value_with_its_metadata(
     confirm(page, "Restore this version")
     expect(shown_value(page)).to_have_text("first")
     assert fetch(node, namespace, "theme").headers["KV-Metadata"] == EXACT
+
+
+def test_history_names_who_had_signed_in_and_says_unknown_for_others(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    signer = JwtSigner()
+    rule = {"name": "jobs", "issuer": signer.issuer, "audience": "kv", "claims": {"sub": "job"}}
+    kv.admin("POST", "/trust", rule | {"keys": signer.key_set, "permissions": ["write"]})
+    form = {
+        "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
+        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
+        "subject_token": signer.sign("kv"),
+    }
+    token = exchange(node, "POST", "/sign-in/jobs", data=form).json()["access_token"]
+    kv.put(namespace, "theme", "first")
+    open_keys(page, node, namespace, "theme")
+    expect(row_with(page, "5 bytes")).to_contain_text("unknown")
+    node.with_token(token).ask("PUT", f"/v1/{namespace}/theme", b"second")
+    kv.admin("DELETE", "/trust/jobs")
+    expect(row_with(page, "6 bytes")).to_contain_text("job (jobs)")
 
 
 def test_values_are_shown_as_image_or_hex_and_files_go_in_and_out_unchanged(

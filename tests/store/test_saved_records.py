@@ -146,6 +146,7 @@ SYSTEM_ROWS = {
         ),
         id_in_key=KEY,
     ),
+    "used": system_row(system_rows.TokenUse(day=20_823)),
     "trust": system_row(
         TrustRule(
             anchor=KEY,

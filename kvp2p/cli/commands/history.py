@@ -1,7 +1,6 @@
 """`kvp2p history` and `restore-key`.
 
-Decides: the versions are those of the asked node. The other nodes only add who wrote them, because
-each audit log has only the writes that came through its own node.
+Decides: the versions are those of the asked node. It asks the other members who wrote them.
 Keeps true: `restore-key` writes on the condition that the key has not changed since it was read.
 The write is sent once [I10].
 """
@@ -11,26 +10,22 @@ from __future__ import annotations
 import json
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, replace
-from itertools import islice, takewhile
+from dataclasses import asdict
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from kvp2p.cli.commands import keys
 from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, moment
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
-from kvp2p.cli.nodes import other_data_urls, trusting_members
 from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, check_version, print_json, with_session
-from kvp2p.client import Author, Found, PastVersion
+from kvp2p.client import Found, PastVersion, RequestFailed
 from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
-
-AUTHORS_TIMEOUT_S: Final = 5.0  # a node searches its audit log for the authors; guess
 
 
 @with_session
@@ -50,8 +45,11 @@ def history(
       deleted  the key was deleted at this time
 
     A node keeps old versions for a day, within 64 MiB: see [replication] log_age_ms and
-    [store] history_bytes_max in kvp2p.toml. The token that wrote a version is shown if the
-    node that took the write logs keys ([audit] keys = "writes"), and if your token may write.
+    [store] history_bytes_max in kvp2p.toml.
+
+    If your token may write the key, BY names the person or the job that had signed in. It names
+    a lasting token only with [audit] keys = "writes". It is "unknown" if no member has the write
+    in its audit files, and "?" if a member that might have it does not answer.
 
     Examples:
       kvp2p history settings theme
@@ -59,12 +57,12 @@ def history(
     """
     name = keys.key_of(key, encoded=encoded)
     with session.reader() as client:
-        versions = list(islice(client.history(namespace, name), min(limit + 1, sys.maxsize)))
+        versions = _versions(client, namespace, name, min(limit + 1, sys.maxsize))
     if not versions:
         message = f"the key {shown(key)!r} does not exist, and this node has no old versions of it"
         raise Failure(NOT_FOUND, "key_not_found", message, "")
     is_complete = len(versions) <= limit
-    versions, remark = _with_authors(session, namespace, name, versions[:limit])
+    versions = versions[:limit]
     if session.as_json:
         print_json(
             {"versions": [_described(past) for past in versions], "list_complete": is_complete}
@@ -73,45 +71,40 @@ def history(
         _print_versions(versions)
         if not is_complete:
             say("There are older versions. Use a higher --limit.")
-    if remark:
+    if remark := _why_authors_are_missing(versions):
         say(remark)
 
 
-def _with_authors(
-    session: Session, namespace: str, key: str, versions: list[PastVersion]
-) -> tuple[list[PastVersion], str]:
-    """Ask all other nodes at once who wrote the versions. Also return a remark, or ""."""
-    if all(past.by for past in versions):
-        return versions, ""
-    urls = other_data_urls(session)
-    if urls is None:
-        return versions, (
-            "Only this node was asked who wrote the versions. "
-            "To ask the others, use an admin token and no proxy, or name them all in --url."
+def _versions(client: Client, namespace: str, key: str, count: int) -> list[PastVersion]:
+    try:
+        return list(islice(client.history(namespace, key, authors=True), count))
+    except RequestFailed as error:
+        if error.code != "bad_query":  # a node of release 0.2 does not know the parameter
+            raise
+    return list(islice(client.history(namespace, key), count))
+
+
+def _why_authors_are_missing(versions: list[PastVersion]) -> str:
+    missing = [past.silent_members for past in versions if past.by is None]
+    if None in missing:
+        return "To see all authors, ask a member, with a token that may write this key."
+    if silent := sorted({name for names in missing for name in names or ()}):
+        return f"Some authors may be missing: no answer came from {listed(silent)}."
+    if missing:
+        return (
+            "An author is unknown if no audit file has the write. Lasting tokens are logged only "
+            'with keys = "writes" under [audit] in kvp2p.toml.'
         )
-    session = trusting_members(session, urls)
+    return ""
 
-    def authors_at(url: str) -> dict[str, Author] | None:
-        if session.is_silent(url):
-            return None
-        try:
-            with replace(session, urls=(url,), timeout_s=AUTHORS_TIMEOUT_S).client() as client:
-                known = client.history(namespace, key)
-                wanted = takewhile(lambda past: past.version >= versions[-1].version, known)
-                return {past.version: past.by for past in wanted if past.by}
-        except Failure:
-            return None
 
-    with ThreadPoolExecutor(len(urls) or 1) as threads:
-        answers = dict(zip(urls, threads.map(authors_at, urls), strict=True))
-    authors = {version: by for found in answers.values() for version, by in (found or {}).items()}
-    merged = [replace(past, by=past.by or authors.get(past.version)) for past in versions]
-    silent = [url for url, found in answers.items() if found is None]
-    if silent and not all(past.by for past in merged):
-        return merged, f"Some authors may be missing: no history came from {listed(silent)}."
-    if not any(past.by for past in merged):
-        return merged, 'To see who writes, set keys = "writes" under [audit] in kvp2p.toml.'
-    return merged, ""
+def _author(past: PastVersion) -> str:
+    by = past.by
+    if by is None:
+        return "" if past.silent_members is None else "?" if past.silent_members else "unknown"
+    if not by.subject:
+        return by.token
+    return f"{by.subject} ({by.rule}{', claimed by an edge' if by.is_claim else ''})"
 
 
 def _print_versions(versions: list[PastVersion]) -> None:
@@ -136,7 +129,7 @@ def _row(past: PastVersion) -> tuple[str, ...]:
         moment(past.time_ms // 1000),
         "deleted" if past.event == "delete" else state,
         "" if past.size is None else str(past.size),
-        "" if past.by is None else past.by.token,
+        _author(past),
         "" if past.expires_at is None else moment(past.expires_at),
         "" if past.metadata is None else json.dumps(past.metadata, ensure_ascii=False),
     )
@@ -154,7 +147,13 @@ def _described(past: PastVersion) -> dict[str, Any]:
         "headers": past.headers or None,
         "expires_at": past.expires_at,
         "has_value": past.has_value if past.event == "put" else None,
-        "by": None if past.by is None else asdict(past.by),
+        "by": past.by
+        and {
+            name: value
+            for name, value in asdict(past.by).items()
+            if value or name.startswith("token")
+        },
+        "silent_members": past.silent_members,
     }
     return without_none(document)
 

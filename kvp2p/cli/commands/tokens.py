@@ -199,20 +199,25 @@ def list_tokens(
 ) -> None:
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
+    USED is the last day, in UTC, on which a member has seen the token. It follows within a
+    minute. Edges are not counted, so the token of a till may say "never".
+
     PARENT is the id of the token that has created a token. A terminal shows this column if it
     is at least 100 characters wide.
 
     Example:
       kvp2p token list
     """
-    every = session.ask(TokenList, "GET", "/tokens").tokens
-    document = TokenList(tokens=[token for token in every if bool(token.rule) == signed_in])
+    document = session.ask(TokenList, "GET", "/tokens")
+    every = document.tokens
+    document.tokens = [token for token in every if bool(token.rule) == signed_in]
     if session.as_json:
         print_json(document)
         return
     width = columns_shown()
     is_brief = width is not None
     is_wide = width is None or width >= WIDE_COLUMNS
+    has_limits = not is_brief or any(map(_limits, document.tokens))
     rows = [
         (
             token.id,
@@ -221,15 +226,36 @@ def list_tokens(
             _scopes(token, is_brief=is_brief),
             "never" if token.expires_at is None else _date(token.expires_at, is_brief=is_brief),
             *([_parent(token, is_brief=is_brief)] if is_wide else []),
-            _limits(token),
+            *([] if signed_in else [_last_use(token, is_brief=is_brief)]),
+            *([_limits(token)] if has_limits else []),
         )
         for token in document.tokens
     ]
     parent = ["PARENT"] if is_wide else []
-    columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", *parent, "LIMITS")
+    used = [] if signed_in else ["USED"]
+    limits = ["LIMITS"] if has_limits else []
+    columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", *parent, *used, *limits)
     print_table(columns, rows, folds="NAME")
+    if not signed_in:
+        say(_what_is_counted(document.counted_since_ms))
     if not signed_in and (others := len(every) - len(rows)):
         say(f"--signed-in lists {counted(others, 'further token')} from trust rules.")
+
+
+def _last_use(token: TokenInfo, *, is_brief: bool) -> str:
+    if token.last_used_at is None:
+        return "never" if token.is_unused else "unknown"
+    if not is_brief:
+        return time.strftime("%Y-%m-%d", time.gmtime(token.last_used_at))
+    days = int(time.time() - token.last_used_at) // 86_400
+    return f"{days}d ago" if days > 0 else "today"
+
+
+def _what_is_counted(since_ms: int | None) -> str:
+    if since_ms is None:
+        return "USED is unknown until `kvp2p cluster finalize`. Edges are never counted."
+    since = time.strftime("%Y-%m-%d", time.gmtime(since_ms // 1_000))
+    return f"USED is the last day at a member, counted since {since}. Edges are not counted."
 
 
 @with_session

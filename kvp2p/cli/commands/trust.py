@@ -6,6 +6,7 @@ Decides: the secret of a client comes from a file, so that it is not in the list
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 from urllib.parse import quote
@@ -13,8 +14,9 @@ from urllib.parse import quote
 from kvp2p.cli import rights_options as options
 from kvp2p.cli.commands.access import describe_left, grants_left_by
 from kvp2p.cli.commands.keys import moment
-from kvp2p.cli.failures import usage
+from kvp2p.cli.failures import Failure, usage
 from kvp2p.cli.file_arguments import file_or_dash, open_input
+from kvp2p.cli.nodes import ask_members
 from kvp2p.cli.output import print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, print_json, report, with_session
@@ -22,7 +24,7 @@ from kvp2p.cli.times import parse_bounded_duration_s
 from kvp2p.client.admin_documents import TrustInfo, TrustList
 from kvp2p.client.admin_requests import TrustKeysRequest, TrustRequest
 from kvp2p.client.status.trust import shown_claims, shown_rule_rights
-from kvp2p.client.status.wording import shown_duration
+from kvp2p.client.status.wording import listed, shown_duration
 from kvp2p.core import limits
 
 _Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]
@@ -117,6 +119,7 @@ def add(
         scope=scope,
     )
     rule = session.ask(TrustInfo, "POST", "/trust", request)
+    _warn_of_lost_authors(session)
     if session.as_json:
         print_json(rule)
         return
@@ -129,6 +132,16 @@ def add(
     else:
         say(f"A JWT needs the audience {rule.audience}.")
         say(f"To sign in: kvp2p login {name} --jwt-file FILE")
+
+
+def _warn_of_lost_authors(session: Session) -> None:
+    with suppress(Failure):  # the rule exists, so the command must not fail
+        reports = ask_members(session)
+        if names := [each.name for each in reports if each.status and each.status.keeps_no_authors]:
+            say(
+                f"Warning: the history cannot name who writes through {listed(names)}, because no "
+                "audit file has these writes. Remove signed_in_bytes_max from kvp2p.toml there."
+            )
 
 
 def _parse_claims(texts: list[str]) -> dict[str, str]:

@@ -330,6 +330,17 @@ groups:
             If you have set `certificate_file`, replace this file. Otherwise the node has failed
             to renew its own certificate, and its log gives the reason.
 
+      - alert: Kvp2pTokenExpires
+        expr: |
+          min by (job) (kvp2p_cluster_token_expiry_timestamp_seconds > 0) - time() < 7 * 24 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A token or a trust rule that is in use expires in less than 7 days"
+          description: >-
+            `kvp2p status` names it. Give its programs a new token, and revoke the old one. Add a
+            rule anew with a token that lives longer.
+
       - alert: Kvp2pMasterKeyLost
         expr: kvp2p_node_master_key_lost == 1
         for: 5m

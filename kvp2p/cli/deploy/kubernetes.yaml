@@ -20,6 +20,7 @@ data:
     gateways = 2
     log_format = "json"
 
+    # The volume also keeps signed-in.log, up to 128 MiB, from which the history names authors.
     [audit]
     to = "stdout"
 ---

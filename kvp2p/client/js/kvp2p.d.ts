@@ -157,8 +157,10 @@ export interface PastVersion {
   expiresAt?: number;
   /** `get` with this version returns the value. */
   hasValue?: boolean;
-  /** The writer, if the audit log of the asked node has the write. */
-  by?: { token: string; tokenId: string };
+  /** The writer, if an audit file has the write. `isClaim`: only an edge says so. */
+  by?: { token: string; tokenId: string; subject?: string; rule?: string; isClaim?: boolean };
+  /** With `authors`, instead of `by`: the members that have not answered. */
+  silentMembers?: string[];
 }
 
 export interface Namespace {
@@ -448,7 +450,8 @@ export class Client {
   history(
     namespace: string,
     key: string,
-    options?: PageOptions,
+    /** With `authors`, a member asks all members who wrote the versions. That may take 4 s. */
+    options?: PageOptions & { authors?: boolean },
   ): Promise<{ versions: PastVersion[]; cursor: string | null }>;
 
   /**

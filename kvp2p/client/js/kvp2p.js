@@ -405,8 +405,8 @@ export class Client {
     } while (cursor);
   }
 
-  async history(namespace, key, { limit, cursor, signal } = {}) {
-    const query = { history: true, limit, cursor };
+  async history(namespace, key, { authors, limit, cursor, signal } = {}) {
+    const query = { history: true, authors, limit, cursor };
     const page = await this.#json({ path: keyPath(namespace, key), query }, signal);
     return { versions: page.versions, cursor: page.cursor ?? null };
   }

@@ -11,6 +11,7 @@ import { keptOf, unchangedSince } from "./values.js";
 
 const PAGE_VERSIONS = 10;
 const REQUEST_VERSIONS_MAX = 1_000;
+const ASK_AGAIN_MS = 10_000; // after a member has not answered
 
 // `load(present)` takes the value that the page shows, or null, and returns the versions.
 // `refresh` must call it.
@@ -19,16 +20,50 @@ export function historyView(namespace, key, refresh, signal) {
   const may = rightsIn(namespace.id);
   const element = el("section.content.history");
   let wanted = PAGE_VERSIONS;
+  let asked = new Map(); // the versions with the answers of the members
+  let isAsking = false;
+  let askAfter = 0;
+  let draw;
 
-  async function load(present) {
+  // A member may be silent for seconds, so the table does not wait for the authors.
+  async function askForAuthors(versions) {
+    const isOpen = ({ version }) =>
+      !asked.has(version) || (asked.get(version).silentMembers?.length && Date.now() > askAfter);
+    if (isAsking || !may.write || !versions.some(isOpen)) return;
+    isAsking = true;
+    const answers = new Map(versions.map((past) => [past.version, past]));
+    try {
+      for (const past of await fetchVersions(wanted, true)) answers.set(past.version, past);
+      asked = answers;
+      askAfter = Date.now() + ASK_AGAIN_MS;
+    } catch {
+      return; // the next refresh asks again
+    } finally {
+      isAsking = false;
+    }
+    draw();
+  }
+
+  async function fetchVersions(count, authors) {
     const versions = [];
     let cursor = null;
     do {
-      const limit = Math.min(wanted + 1 - versions.length, REQUEST_VERSIONS_MAX);
-      const page = await client.history(namespace.id, key, { limit, cursor, signal });
+      const limit = Math.min(count - versions.length, REQUEST_VERSIONS_MAX);
+      const page = await client.history(namespace.id, key, { authors, limit, cursor, signal });
       versions.push(...page.versions);
       cursor = page.cursor;
-    } while (cursor && versions.length <= wanted); // one more, for the diff of the last row
+    } while (cursor && versions.length < count);
+    return versions;
+  }
+
+  async function load(present) {
+    const versions = await fetchVersions(wanted + 1); // one more, for the diff of the last row
+    draw = () => show(versions, present);
+    draw();
+    return versions;
+  }
+
+  function show(versions, present) {
     const open = (past) => {
       const label = `Show the version of ${dateTime(past.timeMs)}`;
       const before = versions[versions.indexOf(past) + 1];
@@ -38,7 +73,7 @@ export function historyView(namespace, key, refresh, signal) {
       Time: (past) => el("time", {}, dateTime(past.timeMs)),
       Event: (past) => [past.event, " ", past.current && badge("current", "accent")],
       Size: (past) => (past.size === undefined ? "-" : size(past.size)),
-      By: versions.some((past) => past.by) && ((past) => past.by?.token ?? "-"),
+      By: may.write && ((past) => author(past.by ? past : (asked.get(past.version) ?? past))),
       "": (past) =>
         past.event === "put" && (past.hasValue ? open(past) : el("span.note", {}, "not kept")),
     };
@@ -54,7 +89,7 @@ export function historyView(namespace, key, refresh, signal) {
         : note("The log of this node has no version of this key."),
       versions.length > wanted && button("Show older versions", more),
     );
-    return versions;
+    askForAuthors(versions.slice(0, wanted));
   }
 
   async function showVersion({ version, timeMs: time, current }, before, present) {
@@ -88,6 +123,14 @@ export function historyView(namespace, key, refresh, signal) {
   }
 
   return { element, load };
+}
+
+function author({ by, silentMembers }) {
+  if (by?.subject) return `${by.subject} (${by.rule}${by.isClaim ? ", claimed by an edge" : ""})`;
+  if (by) return by.token;
+  if (!silentMembers) return "-";
+  const text = silentMembers.length ? `no answer from ${silentMembers.join(", ")}` : "unknown";
+  return el("span.note", {}, text);
 }
 
 function changesView(older, value, present) {

@@ -13,6 +13,7 @@ In and out: converts typed values to (key, compact JSON), and back. In JSON, byt
                          deleted. If the row has an expiry, the namespace is hidden.
     token/{64 hex}       a `Token`. The 64 digits are its hash: see `hash_token`. If the token has a
                          subject, its row expires soon after it.
+    used/{64 hex}        the `TokenUse` of the token with this hash. Only members have it.
     account/{32 hex}     an `Account`
     leader               a `_LeaderRow`
     voters               a `_VotersRow`
@@ -67,6 +68,7 @@ from kvp2p.core.limits import (
 
 NAMESPACE_PREFIX = b"namespace/"
 TOKEN_PREFIX = b"token/"
+USED_PREFIX = b"used/"
 ACCOUNT_PREFIX = b"account/"
 REMOVED_PREFIX = b"removed/"
 SETTINGS_KEY = b"settings"
@@ -316,6 +318,12 @@ class Token(Record, frozen=True, omit_defaults=True):
                 pair for pair in self.write_prefixes if any(pair[0] in some for some in known)
             ),
         )
+
+
+class TokenUse(Record, frozen=True):
+    """The last day on which a member has seen a token. Day 0 is 1970-01-01, in UTC."""
+
+    day: Annotated[int, Meta(ge=0)] = field(name="day")
 
 
 class ClusterSettings(Record, frozen=True):

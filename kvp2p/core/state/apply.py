@@ -549,7 +549,8 @@ class _BatchApplier:
                 self._journal(keyed_row)
 
     def _journal(self, keyed_row: KeyedRow) -> None:
-        if keyed_row[0] == SYSTEM_NAMESPACE and keyed_row[1].startswith(SESSIONS_PREFIX):
+        bookkeeping = (SESSIONS_PREFIX, system_rows.USED_PREFIX)
+        if keyed_row[0] == SYSTEM_NAMESPACE and keyed_row[1].startswith(bookkeeping):
             return  # an operator cannot write it again, and the journal has the writes themselves
         if keyed_row[:2] not in _NOT_JOURNALED and self.txn.put_journal_row(keyed_row):
             self.rows.chunks.add_references(keyed_row[2])

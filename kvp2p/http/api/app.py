@@ -11,6 +11,7 @@ Cloudflare.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
@@ -22,10 +23,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import NodeStatus
+from kvp2p.client.status.tokens import NAMED_MAX
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.shown import Shown, shown_by_member
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
+from kvp2p.core.limits import TOKEN_EXPIRY_WARNING_DAYS
 from kvp2p.http.api import console_files
 from kvp2p.http.api.admin.access import AdminAccess
 from kvp2p.http.api.admin.accounts import AdminAccounts, account_info, all_accounts
@@ -50,7 +53,7 @@ from kvp2p.http.api.contacts import ContactCollector
 from kvp2p.http.api.endpoints import Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.json_responses import json_response
-from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, exposition
+from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, TOKEN_EXPIRY, exposition
 from kvp2p.http.api.namespace_sites import SitesRoute
 from kvp2p.http.api.outbox import OutboxRoutes
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
@@ -62,10 +65,12 @@ from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import SHOW_CLUSTER, AuditLog
+from kvp2p.runtime.audit.author_questions import AuthorAnswers
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.config import CA_FILE, NodeConfig
 from kvp2p.runtime.ipc.member_documents import MemberDocuments
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, expiring_tokens
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
@@ -100,7 +105,10 @@ class Api:
         self.traffic = TrafficHistory(
             self._permissions, lambda: self._query_node("metrics", dict[str, Any])
         )
-        self.documents = MemberDocuments(node, self._status, self.traffic.document, self._shown)
+        authors = AuthorAnswers(config.audit, config.directory)
+        self.documents = MemberDocuments(
+            node, self._status, self.traffic.document, self._shown, authors
+        )
         self.contacts = ContactCollector(replica, self.documents.fetch)
         judge = ArrivalJudge()
         self.edges = EdgeSurvey(self._permissions, node, self.contacts, judge)
@@ -314,6 +322,9 @@ class Api:
         samples |= await self.edges.samples()
         with self._replica.view() as view:
             samples |= {} if view.is_edge else archive_samples(view.transaction)
+            if not view.is_edge and counted_since_ms(view.transaction) is not None:
+                expiring = expiring_tokens(view.transaction, time.time())
+                samples[TOKEN_EXPIRY] = expiring[0].expires_at if expiring else 0
         if not self._replica.is_edge:
             samples = _BUCKET_ZEROS | samples | bucket_samples(self._replica)
         samples[CERTIFICATE_EXPIRY] = self._earliest_expiry(samples.get(CERTIFICATE_EXPIRY)) or 0
@@ -346,6 +357,9 @@ class Api:
             status.namespaces = namespace_statuses(view.transaction, known)
             if not view.is_edge:
                 status.namespace_quotas = fullest_namespaces(view.transaction, known)
+                soon = time.time() + TOKEN_EXPIRY_WARNING_DAYS * DAY_S
+                first = expiring_tokens(view.transaction, time.time())[: NAMED_MAX + 1]
+                status.expiring_tokens = [token for token in first if token.expires_at < soon]
         status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
         status.certificate_problem = self._certificate.problem
         for port in self._config.namespace_ports:

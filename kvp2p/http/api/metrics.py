@@ -94,6 +94,7 @@ def exposition(samples: Mapping[str, float]) -> bytes:
     return generate_latest(collector)
 
 
+TOKEN_EXPIRY: Final = "kvp2p_cluster_token_expiry_timestamp_seconds"
 CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
 
 # All metrics of a node. The help says what an operator learns from the metric. Names follow the
@@ -385,6 +386,10 @@ METRIC_HELP: Final = {
     "kvp2p_token_refused_requests_total": (
         "Requests that were refused because their token was over its limit, or used from an address"
         " that it does not allow."
+    ),
+    TOKEN_EXPIRY: (
+        "When the next token or trust rule expires that members have seen within 35 days, or 0."
+        " Tokens that live for at most a day are left out. Missing before cluster version 3."
     ),
     "kvp2p_audit_lines_total": "Lines written to the audit log.",
     "kvp2p_audit_dropped_lines_total": "Lines missing in the audit log, because it was full.",

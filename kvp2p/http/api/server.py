@@ -36,6 +36,7 @@ from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.config import NodeConfig
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.log_output import problem_samples
+from kvp2p.runtime.tokens.last_use import remove_uses_of_revoked_tokens
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
@@ -73,6 +74,7 @@ async def serve(
                 await node.wait_connected()
             if not replica.is_edge:
                 nursery.start_soon(api.edges.run, audit)
+                nursery.start_soon(remove_uses_of_revoked_tokens, replica, node)
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
             nursery.start_soon(api.documents.run)

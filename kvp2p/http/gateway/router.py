@@ -8,7 +8,7 @@ process has answered.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
@@ -99,7 +99,6 @@ class Router:
         self._guard = guard
         self._node = submitter.node
         self._view = guard.view
-        self._unlimited = guard.view.token_checker.unlimited
         self._flags = flags
         self._delayed = reads.delayed
         self._origins = {origin.encode() for origin in config.http.cors_origins}
@@ -158,24 +157,31 @@ class Router:
             (Route.FLAG_EVENTS, b"GET", flags.events, audit_log.WATCH_KEYS),
         ]
         self._handlers = {
-            (route, method): (handler, operation, operation and guard.policy.log.may_log(operation))
+            (route, method): (handler, operation, self._unguarded(operation))
             for route, methods, handler, operation in table
             for method in methods.split()
         }
-        self._other = (self._answer_other, None, None)
+        self._other = (self._answer_other, None, self._unguarded(None))
+
+    def _unguarded(self, operation: Operation | None) -> Container[bytes | None]:
+        """Return the Authorization headers that need no guard. The checker updates the set."""
+        if operation is None or self._guard.policy.log.may_log(operation):
+            return ()
+        checker = self._view.token_checker
+        return checker.unlimited if operation.only_reads else checker.unlimited_lasting
 
     def start(self, exchange: Exchange) -> None:
         """Answer a request, or send it on. The caller must then end the `RequestBatch`."""
         found = self._handlers.get((exchange.route, exchange.method), self._other)
-        handler, operation, is_logged = found
+        handler, operation, unguarded = found
         try:
             if exchange.authorization is None and is_from_proxy(exchange.head):
                 raise RequestError("forbidden", _NO_PROXY)
             if operation is not None:
-                self._view.open()  # first, because this may clear `_unlimited`
+                self._view.open()  # first, because this may clear `unguarded`
                 if not exchange.namespace and exchange.route in EVALUATIONS:
                     self._flags.choose_namespace(exchange)  # before the guard, which logs it
-                if is_logged or exchange.authorization not in self._unlimited:
+                if exchange.authorization not in unguarded:
                     self._guard.begin(exchange, operation)
             if not exchange.fields.is_usual and exchange.method in _CHANGING:
                 exchange.fields.require_understood(

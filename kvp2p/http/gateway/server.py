@@ -71,12 +71,15 @@ from kvp2p.http.uploads import BodyMemory, LargeWriteQueue, active_bytes_max
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.audit.author_questions import AuthorQuestions
 from kvp2p.runtime.cache.value_stream import ValueStreams, streams_max
 from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.config import API_SOCKET_FILE, NodeConfig
+from kvp2p.runtime.ipc.member_documents import fetch_document
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.log_output import problem_samples
 from kvp2p.runtime.tokens.fair_shares import WaitingPlaces
+from kvp2p.runtime.tokens.last_use import UsedTokens
 from kvp2p.runtime.tokens.request_policy import RequestPolicy
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules
@@ -113,6 +116,9 @@ class Gateway:
         settings = config.http
         checker = TokenChecker(lambda: node.readiness.reason)
         self.token_checker = checker
+        self.used_tokens = UsedTokens(replica, node)
+        if not replica.is_edge:
+            checker.on_use = self.used_tokens.note
         self._audit = audit
         self._rules = TokenRules(rates)
         self.streams = ValueStreams(streams_max(config.gateways))
@@ -144,7 +150,8 @@ class Gateway:
             places,
         )
         self._key_waits = KeyWaits(view)
-        self._history = HistoryHandler(view, values, audit.file_with_writes)
+        questions = AuthorQuestions(partial(fetch_document, node), config.gateways)
+        self._history = HistoryHandler(view, values, audit.file_with_writes, questions)
         bucket_writes = LargeWriteQueue(active_bytes_max(config.gateways))
         # A token gets half of these. So it cannot take all uploads that an edge has at its member.
         bucket_uploads = EDGE_UPLOADS_MAX if replica.is_edge else UPLOADS_MAX // 2
@@ -208,6 +215,8 @@ class Gateway:
         self.context.nursery.start_soon(self._keep_time)
         self.context.nursery.start_soon(self._watchers.run)
         self.context.nursery.start_soon(self._key_waits.run)
+        if not self._replica.is_edge:
+            self.context.nursery.start_soon(self.used_tokens.run)
 
     async def drain(self) -> None:
         """Accept no more connections, and wait for the open ones to end, but not longer than

@@ -9,6 +9,8 @@ Keeps true:
 * Clients without permission cannot fill the log. Each process logs at most
   AUDIT_REFUSALS_PER_MINUTE_MAX refused attempts a minute, whatever their status, and none in the
   second half of the file. It counts the others.
+* The writes of signed-in tokens go to a second file, which rotates itself. So they cannot fill the
+  first one, or push out its lines.
 * A revocation is never refused. So its line also goes to the node's own log.
 In and out: operations that have ended in, lines out. `require_room` rejects further operations
 while the log cannot be written, if the settings say so.
@@ -24,7 +26,7 @@ import json
 import os
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
@@ -37,9 +39,14 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
-from kvp2p.core.limits import AUDIT_BUFFER_BYTES_MAX, AUDIT_REFUSALS_PER_MINUTE_MAX, KEY_BYTES_MAX
-from kvp2p.runtime.audit.outputs import Output, output_of
-from kvp2p.runtime.audit.settings import AuditSettings, parse_destination
+from kvp2p.core.limits import (
+    AUDIT_BUFFER_BYTES_MAX,
+    AUDIT_REFUSALS_PER_MINUTE_MAX,
+    KEY_BYTES_MAX,
+    SUBJECT_CHARS_MAX,
+)
+from kvp2p.runtime.audit.outputs import Output, RotatingFileOutput, output_of
+from kvp2p.runtime.audit.settings import SIGNED_IN_FILE, AuditSettings, parse_destination
 from kvp2p.runtime.secret_hiding import hide_secrets_in_bytes, hide_secrets_in_name
 
 _LOG = structlog.get_logger("kvp2p.audit")
@@ -79,7 +86,7 @@ class AuditLog:
     """The audit log of one process. `node` is the name of the node.
 
     `logged` contains the permissions whose use on keys is logged. `file_with_writes` is the path of
-    the log, if it is a file that has the writes of keys.
+    the log, if it is a file that has the writes of keys. With an `output`, this is the second log.
     """
 
     def __init__(
@@ -88,18 +95,23 @@ class AuditLog:
         directory: Path,
         node: str,
         clock: Callable[[], float] = monotonic,
+        output: Output | None = None,
     ) -> None:
         self.logged = {
             "none": frozenset[Permission](),
             "writes": frozenset({Permission.WRITE}),
             "all": frozenset({Permission.READ, Permission.WRITE}),
         }[settings.keys]
-        destination = parse_destination(settings.to)
-        has_writes = destination.kind == "file" and Permission.WRITE in self.logged
-        self.file_with_writes = directory / destination.path if has_writes else None
+        path = settings.file_with_writes
+        self.file_with_writes = directory / path if path else None
+        self._second_log: AuditLog | None = None
+        if output is None and settings.signed_in_bytes_max:
+            file = RotatingFileOutput(directory / SIGNED_IN_FILE, settings.signed_in_bytes_max)
+            self._second_log = AuditLog(settings, directory, node, clock, file)
+        self._is_file = parse_destination(settings.to).kind == "file"
         self._stops_writes = settings.when_full == "stop_writes"
         self._node = node
-        self._output: Output = output_of(settings, directory)
+        self._output: Output = output or output_of(settings, directory)
         self._clock = clock
         self._second = 0  # the unix second that `_second_text` shows
         self._second_text = ""
@@ -117,7 +129,7 @@ class AuditLog:
         self._dropped = 0
         self._is_failure_reported = False
         self._warn_at = 0.0
-        if self._stops_writes:
+        if self._stops_writes and output is None:
             # Find out whether the log can be written before the first change is applied.
             self.record(BEGIN_LOG, "done", subject=f"process {os.getpid()}")
 
@@ -134,6 +146,7 @@ class AuditLog:
         status: int = 0,
         version: Version | None = None,
         reason: str = "",
+        is_claim: bool = False,
     ) -> None:
         """Log an operation that has ended. This never waits, and never raises.
 
@@ -141,6 +154,7 @@ class AuditLog:
         is an id, or the name that the client used. `subject` is what was changed, such as the id of
         a token or the name of a member. `status` is the HTTP status, or 0 if there was no request.
         `version` is that of a key that was written. `reason` says why a sign-in was refused.
+        With `is_claim`, only an edge says that `token` has made the write.
         """
         is_refusal = _is_refusal(operation, outcome)
         omitted = 0
@@ -151,12 +165,17 @@ class AuditLog:
                     return
                 omitted, self._omitted = self._omitted, 0
         now = self._time()
+        signed_in = "" if token is None else shorten(token.subject, SUBJECT_CHARS_MAX)
+        who = "claimed_as" if is_claim else "signed_in_as"
+        proven = None if is_claim else token
         fields: dict[str, object] = {
             "time": now,
             "node": self._node,
             "address": address,
-            "token_id": "" if token is None else token.token_id,
-            "token_name": "" if token is None else hide_secrets_in_name(token.name),
+            "token_id": "" if proven is None else proven.token_id,
+            "token_name": "" if proven is None else hide_secrets_in_name(proven.name),
+            who: signed_in,
+            "rule": "" if token is None else token.rule,
             "operation": operation.name,
             "namespace": shorten(namespace),
             "key": "" if key is None else _shown_key(key),
@@ -172,7 +191,10 @@ class AuditLog:
         if subject and (is_refusal or len(document) >= LINE_BYTES_MAX):
             fields["subject"] = shorten(subject, 2 * _NAME_CHARS_MAX)
             document = _encode(fields)
-        for optional in ("token_name", "subject"):
+        if signed_in and len(document) >= LINE_BYTES_MAX:
+            fields[who] = shorten(signed_in)
+            document = _encode(fields)
+        for optional in ("token_name", "subject", "rule", who):
             # A key of control characters leaves too little room for long names in other scripts.
             if len(document) >= LINE_BYTES_MAX:
                 fields.pop(optional, None)
@@ -195,6 +217,17 @@ class AuditLog:
         if operation.permission is None:
             return not operation.only_reads or status is None or status in _DENIED_STATUSES
         return operation.permission in self.logged
+
+    def logs_for(
+        self, operation: Operation, token: Token | None, status: int | None = None
+    ) -> tuple[AuditLog, ...]:
+        """Return the logs that get an operation of a token. `status` is as for `may_log`."""
+        is_logged = self.may_log(operation, status)
+        second = self._second_log
+        if token and token.subject and second and operation.permission is Permission.WRITE:
+            # Stdout and syslog have no size, and their reader expects all lines there.
+            return (second,) if self._is_file and not is_logged else (self, second)
+        return (self,) if is_logged else ()
 
     def _may_log_refusal(self) -> bool:
         now = self._clock()
@@ -249,14 +282,19 @@ class AuditLog:
     def samples(self) -> dict[str, int]:
         """Return the metrics. Also log a failure, because the thread may be blocked."""
         self._report_failure()
-        return {
+        second = Counter(self._second_log.samples() if self._second_log else None)
+        failing = "kvp2p_audit_failing_processes"
+        counts = {
             "kvp2p_audit_lines_total": self._written,
             "kvp2p_audit_dropped_lines_total": self._dropped,
-            "kvp2p_audit_failing_processes": int(bool(self._failure)),
         }
+        sums = {name: count + second[name] for name, count in counts.items()}
+        return sums | {failing: int(bool(self._failure or second[failing]))}
 
     def close(self) -> None:
-        """Write the last lines, but wait no longer than CLOSE_SECONDS."""
+        """Write the last lines, but wait no longer than CLOSE_SECONDS for each output."""
+        if self._second_log is not None:
+            self._second_log.close()
         with self._changed:
             self._is_closing = True
             self._changed.notify()

@@ -1,7 +1,7 @@
-"""Finds in the audit log which token has written a version.
+"""Finds in the audit log who has written a version.
 
-Keeps true: I9. Only the end of the file is searched, one block at a time.
-The call reads a file, so it belongs in a thread.
+Keeps true: I9. Only the end of each file is searched, one block at a time.
+The call reads files, so it belongs in a thread.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-from kvp2p.core.ids import Version
+from msgspec import Struct
+
 from kvp2p.core.limits import AUDIT_SEARCH_BYTES_MAX
 
 _BLOCK_BYTES: Final = 256 * 1024  # other threads wait while one is searched, for about 0.3 ms
@@ -21,25 +22,32 @@ _BLOCK_BYTES: Final = 256 * 1024  # other threads wait while one is searched, fo
 _VERSION: Final = re.compile(rb',"version":"([0-9a-f]{40})"')
 
 
-class LoggedAuthor(NamedTuple):
-    """The token with which a version was written."""
+class LoggedAuthor(Struct, frozen=True, omit_defaults=True):
+    """Who has written a version. `client/documents.py` explains the fields, at `Author`."""
 
     token: str
     token_id: str
+    subject: str = ""
+    rule: str = ""
+    is_claim: bool = False
 
 
-def find_authors(path: Path, versions: Iterable[Version]) -> dict[Version, LoggedAuthor]:
-    """Return the authors of the versions that the file has. A missing file has none."""
-    wanted = {version.hex().encode(): version for version in versions}
-    authors: dict[Version, LoggedAuthor] = {}
-    with suppress(OSError):
-        for block in _blocks_from_the_end(path):
-            for found in _VERSION.finditer(block):
-                version = wanted.pop(found[1], None)
-                if version is not None and (author := _author(block, found.start())):
-                    authors[version] = author
-            if not wanted:
-                break
+def find_authors(paths: Iterable[Path], versions: Iterable[str]) -> dict[str, LoggedAuthor]:
+    """Return the authors of the versions, in hex, that the files have. A missing file has none.
+
+    Raises OSError if a file cannot be read.
+    """
+    wanted = {version.encode() for version in versions}
+    authors: dict[str, LoggedAuthor] = {}
+    for path in paths:
+        with suppress(FileNotFoundError):
+            for block in _blocks_from_the_end(path):
+                for version in wanted.intersection(_VERSION.findall(block)):
+                    if author := _author(block, block.find(b',"version":"%b"' % version)):
+                        authors[version.decode()] = author
+                        wanted.remove(version)
+                if not wanted:
+                    return authors
     return authors
 
 
@@ -47,20 +55,25 @@ def _blocks_from_the_end(path: Path) -> Iterator[bytes]:
     """Yield the end of a file in blocks of whole lines, the last block first."""
     with path.open("rb") as file:
         end = file.seek(0, 2)
-        for _ in range(AUDIT_SEARCH_BYTES_MAX // _BLOCK_BYTES):
+        stop = end - AUDIT_SEARCH_BYTES_MAX
+        while end > stop:
             start = file.seek(max(0, end - _BLOCK_BYTES))
             block = file.read(end - start)
             first_line_at = block.find(b"\n") + 1 if start else 0
             yield block[first_line_at:]
             if not start:
                 return
-            end = start + first_line_at
+            end = start + min(first_line_at, _BLOCK_BYTES * 3 // 4)  # a damaged line may be longer
 
 
 def _author(block: bytes, at: int) -> LoggedAuthor | None:
     line = block[block.rfind(b"\n", 0, at) + 1 :].partition(b"\n")[0]
     try:
         fields = json.loads(line)
-        return LoggedAuthor(fields.get("token_name", ""), fields["token_id"])
+        rule = fields.get("rule", "")
+        if "claimed_as" in fields:
+            return LoggedAuthor("", "", fields["claimed_as"], rule, is_claim=True)
+        subject = fields.get("signed_in_as", "")
+        return LoggedAuthor(fields.get("token_name", ""), fields["token_id"], subject, rule)
     except (ValueError, KeyError):
         return None  # the line is unfinished, or the write came through a port without tokens

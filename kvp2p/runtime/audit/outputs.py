@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from kvp2p.net.name_lookups import RESOLVER_SECONDS, look_up
-from kvp2p.runtime.audit.settings import AuditSettings, Destination, parse_destination
+from kvp2p.runtime.audit.settings import ROTATED, AuditSettings, Destination, parse_destination
 
 # "log audit" in RFC 5424, section 6.2.1
 _FACILITY: Final = 13
@@ -82,18 +82,21 @@ class FileOutput(_JsonLines):
         self._open()
         fcntl.flock(self._descriptor, fcntl.LOCK_EX)
         try:
-            room = self._bytes_max - os.fstat(self._descriptor).st_size
-            ends = [end for end in accumulate(map(len, lines)) if end <= room]
-            if not ends:
-                raise OSError(
-                    errno.EFBIG,
-                    f"{self._path} has reached bytes_max ({self._bytes_max}); rotate the file",
-                )
-            written = os.write(self._descriptor, b"".join(lines[: len(ends)]))
-            count = sum(end <= written for end in ends)
-            self._remove_part(written - (ends[count - 1] if count else 0))
+            return self._append(lines)
         finally:
             fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+
+    def _append(self, lines: Sequence[bytes]) -> int:
+        room = self._bytes_max - os.fstat(self._descriptor).st_size
+        ends = [end for end in accumulate(map(len, lines)) if end <= room]
+        if not ends:
+            raise OSError(
+                errno.EFBIG,
+                f"{self._path} has reached bytes_max ({self._bytes_max}); rotate the file",
+            )
+        written = os.write(self._descriptor, b"".join(lines[: len(ends)]))
+        count = sum(end <= written for end in ends)
+        self._remove_part(written - (ends[count - 1] if count else 0))
         if not count:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return count
@@ -117,22 +120,40 @@ class FileOutput(_JsonLines):
     def _open(self) -> None:
         """Open the file. Open it again if the path now leads to another file, or to none."""
         if self._descriptor >= 0:
-            try:
-                found = self._path.stat()
-            except FileNotFoundError:
-                found = None
-            if found is not None and os.path.samestat(found, os.fstat(self._descriptor)):
+            if self._is_at_path():
                 return
             self.close()
         self._descriptor = os.open(
             self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600
         )
 
+    def _is_at_path(self) -> bool:
+        try:
+            return os.path.samestat(self._path.stat(), os.fstat(self._descriptor))
+        except FileNotFoundError:
+            return False
+
     def close(self) -> None:
         """Close the file. The next `write` opens it again."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
+
+
+class RotatingFileOutput(FileOutput):
+    """A file that is never full: it then replaces the file before it, and a new one begins."""
+
+    def write(self, lines: Sequence[bytes]) -> int:
+        while True:
+            self._open()
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX)
+            try:
+                if os.fstat(self._descriptor).st_size + len(lines[0]) <= self._bytes_max:
+                    return self._append(lines)
+                if self._is_at_path():  # otherwise another process has just rotated it
+                    self._path.replace(f"{self._path}{ROTATED}")
+            finally:
+                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
 
 
 class StdoutOutput(_JsonLines):

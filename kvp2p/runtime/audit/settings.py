@@ -2,6 +2,7 @@
 
 Decides: where the log goes, which operations on keys it contains, and what stops when it is full.
 Operations on tokens, accounts, namespaces, members and the leadership are always logged.
+The writes of signed-in tokens have a file of their own.
 """
 
 from __future__ import annotations
@@ -10,7 +11,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvp2p.core.errors import ConfigError
+from kvp2p.core.limits import AUDIT_SEARCH_BYTES_MAX
 
+SIGNED_IN_FILE: Final = "signed-in.log"
+ROTATED: Final = ".1"  # ends the name of the file before the present one, also with logrotate
 FILE_BYTES_MIN: Final = 4_096  # room for the longest line
 FILE_BYTES_MAX: Final = 1 << 50
 _KEYS: Final = ("none", "writes", "all")
@@ -58,12 +62,16 @@ class AuditSettings:
     #: "file:PATH" (relative to the data directory), "stdout", "syslog", "syslog:/PATH/OF/SOCKET" or
     #: "syslog:HOST:PORT".
     to: str = "file:audit.log"
-    keys: str = "none"  #: Which operations on keys are logged: "none", "writes" or "all".
+    #: Which operations on keys are logged for all tokens: "none", "writes" or "all".
+    keys: str = "none"
     #: The size at which the file counts as full. Guess: about four million lines.
     bytes_max: int = 1 << 30
     #: "stop_log" drops lines that cannot be written. "stop_writes" refuses all changes that must be
     #: logged, except revocations, until the log can be written again.
     when_full: str = "stop_log"
+    #: The size at which `signed-in.log`, with the writes of signed-in tokens, replaces
+    #: `signed-in.log.1`. At most the default: about 150 000 lines. 0: only `keys` decides.
+    signed_in_bytes_max: int = AUDIT_SEARCH_BYTES_MAX
 
     def __post_init__(self) -> None:
         parse_destination(self.to)
@@ -77,3 +85,21 @@ class AuditSettings:
                 f"bytes_max must be from {FILE_BYTES_MIN} to {FILE_BYTES_MAX}, "
                 f"not {self.bytes_max!r}"
             )
+        size = self.signed_in_bytes_max
+        if size and not FILE_BYTES_MIN <= size <= AUDIT_SEARCH_BYTES_MAX:
+            raise ConfigError(
+                f"signed_in_bytes_max must be 0, or from {FILE_BYTES_MIN} to "
+                f"{AUDIT_SEARCH_BYTES_MAX}, not {size!r}"
+            )
+
+    @property
+    def file_with_writes(self) -> str:
+        """The path of the log, if it is a file that has the writes of all tokens. Otherwise ""."""
+        destination = parse_destination(self.to)
+        return destination.path if destination.kind == "file" and self.keys != "none" else ""
+
+    @property
+    def files_with_authors(self) -> list[str]:
+        """The paths of the files that say who has written a key, also of the rotated ones."""
+        names = (SIGNED_IN_FILE if self.signed_in_bytes_max else "", self.file_with_writes)
+        return [name + suffix for suffix in ("", ROTATED) for name in names if name]

@@ -1,4 +1,4 @@
-"""The documents that members send each other over the links: status, traffic, contacts of edges.
+"""The documents that members send each other over the links, such as their status and traffic.
 
 Decides: the names and the encoding of these documents: a byte for the format, then JSON,
 compressed with zlib.
@@ -32,6 +32,7 @@ from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
+from kvp2p.runtime.audit.author_questions import AUTHORS_QUESTION, AuthorAnswers
 from kvp2p.runtime.ipc.messages import Query
 from kvp2p.runtime.ipc.node_client import NodeClient
 
@@ -71,7 +72,9 @@ class MemberDocuments:
         status: Callable[[], Awaitable[NodeStatus]],
         traffic: Callable[[int], object],
         shown: Callable[[], Shown],
+        authors: AuthorAnswers,
     ) -> None:
+        self._authors = authors
         self._node = node
         self._status = status
         self._traffic = traffic
@@ -90,12 +93,20 @@ class MemberDocuments:
             self._node.answer(query, b"")
 
     async def run(self) -> None:
-        """Answer the questions of other members, one at a time, until cancelled."""
-        async for query in self._queries:
-            document = b""
-            with suppress(KvError):  # the asking node reports that this one does not answer
-                document = await self._make(query.what)
-            self._node.answer(query, document)
+        """Answer the questions of other members until cancelled. A search delays no other one."""
+        async with trio.open_nursery() as searches:
+            async for query in self._queries:
+                if query.what.startswith(AUTHORS_QUESTION):
+                    searches.start_soon(self._answer_with_authors, query)
+                    continue
+                document = b""
+                with suppress(KvError):  # the asking node reports that this one does not answer
+                    document = await self._make(query.what)
+                self._node.answer(query, document)
+
+    async def _answer_with_authors(self, query: Query) -> None:
+        authors = await self._authors.answer(query.what)
+        self._node.answer(query, b"" if authors is None else first_that_fits([authors]))
 
     async def _make(self, name: str) -> bytes:
         if found := _NO_CONTACTS.fullmatch(name):

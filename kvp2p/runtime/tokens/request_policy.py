@@ -36,6 +36,7 @@ class GuardedRequest:
     version: Version | None = None
     outcome: str = ""  # replaces the one that the status implies
     reason: str = ""
+    is_claim: bool = False  # only an edge says that `token` has made the write
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +48,11 @@ class RequestPolicy:
 
     def admit(self, request: GuardedRequest, operation: Operation | None) -> None:
         """Raise RequestError if a request must not start."""
-        if operation is not None and self.log.may_log(operation):
-            if not (operation.only_reads or operation.revokes):
-                self.log.require_room()
-            request.operation = operation
         token = request.token
+        if operation is not None and (logs := self.log.logs_for(operation, token)):
+            for log in () if operation.only_reads or operation.revokes else logs:
+                log.require_room()
+            request.operation = operation
         if token is not None and token.is_restricted:
             if operation is not None and operation.revokes:
                 token = for_revocations(token)
@@ -77,8 +78,10 @@ class RequestPolicy:
         self, request: GuardedRequest, key: bytes | None, status: int, version: Version | None
     ) -> None:
         """Log one key of a request, or the request itself, if this status is logged."""
-        if request.operation is not None and self.log.may_log(request.operation, status):
-            self.log.record(
+        if request.operation is None:
+            return
+        for log in self.log.logs_for(request.operation, request.token, status):
+            log.record(
                 request.operation,
                 request.outcome or outcome_of(status),
                 address=request.address,
@@ -89,4 +92,5 @@ class RequestPolicy:
                 status=status,
                 version=version,
                 reason=request.reason,
+                is_claim=request.is_claim,
             )

@@ -82,6 +82,15 @@ def _sign_in_of(row: bytes) -> LiveSignIn:
     )
 
 
+def signed_in_token(txn: ReadTransaction, token_id: str) -> Token | None:
+    """Return the token with an id, if it has signed in. Any text is allowed as the id."""
+    start = TOKEN_PREFIX + token_id.encode(errors="replace")
+    _, row = next(system_rows_under(txn, start), (b"", b""))
+    has_subject = row and row_expires_at(row)  # saves decoding lasting tokens
+    token = decode_value(row_body(row), Token, b"") if has_subject else None
+    return token if token is not None and token.token_id == token_id and token.subject else None
+
+
 def require_room(txn: ReadTransaction, token: Token, now_s: float) -> None:
     """Raise RequestError `quota_exceeded` if a new token with a subject would exceed a limit."""
     stored = find_rule(txn, token.rule)

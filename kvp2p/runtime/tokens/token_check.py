@@ -48,8 +48,9 @@ from kvp2p.core.errors import RemoteProtocolError, RequestError, StoreCorrupt
 from kvp2p.core.ids import LOOKS_LIKE_ID, SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX
 from kvp2p.core.state.namespace_table import NamespaceTable
-from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
+from kvp2p.runtime.tokens.last_use import DAY_S
 from kvp2p.runtime.tokens.url_tokens import IN_URL, StreamTokenClaims, parse_url_token
 from kvp2p.runtime.url_paths import decode_name, title_in
 from kvp2p.store.reads.listing import (
@@ -92,7 +93,8 @@ class TokenChecker:
         self._tokens: dict[bytes, Token] = {}
         self._holders: dict[bytes, Holder] = {}  # cached for some of `_tokens`
         self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
-        self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
+        self._first_expiry = 0  # when a cached token expires, or the day ends; 0: none is cached
+        self._day_ends_at = 0  # in unix seconds, like the former
         self._namespaces = NamespaceTable()
         self._is_table_current = False
         self._write_only: dict[NamespaceId, StoredNamespace] = {}  # of an edge; not in the table
@@ -105,12 +107,18 @@ class TokenChecker:
         self.name_lines: dict[NamespaceId, bytes] = {}  # the results of `name_line`
         # The Authorization headers of cached tokens that have no limits, ranges or prefixes.
         self.unlimited: set[bytes | None] = {None}
+        self.unlimited_lasting: set[bytes | None] = {None}  # those that have not signed in
+        # Gets each valid token at least once on each day on which a request has it.
+        self.on_use: Callable[[ReadTransaction, Token, float], None] = lambda *_: None
 
     def refresh(self, view: View) -> None:
         """Clear the caches if a system row changed or a token expired. Call this for each view."""
         self._now_s = self._wall_s()
         if 0 < self._first_expiry <= self._now_s:
-            self._keep_only(self._unexpired())
+            if self._now_s < self._day_ends_at:
+                self._keep_only(self._unexpired())
+            else:
+                self._clear()  # for `on_use`
         generation = view.system_generation
         if generation != self._system_generation:
             self._loading = view.transaction.edge_progress.loading if view.is_edge else ()
@@ -142,8 +150,9 @@ class TokenChecker:
         self._only_flags.clear()
         self.name_lines.clear()
         self.unlimited.intersection_update({None, *tokens})
+        self.unlimited_lasting.intersection_update(self.unlimited)
         expiries = (token.expires_at for token in tokens.values())
-        self._first_expiry = min(filter(None, expiries), default=0)
+        self._first_expiry = min(filter(None, (*expiries, self._day_ends_at))) if tokens else 0
 
     def token(self, view: View, authorization: bytes) -> Token:
         """Return the token of an Authorization header.
@@ -164,8 +173,12 @@ class TokenChecker:
             self._tokens[authorization] = token
             if not (token.is_restricted or token.limits_keys or authorization.startswith(IN_URL)):
                 self.unlimited.add(authorization)
-            if token.expires_at:
-                self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
+                if not token.subject:
+                    self.unlimited_lasting.add(authorization)
+            if not self._first_expiry:
+                self._first_expiry = self._day_ends_at = (int(self._now_s) // DAY_S + 1) * DAY_S
+            self._first_expiry = min(self._first_expiry, token.expires_at or self._first_expiry)
+            self.on_use(view.transaction, token, self._now_s)
         return token
 
     def tokens_of_write(self, view: View, authorization: bytes) -> Tokens:

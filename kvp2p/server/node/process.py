@@ -159,6 +159,7 @@ class ProcessFacts:
         status.certificate_expires_at = credentials.expires_at
         status.plain_http = config.answers_plain_http_to_others
         status.audit_log = audit_log_problem(sums)
+        status.keeps_no_authors = not config.audit.files_with_authors
         status.stuck_parts |= self._stuck_parts.found()
         if sums["kvp2p_audit_failing_processes"]:
             status.stuck_parts["audit_log"] = status.audit_log

@@ -60,6 +60,7 @@ from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
+from kvp2p.runtime.tokens.signed_in import signed_in_token
 from kvp2p.store.lmdb_store import LmdbStore
 
 _DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the last second is for the audit log
@@ -177,7 +178,7 @@ class PassedWrites:
     # --- queued writes
 
     def _submit_queued(self, submit: Submit) -> None:
-        request = GuardedRequest(submit.address)
+        request = GuardedRequest(submit.address, is_claim=True)
         end = partial(self._end_queued, submit, request)
         self._unanswered += 1
         try:
@@ -193,21 +194,28 @@ class PassedWrites:
     def _end_queued(self, submit: Submit, request: GuardedRequest, outcome: Outcome) -> None:
         head = submit.operations[0]
         assert isinstance(head, OutboxHead), "only a batch has claimed tokens"
-        if request.operation is not None and outcome.ending is not Ending.REFUSED:
-            with self._store.read() as txn:
-                receipt = receipt_for(txn, head, outcome)
-            writes = queued_writes(head, submit.operations)
-            results = _logged_results(head, outcome, receipt)
-            for write, token_id, result in zip(
-                writes, submit.claimed_tokens, results, strict=False
-            ):
-                request.subject = f"edge {submit.edge}, queued; it claims the token {token_id}"
-                request.outcome = result.outcome
-                request.namespace = write[0].namespace.hex()
-                for operation in write:
-                    request.operation = DELETE_KEY if isinstance(operation, Delete) else PUT_KEY
-                    self._policy.record(request, operation.key, result.status, result.version)
+        if outcome.ending is not Ending.REFUSED:
+            self._log_queued(submit, head, request, outcome)
         self._reply(submit.request, outcome)
+
+    def _log_queued(
+        self, submit: Submit, head: OutboxHead, request: GuardedRequest, outcome: Outcome
+    ) -> None:
+        with self._store.read() as txn:
+            claimed = {name: signed_in_token(txn, name) for name in set(submit.claimed_tokens)}
+            if request.operation is None and not any(claimed.values()):
+                return
+            receipt = receipt_for(txn, head, outcome)
+        writes = queued_writes(head, submit.operations)
+        results = _logged_results(head, outcome, receipt)
+        for write, token_id, result in zip(writes, submit.claimed_tokens, results, strict=False):
+            request.subject = f"edge {submit.edge}, queued; it claims the token {token_id}"
+            request.token = claimed[token_id]
+            request.outcome = result.outcome
+            request.namespace = write[0].namespace.hex()
+            for operation in write:
+                request.operation = DELETE_KEY if isinstance(operation, Delete) else PUT_KEY
+                self._policy.record(request, operation.key, result.status, result.version)
 
     # --- large values
 

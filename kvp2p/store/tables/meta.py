@@ -126,8 +126,8 @@ LOST_RANGES: Final[Field[tuple[LostRange, ...]]] = _record_field(
 HISTORY_TOTALS: Final = _record_field(b"history", HistoryTotals, HistoryTotals())
 # Readers cache tokens and namespaces until the totals of the system rows change. But each batch of
 # queued writes changes those, and so does each sign-in. So while only the sessions of outboxes
-# change, or tokens are added, this value exists, and readers compare it instead. It is a hash of
-# the totals after the first such change.
+# or the last uses of tokens change, or tokens are added, this value exists, and readers compare it
+# instead. It is a hash of the totals after the first such change.
 STEADY_GENERATION: Final[Field[bytes]] = Field(b"steady_generation", bytes, bytes, b"")
 OUTBOX_TOTALS: Final = _record_field(b"outbox", OutboxTotals, OutboxTotals())
 BACKLOG_BYTES: Final = _count_field(b"backlog_bytes")

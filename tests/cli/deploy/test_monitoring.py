@@ -130,6 +130,8 @@ CASES = {
     "certificate": Case(
         "CertificateExpires", {"kvp2p_node_certificate_expiry_timestamp_seconds": 4 * 86_400}
     ),
+    "token": Case("TokenExpires", {"kvp2p_cluster_token_expiry_timestamp_seconds": 6 * 86_400}),
+    "token in a month": Case("", {"kvp2p_cluster_token_expiry_timestamp_seconds": 30 * 86_400}),
     "master key": Case("MasterKeyLost", {"kvp2p_node_master_key_lost": 1}),
     "clock": Case("ClockWrong", {"kvp2p_node_clock_skew_seconds": -2}),
     "leader's clock": Case("ClockWrong", {"kvp2p_node_leader_clock_ahead_seconds": 5}, ("n1",)),

@@ -1,6 +1,7 @@
 """The documents that members send each other: their limits, and what a faulty member may send."""
 
 import zlib
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -14,6 +15,8 @@ from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import NodeUnavailable
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
+from kvp2p.runtime.audit.author_questions import AuthorAnswers
+from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.ipc.member_documents import MemberDocuments, first_that_fits
 from kvp2p.runtime.ipc.messages import Query
 from kvp2p.runtime.ipc.node_client import NodeClient
@@ -47,7 +50,8 @@ def documents_of(node: Loop, status: NodeStatus | None) -> MemberDocuments:
             raise NodeUnavailable("the node process is down")
         return status
 
-    return MemberDocuments(node, own_status, lambda after: {"after": after}, Shown)
+    authors = AuthorAnswers(AuditSettings(), Path("missing"))
+    return MemberDocuments(node, own_status, lambda after: {"after": after}, Shown, authors)
 
 
 async def fetched(status: NodeStatus | None, name: str, kind: type) -> Any:

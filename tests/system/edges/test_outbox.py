@@ -16,6 +16,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node import Node
+from scripts.programs.jwt_signer import JwtSigner
 from tests.system.cluster.rig import exchange, kvp2p_at
 from tests.system.disks.nodes import new_key
 from tests.system.edges.rig import EdgeCluster, edge_cluster
@@ -247,6 +248,30 @@ def test_revoked_token_loses_no_write_and_the_audit_log_has_it_as_a_claim(
         assert stored is not None
         assert line["version"] == stored.version
     assert [line["outcome"] for line in logged(shop.till)] == ["queued"] * 2
+
+
+@pytest.mark.long
+def test_history_names_who_had_signed_in_at_an_edge_and_marks_a_queued_write(
+    shop: QueuingShop,
+) -> None:
+    admin, signer = shop.cluster.admin, JwtSigner()
+    rule = {"name": "ci", "issuer": signer.issuer, "audience": "kvp2p", "claims": {"sub": "job"}}
+    admin.admin("POST", "/trust", rule | {"keys": signer.key_set, "permissions": ["write"]})
+    form = {
+        "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
+        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
+        "subject_token": signer.sign("kvp2p"),
+    }
+    token = exchange(shop.cluster.member, "POST", "/sign-in/ci", data=form).json()["access_token"]
+    job = QueuingShop(shop.cluster, shop.till.with_token(token))
+    wait_until(lambda: job.till.ask("PUT", "/v1/menu/signed", b"direct").status == 200)
+    assert job.settled(job.queue("PUT", "/v1/menu/signed", b"queued"))["state"] == "applied"
+
+    def authors() -> list[tuple[str, bool]]:
+        versions = admin.history("menu", "signed", authors=True)
+        return [(past.by.subject, past.by.is_claim) for past in versions if past.by]
+
+    wait_until(lambda: authors()[:2] == [("job", True), ("job", False)])
 
 
 @pytest.mark.long

@@ -69,6 +69,7 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import child_of, require_could_create
+from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, last_used_at
 from kvp2p.runtime.tokens.signed_in import require_room
 from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.replica import Replica, View
@@ -88,9 +89,10 @@ class AdminTokens:
 
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """Return all tokens, the oldest first, without their texts and hashes."""
-        with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            tokens = listed_tokens(view)
-        return json_response(TokenList(tokens=[_info(token) for token in tokens]))
+        with self._permissions.view(request, Permission.ADMIN) as (view, caller):
+            since_ms = counted_since_ms(view.transaction)
+            tokens = [_with_use(view, token, caller, since_ms) for token in listed_tokens(view)]
+        return json_response(TokenList(tokens=tokens, counted_since_ms=since_ms))
 
     async def create(self, request: Request) -> Response:
         """Create a token. Only this response contains its text."""
@@ -345,6 +347,16 @@ def _revocation(
 def _administers(token: Token, account: AccountId, now: float) -> bool:
     is_lasting = not (token.rule or 0 < token.expires_at <= now)
     return is_lasting and token.allows(Permission.ADMIN, None, account)
+
+
+def _with_use(view: View, token: Token, caller: Token, since_ms: int | None) -> TokenInfo:
+    info = _info(token)
+    if since_ms is not None and not token.rule:
+        is_own = token.token_id == caller.token_id  # its row may follow only in a minute
+        today = int(time.time()) // DAY_S * DAY_S
+        info.last_used_at = today if is_own else last_used_at(view.transaction, token)
+        info.is_unused = info.last_used_at is None and token.created_ms >= since_ms
+    return info
 
 
 def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:

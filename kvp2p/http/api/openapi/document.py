@@ -88,7 +88,7 @@ _NATIVE: Final = {
         summary="Get an earlier value", parameters=f"raw {_READ} Range If-Range If-None-Match"
     ),
     f"GET {_KEY}?history": RequestForm(
-        "List the versions", schemas.HISTORY_PAGE, None, f"limit cursor {_READ}"
+        "List the versions", schemas.HISTORY_PAGE, None, f"authors limit cursor {_READ}"
     ),
     f"HEAD {_KEY}": _VALUE._replace(summary="Check value", returns=None),
     f"PUT {_KEY}": RequestForm("Put value", schemas.WRITTEN, _ANY_BYTES, **_KEY_WRITE)._replace(

@@ -86,6 +86,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "delimiter": (str, "Keys that have it after the prefix are listed as `prefixes`."),
     "version": (VERSION, "An earlier version."),
     "at": (_with(str, pattern="^([0-9]{1,15}|[0-9a-f]{40})$"), "Unix milliseconds, or a version."),
+    "authors": (bool, "Ask all members who wrote the versions. A page then has at most 100."),
     "changed": (bool, "Only keys that differ now."),
     "values": (bool, "Also send small values."),
     "preview": (_number(0, 10**9 - 1), "Also send so many bytes of values."),
@@ -194,10 +195,13 @@ KEY_PAGE: Final = record(
     {"list_complete": bool, "cursor": str, "prefixes": list[str], "version": VERSION},
     doc="`list_complete` is missing only with `key`. `version` is there only with `at`.",
 )
+_AUTHOR: Final = record(
+    "Author", {"token": str, "token_id": str}, {"subject": str, "rule": str, "is_claim": bool}
+)
 _EVENT: Final = record(
     "KeyVersion",
     {"version": VERSION, "event": Literal["put", "delete"], "time_ms": int, "current": bool},
-    _OLD_ROW | {"by": record("Author", {"token": str, "token_id": str})},
+    _OLD_ROW | {"by": _AUTHOR, "silent_members": list[str]},
 )
 HISTORY_PAGE: Final = record(
     "HistoryPage", {"versions": _list(_EVENT), "list_complete": bool}, {"cursor": str}

@@ -1,6 +1,7 @@
 """Answers requests for a history, an earlier version, keys at a time, and deleted keys.
 
 Decides: who learns the author of a version: only tokens that may write the key themselves.
+The other members are asked only with `?authors`, because that may wait for them.
 Keeps true: all pages of the keys at a time show the same state, because the cursor has its stamp.
 The handlers raise RequestError and StoreError.
 """
@@ -11,12 +12,15 @@ import math
 import re
 import time
 from binascii import hexlify
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
+from msgspec import to_builtins
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_tombstone, is_value, row_body, row_version
@@ -25,6 +29,7 @@ from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.core.ids import (
     LAST_POSITION,
     NamespaceId,
+    NodeId,
     Stamp,
     Version,
     first_stamp_at,
@@ -35,6 +40,7 @@ from kvp2p.core.ids import (
 )
 from kvp2p.core.limits import (
     AUDIT_SEARCHES_MAX,
+    AUTHORS_PAGE_MAX,
     HISTORY_PAGE_DEFAULT,
     LEADER_SKEW_MS_MAX,
     LIST_KEYS_MAX,
@@ -60,7 +66,8 @@ from kvp2p.http.gateway.response.responses import (
 )
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.http.json_text import ascii_json
-from kvp2p.runtime.audit.authors import LoggedAuthor, find_authors
+from kvp2p.runtime.audit.author_questions import AuthorQuestions, Authors
+from kvp2p.runtime.audit.authors import find_authors
 from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.url_paths import decode_key
 from kvp2p.store.reads.key_history import (
@@ -73,7 +80,7 @@ from kvp2p.store.reads.key_history import (
 )
 from kvp2p.store.reads.listing import decode_cursor, encode_cursor
 
-_PARAMETERS: Final = frozenset({b"history", b"limit", b"cursor"})
+_PARAMETERS: Final = frozenset({b"history", b"authors", b"limit", b"cursor"})
 _PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"values", b"prefix", b"limit", b"cursor"})
 _DELETED_PARAMETERS: Final = frozenset({b"deleted", b"prefix", b"limit", b"cursor"})
 _ROWS_PER_VERSION: Final = 5  # guess: the cost of a lookup in the history, in listed rows
@@ -84,9 +91,10 @@ _BAD_CURSOR: Final = "the cursor is damaged; pass the cursor of the previous pag
 class _Page(NamedTuple):
     """Each version with its JSON members, and the first version of the next page."""
 
-    members: dict[Version, bytes]
+    members: dict[str, bytes]
     cursor: Version | None
     may_write: bool
+    asked: dict[NodeId, str]  # the names of the nodes to ask for the authors
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +104,7 @@ class HistoryHandler:
     view: CurrentView
     values: ValueResponses
     audit_file: Path | None
+    questions: AuthorQuestions
     _one_search: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
     _searches: Shares = field(default_factory=Shares)
 
@@ -114,48 +123,66 @@ class HistoryHandler:
         page = self._page(exchange)
         holder = self.view.holder(exchange.authorization)
         self.view.close()
-        authors: dict[Version, LoggedAuthor] = {}
-        if self.audit_file is not None and page.may_write and page.members:
+        authors: Authors = {}
+        unknown = b""  # ends a version without an author
+        if page.may_write and page.members and (page.asked or self.audit_file is not None):
             self._searches.require(holder, AUDIT_SEARCHES_MAX, "searches of the audit log")
             self._searches.add(holder)
             try:
-                with trio.move_on_after(STUCK_MS / 1_000):  # the disk of the log may hang
-                    authors = await trio.to_thread.run_sync(
-                        find_authors,
-                        self.audit_file,
-                        page.members,
-                        abandon_on_cancel=True,
-                        limiter=self._one_search,
-                    )
+                if page.asked:
+                    authors, silent = await self.questions.ask(page.asked, page.members)
+                    unknown = b',"silent_members":' + ascii_json(silent)
+                else:
+                    authors = await self._search_own_file(page.members)
             finally:
                 self._searches.release(holder)
         by = {
-            version: b',"by":' + ascii_json(author._asdict()) for version, author in authors.items()
+            version: b',"by":' + ascii_json(to_builtins(author))
+            for version, author in authors.items()
         }
         listed = b",".join(
-            b"{%b%b}" % (members, by.get(version, b"")) for version, members in page.members.items()
+            b"{%b%b}" % (members, by.get(version, unknown))
+            for version, members in page.members.items()
         )
         end = b"true" if page.cursor is None else b'false,"cursor":"%b"' % hexlify(page.cursor)
         body = b'{"versions":[%b],"list_complete":%b}' % (listed, end)
         return self.values.document(exchange, json_response(body))
+
+    async def _search_own_file(self, versions: Iterable[str]) -> Authors:
+        assert self.audit_file is not None, "the caller has checked it"
+        with trio.move_on_after(STUCK_MS / 1_000), suppress(OSError):  # the disk may hang or fail
+            return await trio.to_thread.run_sync(
+                find_authors,
+                [self.audit_file],
+                versions,
+                abandon_on_cancel=True,
+                limiter=self._one_search,
+            )
+        return {}
 
     def _page(self, exchange: Exchange) -> _Page:
         row_key, may_write = self.check(exchange)
         query = parse_query(exchange.query, _PARAMETERS)
         flag_of(query, b"history")  # rejects an invalid value
         limit = limit_of(query, HISTORY_PAGE_DEFAULT)
+        view = self.view.open()
+        asked: dict[NodeId, str] = {}
+        if flag_of(query, b"authors") and may_write and not view.is_edge:
+            limit = min(limit, AUTHORS_PAGE_MAX)
+            asked = _member_names(view.transaction)
         newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else LAST_POSITION
         if newest is None:
             raise RequestError("bad_cursor", _BAD_CURSOR)
-        found = versions_of(self.view.open().transaction, row_key, self.view.replica.now(), newest)
+        found = versions_of(view.transaction, row_key, self.view.replica.now(), newest)
         members = {
-            row_version(key_version.row): _members(key_version)
+            row_version(key_version.row).hex(): _members(key_version)
             for key_version in islice(found, limit)
         }
         if not members:
-            self.view.open().visible_row(*row_key)  # raises if the first value is arriving
+            view.visible_row(*row_key)  # raises if the first value is arriving
         following = next(found, None)
-        return _Page(members, None if following is None else row_version(following.row), may_write)
+        cursor = None if following is None else row_version(following.row)
+        return _Page(members, cursor, may_write, asked)
 
     def value(self, exchange: Exchange) -> Response | None:
         """Answer `?version=`: the value that a key had with this version."""
@@ -236,6 +263,11 @@ class HistoryHandler:
                 break
         body = b'{"keys":[%b],"list_complete":%b}' % (b",".join(listed), end)
         return self.values.document(exchange, json_response(body))
+
+
+def _member_names(txn: ReadTransaction) -> dict[NodeId, str]:
+    names = {member.node: member.name for member in txn.members}
+    return names | {txn.identity.node: txn.identity.name}
 
 
 def _stamp_of(txn: ReadTransaction, at: bytes, now_ms: int) -> Stamp:

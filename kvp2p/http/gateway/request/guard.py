@@ -40,7 +40,7 @@ class DataPortGuard:
         authorization = exchange.authorization
         token = None if authorization is None else checker.find(view, authorization)
         request = GuardedRequest(exchange.address, token=token)
-        is_logged = self.policy.log.may_log(operation)
+        is_logged = bool(self.policy.log.logs_for(operation, token))
         if is_logged and exchange.route in REST:
             request.namespace = logged_namespace(exchange.namespace)
         elif is_logged:
