@@ -93,6 +93,7 @@ class WriteCache:
     tail: Tail | None = None
     state_hash: int = 0  # the sum of the hashes in `totals`
 
+
 _NEVER_CACHED: Final = (SESSIONS_PREFIX, USED_PREFIX)  # system rows; see STEADY_GENERATION
 
 

@@ -217,7 +217,7 @@ def list_tokens(
     width = columns_shown()
     is_brief = width is not None
     is_wide = width is None or width >= WIDE_COLUMNS
-    has_limits = not is_brief or any(map(_limits, document.tokens))
+    has_limits = not is_brief or any(_limits(token) != "none" for token in document.tokens)
     rows = [
         (
             token.id,

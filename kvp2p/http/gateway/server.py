@@ -360,6 +360,7 @@ class Gateway:
         # one.
         self._replica.check()
         self._certificate.refresh()
+        self.token_checker.follow_day()
         self._flags.cache.drop_unused(monotonic())
         self.downloads.release_slow(monotonic())
         try:

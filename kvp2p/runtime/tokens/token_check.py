@@ -93,8 +93,8 @@ class TokenChecker:
         self._tokens: dict[bytes, Token] = {}
         self._holders: dict[bytes, Holder] = {}  # cached for some of `_tokens`
         self._only_flags: dict[bytes, NamespaceId | None] = {}  # likewise
-        self._first_expiry = 0  # when a cached token expires, or the day ends; 0: none is cached
-        self._day_ends_at = 0  # in unix seconds, like the former
+        self._first_expiry = 0  # the earliest expiry of a cached token in unix seconds; 0: none
+        self._day = self._now_s // DAY_S
         self._namespaces = NamespaceTable()
         self._is_table_current = False
         self._write_only: dict[NamespaceId, StoredNamespace] = {}  # of an edge; not in the table
@@ -108,17 +108,14 @@ class TokenChecker:
         # The Authorization headers of cached tokens that have no limits, ranges or prefixes.
         self.unlimited: set[bytes | None] = {None}
         self.unlimited_lasting: set[bytes | None] = {None}  # those that have not signed in
-        # Gets each valid token at least once on each day on which a request has it.
+        # Gets each valid token that is not cached, with the time.
         self.on_use: Callable[[ReadTransaction, Token, float], None] = lambda *_: None
 
     def refresh(self, view: View) -> None:
         """Clear the caches if a system row changed or a token expired. Call this for each view."""
         self._now_s = self._wall_s()
         if 0 < self._first_expiry <= self._now_s:
-            if self._now_s < self._day_ends_at:
-                self._keep_only(self._unexpired())
-            else:
-                self._clear()  # for `on_use`
+            self._keep_only(self._unexpired())
         generation = view.system_generation
         if generation != self._system_generation:
             self._loading = view.transaction.edge_progress.loading if view.is_edge else ()
@@ -129,6 +126,13 @@ class TokenChecker:
             self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
         if not self._is_bootstrapped:
             self._is_bootstrapped = view.transaction.bootstrapped
+
+    def follow_day(self) -> None:
+        """Clear the caches if the day has changed, so that `on_use` gets each token again."""
+        day = self._wall_s() // DAY_S
+        if day != self._day:
+            self._day = day
+            self._clear()
 
     def has_expired(self, token: Token) -> bool:
         """Return whether a token had expired at the last `refresh`."""
@@ -152,7 +156,7 @@ class TokenChecker:
         self.unlimited.intersection_update({None, *tokens})
         self.unlimited_lasting.intersection_update(self.unlimited)
         expiries = (token.expires_at for token in tokens.values())
-        self._first_expiry = min(filter(None, (*expiries, self._day_ends_at))) if tokens else 0
+        self._first_expiry = min(filter(None, expiries), default=0)
 
     def token(self, view: View, authorization: bytes) -> Token:
         """Return the token of an Authorization header.
@@ -175,9 +179,8 @@ class TokenChecker:
                 self.unlimited.add(authorization)
                 if not token.subject:
                     self.unlimited_lasting.add(authorization)
-            if not self._first_expiry:
-                self._first_expiry = self._day_ends_at = (int(self._now_s) // DAY_S + 1) * DAY_S
-            self._first_expiry = min(self._first_expiry, token.expires_at or self._first_expiry)
+            if token.expires_at:
+                self._first_expiry = min(self._first_expiry or token.expires_at, token.expires_at)
             self.on_use(view.transaction, token, self._now_s)
         return token
 

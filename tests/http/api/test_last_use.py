@@ -39,6 +39,7 @@ class Calendar:
     def go_to(self, day: int) -> None:
         self.now_s = self.first + day * DAY_S
         self.rest.writer.wall_ms = 1_000 * self.now_s
+        self.rest.gateway._tick()
 
     async def create(self, name: str, days: float = 0) -> Any:
         expiry = {"expires_at": int(time.time() + days * DAY_S)} if days else {}
@@ -101,6 +102,7 @@ async def test_wrong_clock_of_a_gateway_hides_no_later_use(short_tmp_path: Path)
     async with calendar(short_tmp_path) as days:
         token = (await days.create("web"))["token"]
         days.now_s += 1_000 * DAY_S
+        days.rest.gateway._tick()
         await days.use(token)
         assert await days.stored("web") in {1, 2}  # 2 if midnight has just passed
         days.go_to(5)
