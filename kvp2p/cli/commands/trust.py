@@ -88,7 +88,7 @@ def add(
       kvp2p trust add ci --issuer https://token.actions.githubusercontent.com \
           --write 'config-*' --claim repository_id=123456 --claim ref=refs/heads/main
       kvp2p trust add staff --issuer https://login.example.com --client-id kvp2p \
-          --claim groups=ops -p admin
+          --scope 'openid email groups' --claim groups=ops -p admin
     """
     rights = options.rights_fields(
         permission=permission,

@@ -31,7 +31,7 @@ def running_etcd(folder: Path) -> Iterator[str]:
     ports = choose_ports(2)
     url, peer_url = (f"http://127.0.0.1:{port}" for port in ports)
     command = [
-        installed(KUBERNETES) / "environment/bin/etcd",
+        str(installed(KUBERNETES) / "environment/bin/etcd"),
         *(f"--data-dir={folder}/etcd", f"--listen-peer-urls={peer_url}", "--logger=zap"),
         *(f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--log-level=error"),
     ]
@@ -49,7 +49,7 @@ def running_api_server(folder: Path, etcd_url: str, *keys: str) -> Iterator[http
         if not (file := folder / f"{name}.pem").exists():
             write_certificate(file)
     command = [
-        installed(KUBERNETES) / "environment/bin/kube-apiserver",
+        str(installed(KUBERNETES) / "environment/bin/kube-apiserver"),
         *(f"--etcd-servers={etcd_url}", "--bind-address=127.0.0.1", f"--secure-port={port}"),
         *("--advertise-address=192.0.2.1", "--endpoint-reconciler-type=none"),
         *("--tls-cert-file=server.crt", "--tls-private-key-file=server.pem"),

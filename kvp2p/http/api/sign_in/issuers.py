@@ -16,9 +16,9 @@ from __future__ import annotations
 import base64
 import math
 import ssl
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 import httpcore2
@@ -236,7 +236,7 @@ class Issuer:
         async with (
             httpcore2.AsyncConnectionPool(self._tls, _proxy_to(url)) as pool,
             pool.stream(method, url, headers=[*lines.items()], content=body) as response,
-            aclosing(cast("AsyncGenerator[bytes]", response.aiter_stream())) as parts,
+            aclosing(response.aiter_stream()) as parts,
         ):
             async for part in parts:
                 answer += part
