@@ -181,16 +181,10 @@ def read_log(txn: ReadTransaction, after: Version, held: Container[bytes]) -> It
             has_no_row = purge_at(row_key) or (has_losses and is_lost(txn, *row_key))
             stored = None if has_no_row else txn.row(*row_key)
             if stored is not None and row_version(stored) >= position:
-                # A token may have gained namespaces just before it was revoked. Their streams must
-                # not get it, because its tombstone goes only to those that are known to have it.
-                row = stored
-                if not (is_tombstone(stored) and _is_token(row_key)):
-                    row = written_row(txn, position, row_key, stored) or stored
+                # System rows have no history, so this is never the value of a revoked token. Its
+                # tombstone would miss the streams that the token has gained just before its end.
+                row = written_row(txn, position, row_key, stored) or stored
         yield Logged(position, row_key, row)
-
-
-def _is_token(row_key: RowKey) -> bool:
-    return row_key[0] == SYSTEM_NAMESPACE and row_key[1].startswith(TOKEN_PREFIX)
 
 
 def read_changes(txn: ReadTransaction, holding: Holding, after: Version) -> StreamChanges | None:
