@@ -42,8 +42,8 @@ class Calendar:
         self.rest.gateway._tick()
 
     async def create(self, name: str, days: float = 0) -> Any:
-        expiry = {"expires_at": int(time.time() + days * DAY_S)} if days else {}
-        return (await self.member.create_token(name=name, **expiry)).json()
+        expires_at = int(time.time() + days * DAY_S) if days else None
+        return (await self.member.create_token(name=name, expires_at=expires_at)).json()
 
     async def use(self, token: str) -> None:
         response = await self.member.client.get(f"/v1/{TITLE}/k", headers=bearer(token))
@@ -143,8 +143,9 @@ async def test_only_lasting_tokens_and_rules_that_are_in_use_count_as_expiring(
     async with calendar(short_tmp_path) as days:
         member = days.member
         await days.create("unused", 2)
-        for name, life in (("brief", 0.5), ("endless", 0), ("late", 90), ("soon", 3)):
-            await days.use(token := (await days.create(name, life))["token"])
+        for name, life in (("brief", 0.5), ("endless", 0), ("late", 90)):
+            await days.use((await days.create(name, life))["token"])
+        token = (await days.create("soon", 3))["token"]
         for rule in ("ci", "idle"):
             await member.add(rule, token)
         await days.use(await member.sign_in())
