@@ -26,6 +26,7 @@ RATE = 1_000
 # These routes need no token, so they check none. A new route must not be added without a reason.
 PUBLIC = ("/healthz", "/readyz")
 FILES = ("/", "/console", "/console/{name:path}", "/kvp2p.js", "/openapi.json")
+SIGN_IN = ("/sign-in", "/sign-in/{rule}")  # also for a caller whose token has expired
 REVOCATION = Example("DELETE", "/admin/v1/tokens/0123456789abcdef")
 
 
@@ -94,7 +95,7 @@ async def test_every_route_refuses_a_token_that_is_beyond_a_limit(
         await REVOCATION.send(rest, token)  # and this its rate for revocations
         escaped = {}
         for example in limited_routes(rest):
-            if "expires_at" in limits and example.target in FILES:
+            if "expires_at" in limits and example.target in FILES + SIGN_IN:
                 continue
             response, body = await example.send(rest, token)
             if response.status_code not in statuses or b"permission" in body:

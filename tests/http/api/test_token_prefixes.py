@@ -21,7 +21,7 @@ TOKENS = "/admin/v1/tokens"
 # The ends of the paths that show no key, and that every token may read.
 FOR_ALL = (
     *("/healthz", "/readyz", "/console/{name:path}", "/kvp2p.js", "/self", "/verify"),
-    "/openapi.json",
+    *("/openapi.json", "/sign-in"),
     *("/permission_groups", "/v4/accounts", "/accounts/{account}", "/memberships", "/user"),
 )
 ABOUT_NAMESPACES = ("/v1", "/namespaces", "/namespaces/{namespace}")
