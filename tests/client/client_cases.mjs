@@ -518,6 +518,40 @@ test("the types declare the methods that exist", () => {
   assert.deepEqual(new Set(declared), new Set(Object.getOwnPropertyNames(Client.prototype)));
 });
 
+test("a token file is read again, and a watch continues with its new token", async () => {
+  const tokenFile = `${scratch}/token`;
+  const tokens = (path, method, body) => {
+    const headers = { Authorization: `Bearer ${token}` };
+    return fetch(`${urls[0]}/admin/v1/tokens${path}`, { method, headers, body });
+  };
+  const rotate = async () => {
+    const wanted = JSON.stringify({ name: "file", permissions: ["read", "write"] });
+    const made = await (await tokens("", "POST", wanted)).json();
+    writeFileSync(tokenFile, `${made.token}\n`);
+    return async () => assert.equal((await tokens(`/${made.id}`, "DELETE")).status, 204);
+  };
+  const revokeFirst = await rotate();
+  const own = connect(urls[0], { token: undefined, tokenFile });
+  const events = own.watch(space, { prefix: "rotated/" });
+  assert.equal((await events.next()).value.type, "ready");
+  const revokeSecond = await rotate();
+  await revokeFirst();
+  await own.put(space, "rotated/1", "");
+  assert.equal((await changes(events, 1))[0].key, "rotated/1");
+
+  writeFileSync(tokenFile, `kv_${"unknown".repeat(7)}`);
+  await new Promise((resolve) => setTimeout(resolve, 1_100)); // the file is read once a second
+  assert.ok(await own.get(space, "rotated/1"));
+  await revokeSecond();
+  await kv.put(space, "rotated/2", "");
+  const next = changes(events, 1);
+  await rotate();
+  assert.equal((await next)[0].key, "rotated/2");
+  await events.return();
+  writeFileSync(tokenFile, "kv_half");
+  assert.throws(() => connect(urls[0], { token: undefined, tokenFile }), /must contain one token/);
+});
+
 test("fields, events and files of a later release are ignored", async (context) => {
   const later = connect(laterNode);
   await later.putMany(space, [["later/0", "1"]]);

@@ -25,6 +25,7 @@ from kvp2p.testing import LocalCluster
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
 from tests.cli.cloudflare_stand_in import SOURCE_ID, running_stand_in
+from tests.http.api.sign_in.rig import signer
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import add_result, json_type
 from tests.programs import KVP2P, running_program
@@ -121,6 +122,7 @@ def real_output() -> Facts:
         recorder.asked = cluster.member
         _use_keys(recorder, folder)
         _use_namespaces_and_tokens(recorder)
+        _sign_in(recorder, folder)
         _use_object_stores(recorder, folder)
         _use_directories(recorder, folder)
         _use_edges(recorder, cluster, folder)
@@ -205,6 +207,18 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run("cluster ca")
     run("cluster finalize", "--yes")
     run("cluster rotate-ca")
+
+
+def _sign_in(recorder: Recorder, folder: Path) -> None:
+    run, state = recorder.run, str(folder / "state")
+    (folder / "keys.jwks").write_text(signer().key_set)
+    (folder / "jwt").write_text(signer().sign("kvp2p"))
+    rule = f"--issuer {signer().issuer} --audience kvp2p --claim sub=job --read menu"
+    run("trust add", f"job {rule} --jwks-file {folder}/keys.jwks")
+    run("login", f"job --jwt-file {folder}/jwt", status=0, XDG_STATE_HOME=state)
+    run("token print", status=0, XDG_STATE_HOME=state, KVP2P_TOKEN="")
+    run("logout", status=0, XDG_STATE_HOME=state)
+    run("trust remove", "job")
 
 
 def _use_object_stores(recorder: Recorder, folder: Path) -> None:

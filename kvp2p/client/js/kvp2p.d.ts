@@ -4,7 +4,12 @@ export interface ClientOptions {
   /** The data port of a node, or of several nodes of one cluster. */
   url: string | string[];
   /** A token, a URL token, or a function that returns one. It is called for each request. */
-  token: string | (() => string | Promise<string>);
+  token?: string | (() => string | Promise<string>);
+  /**
+   * Instead of `token`: a file with a token, which is read again when it changes. Open watches
+   * continue with the new token. This needs Node.js 20.16 or newer.
+   */
+  tokenFile?: string;
   /**
    * The time until a node answers, and for each pause in its answer. Default: 30. A value of over
    * 32 KiB gets 70 s more, and 2 s for each MiB.

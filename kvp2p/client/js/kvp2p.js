@@ -31,6 +31,10 @@ const AVOID_MS_MAX = 60_000;
 const PROBE_DELAY_MS = 1_000; // a fetch keeps Node.js running, so a short script must end before it
 const [CURRENT, LAGGING, UNKNOWN, FAILED, SILENT] = [0, 1, 2, 3, 4];
 const WRITTEN_NAMES_MAX = 2_048;
+// For a token file; tokens/sources.py has the reasons.
+const ARRIVAL_MS = 10_000;
+const LOOK_EVERY_MS = 1_000;
+const WHOLE_TOKEN = /^kv[a-z]{0,16}_[!-~]{43,}$/;
 // For mirrors; mirror.py has the reasons.
 const MIRROR_BYTES_MAX = 64 * 2 ** 20;
 const KEY_OVERHEAD_BYTES = 400;
@@ -156,18 +160,21 @@ export class Client {
   lagSeconds = 0; // of the node that has answered last
   #urls;
   #token;
+  #tokenFile;
   #timeoutMs;
   #retryMs;
   #addresses;
   #queuing = 0; // the index of the node for queued writes; failover.py has the reason
   #written = new OwnWrites();
 
-  constructor({ url, token, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
+  constructor({ url, token, tokenFile, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
     this.#urls = [url].flat().map(baseUrl);
     if (this.#urls.length === 0) throw new TypeError("url is an empty list; name a node");
-    if (!token) throw new TypeError("token is missing; pass a token, or a function for one");
+    if (token && tokenFile) throw new TypeError("pass only one of token and tokenFile");
+    if (tokenFile) this.#tokenFile = new TokenFile(tokenFile);
+    else if (!token) throw new TypeError("token is missing; pass a token, or a function for one");
     this.#addresses = new Addresses(this.#urls);
-    this.#token = token;
+    this.#token = token || "";
     this.#timeoutMs = timeoutSeconds * 1000;
     this.#retryMs = retrySeconds * 1000;
   }
@@ -551,7 +558,7 @@ export class Client {
         if (cause?.code === "version_lost") break; // a `reset` follows
         const error = cause instanceof KvError ? retriedIfForeign(cause) : noToken(cause);
         const waitsForTitle = isMissingNamespace(error) && performance.now() < titleDeadline;
-        if (!error.retryable && !waitsForTitle) throw error;
+        if (!error.retryable && !waitsForTitle && !this.#awaitsTokenFile(error)) throw error;
         onBreak?.(error);
         await sleep(pauseMs(Infinity, error), signal);
       }
@@ -590,6 +597,7 @@ export class Client {
           deadline = Infinity;
           rounds.startAgain();
         }
+        if (deadline === Infinity && this.#awaitsTokenFile(error)) error.retryable = true;
         const mayMove = rounds.mayMove(error);
         if (!(error instanceof KvError && (error.retryable || isRenewable || mayMove))) throw error;
         onBreak?.(error);
@@ -612,7 +620,7 @@ export class Client {
     let isLeaving = false;
     try {
       timer.start(SILENCE_MS_MAX);
-      const response = await fetch(target.url, { ...target.init, signal: timer.signal });
+      const response = await this.#fetch(node, target, timer.signal);
       lagSeconds = lagOf(response.headers);
       if (!response.ok) throw responseError(response, await response.text(), false);
       this.#addresses.noteAnswer(node, lagSeconds);
@@ -698,6 +706,7 @@ export class Client {
 
   // Record what a failed attempt shows about its address, and return the error.
   #noteError(node, error, lagSeconds) {
+    if (lagSeconds && this.#awaitsTokenFile(error)) error.retryable = true; // it may be too new
     const isAnswer = error.status > 0 && error.applied === "no" && !isForeign(error);
     if (isAnswer) this.#addresses.noteAnswer(node, lagSeconds);
     if (!isAnswer || error.retryable) this.#addresses.noteFailure(node, { isRefusal: isAnswer });
@@ -722,7 +731,7 @@ export class Client {
     let response, bytes;
     try {
       timer.start(this.#timeoutMs + waitMs + (request.method === "PUT" ? largeMs(bodyBytes) : 0));
-      response = await fetch(target.url, { ...target.init, signal: timer.signal });
+      response = await this.#fetch(node, target, timer.signal);
       const pauseMs = this.#timeoutMs + largeMs(Number(response.headers.get("Content-Length")));
       bytes = await readBody(response, () => timer.start(pauseMs));
     } catch (error) {
@@ -748,6 +757,18 @@ export class Client {
       this.#written.note(version, response.headers.get("KV-Namespace"), isLast);
     }
     return { status: response.status, headers: response.headers, bytes };
+  }
+
+  #awaitsTokenFile(error) {
+    return this.#tokenFile !== undefined && error.code === "unauthorized";
+  }
+
+  #fetch(node, { url, init }, signal) {
+    const send = (token) => {
+      if (token) init.headers.set("Authorization", `Bearer ${token}`);
+      return fetch(url, { ...init, signal });
+    };
+    return this.#tokenFile ? this.#tokenFile.send(node, send, signal) : send();
   }
 
   async #callTokenFunction(signal) {
@@ -781,6 +802,59 @@ export class Client {
       url: this.#urls[node] + path + (parameters.length ? `?${parameters.join("&")}` : ""),
       init: { method, headers: new Headers(fields), body, cache, redirect },
     };
+  }
+}
+
+// The token in a file, and the one before it. The same rules as in tokens/sources.py.
+class TokenFile {
+  #fs = globalThis.process?.getBuiltinModule?.("node:fs");
+  #path;
+  #tokens = []; // the newest first
+  #changedAt = 0;
+  #lookedAt = -Infinity;
+  #refusedAt = []; // by node, when it has last refused the newest token
+
+  constructor(file) {
+    if (!this.#fs) throw new TypeError("tokenFile needs Node.js 20.16 or newer");
+    this.#path = process.getBuiltinModule("node:path").resolve(file);
+    this.#read();
+    if (!this.#tokens.length) throw new TypeError(`${file} must contain one token, and no more`);
+  }
+
+  #read() {
+    this.#lookedAt = performance.now();
+    try {
+      const text = this.#fs.readFileSync(this.#path, "utf8").trim();
+      if (!WHOLE_TOKEN.test(text) || text === this.#tokens[0]) return;
+      this.#changedAt = this.#fs.statSync(this.#path).mtimeMs;
+      this.#tokens = [text, ...this.#tokens.slice(0, 1)];
+      this.#refusedAt = [];
+    } catch (error) {
+      if (!this.#tokens.length) throw error; // later, the file may be missing for a moment
+    }
+  }
+
+  // Call `send` with one token after the other, until the response is no 401.
+  async send(node, send, signal) {
+    const began = performance.now();
+    if (began >= this.#lookedAt + LOOK_EVERY_MS) this.#read();
+    const refused = new Set();
+    const untried = () => this.#tokens.filter((token) => !refused.has(token));
+    let token = this.#tokens.at(began < this.#refusedAt[node] + LOOK_EVERY_MS ? -1 : 0);
+    for (;;) {
+      const response = await send(token);
+      if (response.status !== 401) return response;
+      refused.add(token);
+      if (token === this.#tokens[0]) this.#refusedAt[node] = performance.now();
+      if (!untried().length) this.#read();
+      const waitedMs = performance.now() - began;
+      const isNew = Math.max(waitedMs, Math.abs(Date.now() - this.#changedAt)) < ARRIVAL_MS;
+      const [next] = untried();
+      if (!next && (!isNew || lagOf(response.headers))) return response;
+      await response.body?.cancel();
+      if (!next) await sleep(Math.min(Math.max(waitedMs, PAUSE_MS_MIN), LOOK_EVERY_MS), signal);
+      token = next ?? this.#tokens[0];
+    }
   }
 }
 

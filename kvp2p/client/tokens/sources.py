@@ -65,6 +65,7 @@ class TokenSource:
             raise ConfigError("the token has invalid characters, such as a space or a line break")
         self._held: tuple[HeldToken, ...] = (HeldToken(text),) if text else ()
         self._fallbacks: dict[str, tuple[HeldToken, float]] = {}  # by URL; in use until then
+        self._reported: HeldToken | None = None  # as unknown at a node
 
     @property
     def is_empty(self) -> bool:
@@ -98,7 +99,7 @@ class TokenSource:
             result = yield step.with_token(token.text)
             if not (isinstance(result, Response) and _is_refusal(result, step)):
                 if token is not tokens[0] and tokens[0].text in refused:
-                    self._note_fallback(step.url, token)
+                    self._note_fallback(step.url, token, tokens[0])
                 return result
             refused.add(token.text)
             if all(held.text in refused for held in tokens):
@@ -118,10 +119,10 @@ class TokenSource:
         token, until = self._fallbacks.get(url, (tokens[0], 0.0))
         return token if until and time.monotonic() < until and token in tokens else tokens[0]
 
-    def _note_fallback(self, url: str, token: HeldToken) -> None:
-        earlier, _ = self._fallbacks.get(url, (None, 0.0))
+    def _note_fallback(self, url: str, token: HeldToken, newest: HeldToken) -> None:
         self._fallbacks[url] = token, time.monotonic() + LOOK_EVERY_S
-        if earlier != token:
+        if newest != self._reported and time.time() >= newest.issued_at + ARRIVAL_S:
+            self._reported = newest
             _LOG.warning("%s does not know the new token, so the one before it is used", url)
 
 

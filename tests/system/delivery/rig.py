@@ -74,6 +74,10 @@ class Fleet:
         self._stack = stack
         self.health = self.namespace()
 
+    def use_variables(self, **variables: str) -> None:
+        """Set variables for the commands that start from now on."""
+        self._variables |= variables
+
     def namespace(self, keys: Files | None = None) -> str:
         title = self.kv.create_namespace(f"space-{next(_numbers)}").title
         self.kv.put_many(title, keys or {})

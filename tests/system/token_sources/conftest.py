@@ -47,9 +47,9 @@ class Tenant:
         }
         self.admin.admin("POST", "/trust", usual | fields)
 
-    def rotate(self) -> str:
+    def rotate(self, *more_namespaces: str) -> str:
         """Write a new token to the token file, and return its id."""
-        rights = {"permissions": ["read", "write"], "namespaces": [self.name]}
+        rights = {"permissions": ["read", "write"], "namespaces": [self.name, *more_namespaces]}
         made = self.admin.admin("POST", "/tokens", {"name": "lasting", **rights})
         self.token_file.write_text(made["token"] + "\n")
         return str(made["id"])

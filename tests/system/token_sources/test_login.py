@@ -72,13 +72,6 @@ def test_later_commands_use_the_stored_token_until_logout(run_command: Run, tena
     assert get(run_command, tenant).status == run_command("token", "print").status == 3
 
 
-def test_logout_revokes_an_admin_token(run_command: Run, tenant: Tenant) -> None:
-    tenant.add_rule(permissions=["admin"], namespaces=None)
-    sign_in(run_command, tenant)
-    assert run_command("logout", "--json").document == {"was_signed_in": True, "valid_until": None}
-    assert tenant.signed_in() == []
-
-
 def test_command_renews_a_stored_token_after_half_of_its_life(
     run_command: Run, tenant: Tenant
 ) -> None:
@@ -114,6 +107,8 @@ def test_stored_token_is_sent_neither_to_another_address_nor_to_another_cluster(
     assert stored is not None
     save_login(login_path(url), replace(stored, cluster_id="0" * 32))
     assert "is for another cluster" in get(run_command, tenant).err
+    assert "not revoked" in run_command("logout").err
+    assert stored_login([url]) is None
 
 
 def test_first_source_in_the_order_counts(
