@@ -548,6 +548,8 @@ test("a token file is read again, and a watch continues with its new token", asy
   await rotate();
   assert.equal((await next)[0].key, "rotated/2");
   await events.return();
+  writeFileSync(tokenFile, `kv_${"unknown".repeat(7)}\n${token}\n`);
+  assert.ok(await connect(urls[0], { token: undefined, tokenFile }).get(space, "rotated/2"));
   writeFileSync(tokenFile, "kv_half");
   assert.throws(() => connect(urls[0], { token: undefined, tokenFile }), /must contain one token/);
 });

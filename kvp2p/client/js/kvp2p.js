@@ -818,17 +818,17 @@ class TokenFile {
     if (!this.#fs) throw new TypeError("tokenFile needs Node.js 20.16 or newer");
     this.#path = process.getBuiltinModule("node:path").resolve(file);
     this.#read();
-    if (!this.#tokens.length) throw new TypeError(`${file} must contain one token, and no more`);
+    if (!this.#tokens.length) throw new TypeError(`${file} must contain one token or two`);
   }
 
   #read() {
     this.#lookedAt = performance.now();
     try {
-      const text = this.#fs.readFileSync(this.#path, "utf8").trim();
-      if (!WHOLE_TOKEN.test(text) || text === this.#tokens[0]) return;
+      const found = this.#fs.readFileSync(this.#path, "utf8").trim().split(/\s+/);
+      if (found.length > 2 || !found.every((token) => WHOLE_TOKEN.test(token))) return;
       this.#changedAt = this.#fs.statSync(this.#path).mtimeMs;
-      this.#tokens = [text, ...this.#tokens.slice(0, 1)];
-      this.#refusedAt = [];
+      if (found[0] !== this.#tokens[0]) this.#refusedAt = [];
+      this.#tokens = [...new Set([...found, ...this.#tokens])].slice(0, 2);
     } catch (error) {
       if (!this.#tokens.length) throw error; // later, the file may be missing for a moment
     }

@@ -30,7 +30,7 @@ LOOK_EVERY_S: Final = 1.0  # at a file, and whether a node knows the newest toke
 FILE_BYTES_MAX: Final = 64 * 1024  # more than any token or JWT
 _PAUSE_S_MIN: Final = 0.05
 _PRINTABLE: Final = re.compile("[!-~]*")
-_WHOLE_TOKEN: Final = re.compile(r"kv[a-z]{0,16}_[!-~]{43,}")
+_WHOLE_TOKENS: Final = re.compile(r"({0})(?:\s+({0}))?".format("kv[a-z]{0,16}_[!-~]{43,}"))
 _LOG: Final = logging.getLogger("kvp2p.client")
 
 
@@ -165,7 +165,10 @@ def text_of(path: Path) -> str:
 
 
 class TokenFile(TokenSource):
-    """The token in a file. A file that is missing or has no whole token changes nothing."""
+    """The token in a file. A second line may have the one before it, for nodes that lag.
+
+    A file that is missing or has anything else changes nothing.
+    """
 
     can_change = True
 
@@ -179,7 +182,7 @@ class TokenFile(TokenSource):
         except OSError as error:
             raise ConfigError(f"cannot read the token file {path}: {error.strerror}") from error
         if not self._held:
-            raise ConfigError(f"the token file {path} must contain one token, and nothing else")
+            raise ConfigError(f"the token file {path} must contain one token or two, and no more")
 
     def current(
         self, nodes: OpenRoutes, refusal: Response | None = None
@@ -191,6 +194,7 @@ class TokenFile(TokenSource):
     def _read(self, *, is_urgent: bool) -> None:
         if changed := self._file.changed_text(is_urgent=is_urgent):
             text, changed_at = changed
-            newest = self._held[:1]
-            if _WHOLE_TOKEN.fullmatch(text) and all(held.text != text for held in newest):
-                self._held = (HeldToken(text, issued_at=changed_at), *newest)
+            if whole := _WHOLE_TOKENS.fullmatch(text):
+                before = [HeldToken(whole[2])] if whole[2] else self._held
+                others = [held for held in before if held.text != whole[1]]
+                self._held = (HeldToken(whole[1], issued_at=changed_at), *others[:1])

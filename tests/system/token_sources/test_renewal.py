@@ -189,6 +189,18 @@ def test_file_without_a_whole_token_changes_nothing(tenant: Tenant, clock: Clock
                 Client(token_file=tenant.token_file)
 
 
+def test_program_that_starts_at_a_cut_off_edge_uses_the_second_line(tenant: Tenant) -> None:
+    tenant.rotate()
+    old = tenant.token_file.read_text()
+    tenant.cluster.wait_until_current()
+    with tenant.cluster.partition(tenant.edge):
+        tenant.rotate()
+        tenant.token_file.write_text(tenant.token_file.read_text() + old)
+        with Client(tenant.edge.url, token_file=tenant.token_file) as client:
+            assert client.get(tenant.name, "key") == b"value"
+    tenant.cluster.wait_until_current()
+
+
 def test_arguments_name_one_source(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only one of"):
         Client(token="kv_secret", token_file=tmp_path)
