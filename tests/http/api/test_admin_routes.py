@@ -275,6 +275,7 @@ async def test_token_works_until_it_is_revoked_and_lists_hide_its_text(
         listing = await served.client.get("/admin/v1/tokens")
         tokens = listing.json()["tokens"]
         assert [token["name"] for token in tokens] == ["first admin token", "ops"]
+        assert tokens[1].pop("is_unused") is True
         assert tokens[1] == {name: created[name] for name in tokens[1]}
         write = served.node.writes[0].operations[0]
         assert isinstance(write, Put)
