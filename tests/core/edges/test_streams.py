@@ -122,6 +122,22 @@ def test_edge_with_a_title_has_the_tokens_of_the_first_account_before_the_title_
     assert system_keys(edge) == ({token, world.add_token("writer")} if has_token else set())
 
 
+def test_token_from_signing_in_reaches_only_its_edges_and_goes_with_a_purge() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    own = world.add_token("pod", MENU, row_life_s=1, subject="pod")
+    foreign = world.add_token("job", SECRETS, row_life_s=1, subject="job")
+    later = world.add_token("later", MENU, row_life_s=1_000, subject="pod")
+    world.run(3)
+    assert {own, later} <= system_keys(edge)
+    purge(world, world.now().wall_ms // 1_000)
+    world.run(1)
+    assert {own, foreign, later} & system_keys(edge) == {later}
+    assert not any(foreign in encode(message) for message in edge.received)
+    assert list(world.member.machine.streams.holdings._expiring) == [later]
+
+
 def test_token_that_was_revoked_since_is_never_sent() -> None:
     world = World()
     edge = world.add_edge("till")

@@ -406,7 +406,9 @@ class World:
         self.apply(ChunkBatch(release=ids))
         return put.value
 
-    def add_token(self, text: str, *namespaces: NamespaceId, **changes: object) -> bytes:
+    def add_token(
+        self, text: str, *namespaces: NamespaceId, row_life_s: int = 0, **changes: object
+    ) -> bytes:
         """Create a token that may write. Return the key of its row."""
         hashed = hash_token(text)
         fields = {
@@ -417,7 +419,7 @@ class World:
             "created_ms": 0,
         }
         key, value = encode_token(Token(hashed, hashed.hex()[:16], text, **(fields | changes)))  # type: ignore[arg-type]
-        self.write(Put(SYSTEM_NAMESPACE, key, value))
+        self.write(Put(SYSTEM_NAMESPACE, key, value, expires_in=row_life_s))
         return key
 
     def system_row(self, key: bytes) -> bytes | None:

@@ -125,7 +125,8 @@ class EdgeClients:
             created_ms=0,
             unknown=_LATER_FIELDS.get(len(self._tokens) % 6, ()),
         )
-        cluster.write(host, Put(SYSTEM_NAMESPACE, *encode_token(token)))
+        life_s = 5 * (len(self._tokens) % 3 == 1)  # like the row of a token from signing in
+        cluster.write(host, Put(SYSTEM_NAMESPACE, *encode_token(token), expires_in=life_s))
 
     # --- reads
 
