@@ -1,7 +1,7 @@
 """What 1 000 pods that sign in cost the GETs of a member.
 
-Each pod has a token of its own, and reads with it. One member is measured in turn with and without
-their renewals. So both runs have the same rows, tokens and processes.
+Each pod has a token of its own, and reads with it. Two members are read in short turns, one with
+the renewals and one without. Successive runs would differ by far more than the effect.
 """
 
 from __future__ import annotations
@@ -9,26 +9,29 @@ from __future__ import annotations
 import json
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
 from itertools import cycle
+from statistics import fmean
 from urllib.parse import urlencode
 
 from kvp2p.core.limits import SIGN_IN_SECONDS_DEFAULT, SIGN_IN_SECONDS_MIN
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.peers import protocols
-from scripts.programs.bench.peers.load_client import Load, Measured
+from scripts.programs.bench.peers.load_client import Load
 from scripts.programs.bench.peers.namespaces import ANSWER_SECONDS_MAX, Namespace, status_of
 from scripts.programs.bench.peers.templates import NATIVE_GET, random_numbers
-from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_least
+from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.jwt_signer import JwtSigner
+from scripts.programs.process_usage import cpu_seconds
 
 PODS = 1_000
 CONNECTIONS = 32
 RENEWAL_S = SIGN_IN_SECONDS_DEFAULT / 2 / PODS  # between two renewals: each is at half of the life
+TURN_S = 0.02
 _AUDIENCE = "bench"
 
 
@@ -71,11 +74,11 @@ class _Pods:
 
     @contextmanager
     def renewing(self) -> Iterator[None]:
-        """Renew a token each RENEWAL_S during the block. Raises CannotMeasure."""
+        """Renew tokens during the block, at half the rate: the member has half of the reads."""
         has_ended = threading.Event()
 
         def renew_until_the_end() -> None:
-            while not has_ended.wait(-time.monotonic() % RENEWAL_S):
+            while not has_ended.wait(-time.monotonic() % (2 * RENEWAL_S)):
                 self.renew()
 
         with ThreadPoolExecutor(1) as pool:
@@ -99,38 +102,64 @@ def _gets_of(namespace: Namespace, tokens: list[str], keys: int) -> Load:
     return load._replace(conversation=protocols.kvp2p_gets(requests, 200))
 
 
+class _Member:
+    """A member with the tokens of all pods."""
+
+    def __init__(self, stack: ExitStack, pod_count: int, keys: int) -> None:
+        namespace = Namespace.create(status_of(stack.enter_context(Cluster(1))), "bench")
+        namespace.fill(keys)
+        self.pods = _Pods(namespace)
+        tokens = [self.pods.sign_in("lasting") for _ in range(2 * pod_count)]
+        self.gets = _gets_of(namespace, tokens[:pod_count], keys)
+
+
+def _microseconds(members: Sequence[_Member], seconds: float) -> list[float]:
+    """Read from the members in turn. Return the processor time of each for one GET."""
+    with ExitStack() as stack:
+        clients = [stack.enter_context(member.gets.client(CONNECTIONS)) for member in members]
+        before = [cpu_seconds(member.gets.processes) for member in members]
+        counts = [0] * len(members)
+        ends_at = time.monotonic() + seconds
+        while time.monotonic() < ends_at:
+            for index, client in enumerate(clients):
+                counts[index] += len(client.run(TURN_S))
+        return [
+            (cpu_seconds(member.gets.processes) - began) * 1e6 / count
+            for member, began, count in zip(members, before, counts, strict=True)
+        ]
+
+
 def measure(effort: Effort) -> Figure:
     pod_count, keys = effort.pick(CONNECTIONS, PODS), effort.pick(100, 100_000)
-    settle_s = effort.pick(1, SIGN_IN_SECONDS_MIN + 1)
-    seconds = 3 * effort.seconds
-    with Cluster(1) as running:
-        namespace = Namespace.create(status_of(running), "bench")
-        namespace.fill(keys)
-        pods = _Pods(namespace)
-        effort.show(f"sign-in: {2 * pod_count} tokens")
-        tokens = [pods.sign_in("lasting") for _ in range(2 * pod_count)]
-        gets = _gets_of(namespace, tokens[:pod_count], keys)
-        runs: list[tuple[Measured, Measured]] = []
+    settle_s = effort.pick(1, SIGN_IN_SECONDS_MIN + 1)  # until the first or the last token expires
+    seconds = effort.pick(1, 4) * effort.seconds
+
+    def compare(quiet: _Member, busy: _Member) -> list[float]:
+        with busy.pods.renewing():
+            _microseconds((quiet, busy), settle_s)
+            return _microseconds((quiet, busy), seconds)
+
+    runs = []
+    with ExitStack() as stack:
+        effort.show(f"sign-in: {2 * pod_count} tokens at each of two members")
+        first, second = _Member(stack, pod_count, keys), _Member(stack, pod_count, keys)
         for repetition in range(effort.repetitions):
             effort.show(f"sign-in: repetition {repetition + 1}")
-            gets.measure(CONNECTIONS, settle_s)  # until the last short token has expired
-            quiet = gets.measure(CONNECTIONS, seconds)
-            with pods.renewing():
-                gets.measure(CONNECTIONS, settle_s)  # until the first one expires
-                runs.append((quiet, gets.measure(CONNECTIONS, seconds)))
+            halves = compare(first, second), compare(second, first)
+            runs.append([fmean(column) for column in zip(*halves, strict=True)])
     cells = {
-        "ratio": Spread.of([busy.per_s / quiet.per_s for quiet, busy in runs]),
-        "quiet_per_s": Spread.of([quiet.per_s for quiet, _ in runs]),
-        "quiet_µs": Spread.of([quiet.server_us for quiet, _ in runs]),
-        "renewing_µs": Spread.of([busy.server_us for _, busy in runs]),
+        "ratio": Spread.of([busy / quiet for quiet, busy in runs]),
+        "quiet_µs": Spread.of([quiet for quiet, _ in runs]),
+        "renewing_µs": Spread.of([busy for _, busy in runs]),
     }
     method = (
-        f"one member with one gateway, and two live tokens for each of {pod_count} pods. One "
-        f"client process reads random keys on {CONNECTIONS} connections, with a token of each pod "
-        f"in turn, for {seconds:g} s. `renewing`: meanwhile, a JWT is exchanged and a token that "
-        f"was in use expires each {RENEWAL_S:g} s, as with {PODS} pods whose tokens live for an "
-        "hour. `ratio` compares the rates of two successive runs. `µs` is the processor time of "
-        "all processes of the member for each GET."
+        f"two separate members with one gateway each, and two live tokens for each of {pod_count} "
+        f"pods. One client process reads random keys on {CONNECTIONS} connections, with the token "
+        f"of each pod in turn. It changes between the members each {TURN_S:g} s, for {seconds:g} "
+        "s. At the `renewing` one, a JWT is exchanged and a token that was in use expires for "
+        f"each {RENEWAL_S:g} s of reading, as with {PODS} pods whose tokens live for an hour. "
+        "Then the members swap roles. `µs` is the processor time of all processes of a member "
+        "for each GET, so it includes the exchanges."
     )
-    row = Row(f"GET × {CONNECTIONS}", cells, (at_least(0.98, "ratio"),))
+    row = Row(f"GET × {CONNECTIONS}", cells, (at_most(1.02, "ratio"),))
     return Figure("sign-in", method, effort.repetitions, (row,))
