@@ -82,7 +82,7 @@ def test_only_reading_commands_may_lose_output_without_a_message() -> None:
         *("serve", "config", "scrub", "get", "list", "export", "status", "sync", "run"),
         *("worker build", "worker serve"),
         *(f"{group} list" for group in groups),
-        *("watch", "history", "token url", "deploy", "access", "completion", "wait"),
+        *("watch", "history", "token url", "token print", "deploy", "access", "completion", "wait"),
         *("cluster ca", "archive status", "archive verify", "bucket status"),
         *("outbox list", "outbox export", "local status"),
     }

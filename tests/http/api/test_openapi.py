@@ -95,7 +95,7 @@ async def test_each_route_of_administration_rejects_other_query_parameters(
 
 def test_document_has_the_query_parameters_of_administration() -> None:
     read = found_in_code(r'query(?:_params)?(?:\.get\(|\[)"(\w+)"', "api/*.py", "api/admin/*.py")
-    lines = [line for line in FORMS if re.search("/admin/|/outbox", line)]
+    lines = [line for line in FORMS if re.search("/admin/|/outbox| /sites", line)]
     assert read == names_in(*lines) - {"KV-Consistency"}
 
 
