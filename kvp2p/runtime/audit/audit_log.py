@@ -9,8 +9,8 @@ Keeps true:
 * Clients without permission cannot fill the log. Each process logs at most
   AUDIT_REFUSALS_PER_MINUTE_MAX refused attempts a minute, whatever their status, and none in the
   second half of the file. It counts the others.
-* The writes of signed-in tokens go to a second file, which rotates itself. So they cannot fill the
-  first one, or push out its lines.
+* Sign-ins, and the writes of signed-in tokens, each go to a side file that rotates itself. So they
+  cannot fill the main one, or push out each other's lines.
 * A revocation is never refused. So its line also goes to the node's own log.
 In and out: operations that have ended in, lines out. `require_room` rejects further operations
 while the log cannot be written, if the settings say so.
@@ -46,7 +46,12 @@ from kvp2p.core.limits import (
     SUBJECT_CHARS_MAX,
 )
 from kvp2p.runtime.audit.outputs import Output, RotatingFileOutput, output_of
-from kvp2p.runtime.audit.settings import SIGNED_IN_FILE, AuditSettings, parse_destination
+from kvp2p.runtime.audit.settings import (
+    EXCHANGES_FILE,
+    SIGNED_IN_FILE,
+    AuditSettings,
+    parse_destination,
+)
 from kvp2p.runtime.secret_hiding import hide_secrets_in_bytes, hide_secrets_in_name
 
 _LOG = structlog.get_logger("kvp2p.audit")
@@ -86,7 +91,7 @@ class AuditLog:
     """The audit log of one process. `node` is the name of the node.
 
     `logged` contains the permissions whose use on keys is logged. `file_with_writes` is the path of
-    the log, if it is a file that has the writes of keys. With an `output`, this is the second log.
+    the log, if it is a file that has the writes of keys. With an `output`, this is a side log.
     """
 
     def __init__(
@@ -104,10 +109,11 @@ class AuditLog:
         }[settings.keys]
         path = settings.file_with_writes
         self.file_with_writes = directory / path if path else None
-        self._second_log: AuditLog | None = None
+        self._side_logs: dict[str, AuditLog] = {}
         if output is None and settings.signed_in_bytes_max:
-            file = RotatingFileOutput(directory / SIGNED_IN_FILE, settings.signed_in_bytes_max)
-            self._second_log = AuditLog(settings, directory, node, clock, file)
+            for name in (SIGNED_IN_FILE, EXCHANGES_FILE):
+                file = RotatingFileOutput(directory / name, settings.signed_in_bytes_max)
+                self._side_logs[name] = AuditLog(settings, directory, node, clock, file)
         self._is_file = parse_destination(settings.to).kind == "file"
         self._stops_writes = settings.when_full == "stop_writes"
         self._node = node
@@ -222,12 +228,13 @@ class AuditLog:
         self, operation: Operation, token: Token | None, status: int | None = None
     ) -> tuple[AuditLog, ...]:
         """Return the logs that get an operation of a token. `status` is as for `may_log`."""
-        is_logged = self.may_log(operation, status)
-        second = self._second_log
-        if token and token.subject and second and operation.permission is Permission.WRITE:
+        is_sign_in = operation is SIGN_IN  # one with an invalid JWT has no token
+        has_side_file = is_sign_in or operation.permission is Permission.WRITE
+        if token and token.subject and has_side_file and self._side_logs:
+            side = self._side_logs[EXCHANGES_FILE if is_sign_in else SIGNED_IN_FILE]
             # Stdout and syslog have no size, and their reader expects all lines there.
-            return (second,) if self._is_file and not is_logged else (self, second)
-        return (self,) if is_logged else ()
+            return (side,) if self._is_file and not self.logged else (self, side)
+        return (self,) if self.may_log(operation, status) else ()
 
     def _may_log_refusal(self) -> bool:
         now = self._clock()
@@ -282,19 +289,19 @@ class AuditLog:
     def samples(self) -> dict[str, int]:
         """Return the metrics. Also log a failure, because the thread may be blocked."""
         self._report_failure()
-        second = Counter(self._second_log.samples() if self._second_log else None)
+        sides = sum((Counter(log.samples()) for log in self._side_logs.values()), Counter[str]())
         failing = "kvp2p_audit_failing_processes"
         counts = {
             "kvp2p_audit_lines_total": self._written,
             "kvp2p_audit_dropped_lines_total": self._dropped,
         }
-        sums = {name: count + second[name] for name, count in counts.items()}
-        return sums | {failing: int(bool(self._failure or second[failing]))}
+        sums = {name: count + sides[name] for name, count in counts.items()}
+        return sums | {failing: int(bool(self._failure or sides[failing]))}
 
     def close(self) -> None:
         """Write the last lines, but wait no longer than CLOSE_SECONDS for each output."""
-        if self._second_log is not None:
-            self._second_log.close()
+        for log in self._side_logs.values():
+            log.close()
         with self._changed:
             self._is_closing = True
             self._changed.notify()

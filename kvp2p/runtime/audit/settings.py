@@ -14,6 +14,7 @@ from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import AUDIT_SEARCH_BYTES_MAX
 
 SIGNED_IN_FILE: Final = "signed-in.log"
+EXCHANGES_FILE: Final = "exchanges.log"
 ROTATED: Final = ".1"  # ends the name of the file before the present one, also with logrotate
 FILE_BYTES_MIN: Final = 4_096  # room for the longest line
 FILE_BYTES_MAX: Final = 1 << 50
@@ -71,6 +72,7 @@ class AuditSettings:
     when_full: str = "stop_log"
     #: The size at which `signed-in.log`, with the writes of signed-in tokens, replaces
     #: `signed-in.log.1`. At most the default: about 150 000 lines. 0: only `keys` decides.
+    #: The same holds for `exchanges.log`, which has the sign-ins.
     signed_in_bytes_max: int = AUDIT_SEARCH_BYTES_MAX
 
     def __post_init__(self) -> None:

@@ -65,7 +65,7 @@ class Tenant:
 
 @pytest.fixture(scope="package")
 def cluster() -> Iterator[Cluster]:
-    with running_cluster(1, has_faults=True) as running:
+    with running_cluster(1, has_faults=True, settings={"audit.keys": "writes"}) as running:
         running.add_edge(write=["space-*"])
         yield running
 

@@ -21,6 +21,7 @@ from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.data.trust import TrustRule, subject_of
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import JWT_BYTES_MAX
+from kvp2p.runtime.audit.settings import EXCHANGES_FILE
 from kvp2p.runtime.tokens import signed_in
 from tests.http.api.sign_in.rig import AUDIENCE, bearer, code_of, running_member, signer
 from tests.runtime.audit.logs import lines_of
@@ -85,8 +86,9 @@ async def test_invalid_jwt_reaches_no_leader_and_its_reason_is_logged(short_tmp_
             signer().sign(AUDIENCE, exp=int(time.time()) - 30, aud=["a", AUDIENCE])
         )
         file = short_tmp_path / "n1/audit.log"
-        await until(lambda: len(lines_of(file)) == len(invalid) + 2)
-    _, *refusals, done = lines_of(file)
+        exchanges = file.with_name(EXCHANGES_FILE)
+        await until(lambda: len(lines_of(file)) > len(invalid) and lines_of(exchanges))
+    (_, *refusals), (done,) = lines_of(file), lines_of(exchanges)
     for line, (text, reason) in zip(refusals, invalid, strict=True):
         assert (line["operation"], line["outcome"]) == ("token.sign_in", "refused")
         assert reason in line["reason"]
