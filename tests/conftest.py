@@ -63,6 +63,9 @@ RANDOM = "tests/core/member/garbage_collection/test_purge_model.py"
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+# Many tests expect that nothing is written. So only some let nodes store the last use of tokens.
+os.environ["KVP2P_TEST_TOKEN_USE_SECONDS"] = "86400"
+
 # No deadline for a Hypothesis example: its duration depends on the machine.
 settings.register_profile("all", deadline=None)
 settings.register_profile("quick", deadline=None, max_examples=25)

@@ -14,6 +14,7 @@ forward. A failed write is tried again, but the days in memory are lost when a g
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -53,6 +54,8 @@ from kvp2p.runtime.tokens.signed_in import find_rule
 from kvp2p.store.reads.replica import Replica
 
 DAY_S: Final = 86_400
+# Only for tests: many of them expect that a cluster writes nothing by itself.
+INTERVAL_VARIABLE: Final = "KVP2P_TEST_TOKEN_USE_SECONDS"
 _REMEMBERED_MAX: Final = 2 * TOKENS_MAX  # also rules, and tokens that were revoked meanwhile
 
 _User = bytes | str  # the hash of a lasting token, or the name of a rule
@@ -101,8 +104,9 @@ class UsedTokens:
 
 
 async def _next_round() -> None:
+    seconds = float(os.environ.get(INTERVAL_VARIABLE, TOKEN_USE_STORE_SECONDS))
     # Processes that wrote at the same moment would fail each other's conditions.
-    await trio.sleep(TOKEN_USE_STORE_SECONDS * random.uniform(0.8, 1))
+    await trio.sleep(seconds * random.uniform(0.8, 1))
 
 
 async def _write(node: NodeClient, operations: Sequence[Put | Delete]) -> bool:

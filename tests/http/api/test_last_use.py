@@ -127,7 +127,7 @@ async def test_use_is_unknown_until_the_cluster_counts(short_tmp_path: Path) -> 
 async def test_row_appears_by_itself_and_goes_after_its_token(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(last_use, "TOKEN_USE_STORE_SECONDS", 0.05)
+    monkeypatch.setenv(last_use.INTERVAL_VARIABLE, "0.05")
     async with calendar(short_tmp_path) as days:
         created = await days.create("web")
         await days.use(created["token"])
