@@ -817,7 +817,7 @@ API: tuple[HttpRow | StoredRow, ...] = (
     HttpRow(
         what="a new token with a missing, empty or long name",
         sends=(
-            request("POST", "/admin/v1/tokens", b""),
+            request("POST", "/admin/v1/tokens", b'{"permissions":["read"]}'),
             request("POST", "/admin/v1/tokens", b'{"name":"","permissions":["read"]}'),
             request(
                 "POST", "/admin/v1/tokens", b'{"name":"' + b"n" * 129 + b'","permissions":["read"]}'
