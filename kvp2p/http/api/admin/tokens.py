@@ -124,6 +124,9 @@ class AdminTokens:
         def change(txn: ReadTransaction) -> list[Operation]:
             require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "adding rights to a token")
             token, version = _administered_token(txn, caller, token_id)
+            if token.rule:  # `kvp2p access` shows only the rights of the rule
+                message = f"this token is from the trust rule {token.rule}; add another rule"
+                raise RequestError("forbidden", message)
             require_could_create(txn, caller, token)
             added = requested_rights(asked, by_title_or_id(replica, token.account))
             provenance = token.provenance.changed(caller.lineage)
@@ -144,7 +147,12 @@ class AdminTokens:
             is_signing_out = bool(caller.subject) and caller.token_id == token_id
         if not is_signing_out:
             self._permissions.require(request, Permission.ADMIN)
-        outcome = await revoke_token(request, replica, self._node, caller, token_id)
+        if caller.has(Permission.ADMIN):
+            outcome = await revoke_token(request, replica, self._node, caller, token_id)
+        else:  # it has no children. The search for them would read all tokens
+            outcome = await submit_write(
+                request, self._node, _deletes([caller]), acknowledge=Acknowledge.MAJORITY
+            )
         require_acked(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
         return Response(status_code=204, headers=headers)

@@ -28,7 +28,7 @@ from kvp2p.client.admin_documents import TrustInfo, TrustList
 from kvp2p.client.admin_requests import RightsRequest, TrustKeysRequest, TrustRequest
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, normal_pattern
-from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Put
+from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put, unknown
 from kvp2p.core.data.system_rows import Permission, Token, token_key
 from kvp2p.core.data.trust import TrustRule, claim_path, trust_key, trust_put
 from kvp2p.core.errors import RequestError
@@ -39,6 +39,7 @@ from kvp2p.core.limits import (
     TRUST_RULES_MAX,
     TRUST_TEXT_CHARS_MAX,
 )
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response
@@ -100,7 +101,7 @@ class AdminTrust:
             _, child = new_token(view, creator, asked.name, account, TokenRights({}), 0)
             anchor = structs.replace(child, rule=asked.name, subject="")
             rule = _rule_of(asked, anchor, txn.identity.cluster.hex())
-            writes = _making_room(asked.name, list(all_rules(txn)))
+            writes = _making_room(asked.name, txn)
             replaced = find_rule(txn, asked.name)
         put = _put_of(asked.name, rule, None if replaced is None else replaced.version)
         require_acked(await submit_write(request, self._node, [*writes, token_put(anchor), put]))
@@ -132,11 +133,13 @@ class AdminTrust:
         stored = await self._find(request)
         replica, anchor_id = self._permissions.replica, stored.rule.anchor.hex()[:16]
         try:
-            require_acked(
-                await revoke_token(
-                    request, replica, self._node, caller, anchor_id, with_children=True
-                )
+            outcome = await revoke_token(
+                request, replica, self._node, caller, anchor_id, with_children=True
             )
+            if outcome.ending is Ending.UNKNOWN:
+                advice = f"repeat `kvp2p trust remove {stored.name}`"
+                outcome = unknown(f"some tokens of the rule may still work; {advice}")
+            require_acked(outcome)
         except RequestError as error:
             if error.code != "token_not_found":  # otherwise an earlier request has revoked all
                 raise
@@ -250,10 +253,12 @@ def _put_of(name: str, rule: TrustRule, replaces: Version | None) -> Put:
     return put
 
 
-def _making_room(name: str, rules: Sequence[StoredRule]) -> list[Delete]:
+def _making_room(name: str, txn: ReadTransaction) -> list[Delete]:
     """Return the deletes of rules that have ended. Raises RequestError if `name` has no room."""
     now = time.time()
-    in_force = {stored.name for stored in rules if stored.is_in_force(now)}
+    rules = list(all_rules(txn))
+    used = {found.rule for found in live_sign_ins(txn, now)}  # also after an interrupted removal
+    in_force = {stored.name for stored in rules if stored.is_in_force(now) or stored.name in used}
     if name in in_force:
         message = f"there is a rule {name} already; use another name, or first remove it"
         raise RequestError("rule_exists", message)

@@ -4,12 +4,14 @@ import json
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from jwt.algorithms import RSAAlgorithm
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.http.api.admin import tokens
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
 
 ADMIN: dict[str, Any] = {"permissions": ["admin"], "namespaces": None}
@@ -183,3 +185,25 @@ async def test_signed_in_token_revokes_itself_and_no_other(short_tmp_path: Path)
         assert await revoke(first, by=first) == "ok"
         assert await member.described(first) is None
         assert await member.described(second) is not None
+
+
+async def test_signed_in_token_gains_no_rights(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+        await member.add()
+        token = await member.described(await member.sign_in()) or {}
+        granted = await member.client.post(f"/admin/v1/tokens/{token['id']}/grant", json=ADMIN)
+        assert code_of(granted) == "forbidden"
+
+
+async def test_interrupted_removal_can_be_repeated_after_another_rule_was_added(
+    short_tmp_path: Path,
+) -> None:
+    async with running_member(short_tmp_path) as member:
+        await member.add()
+        token = await member.sign_in()
+        with patch.object(tokens, "_revoke_descendants", return_value=False):
+            assert "trust remove ci" in (await member.client.delete(f"{TRUST}/ci")).text
+        assert code_of(await member.add("other")) == "ok"
+        assert code_of(await member.add()) == "rule_exists"
+        assert code_of(await member.client.delete(f"{TRUST}/ci")) == "ok"
+        assert await member.described(token) is None
