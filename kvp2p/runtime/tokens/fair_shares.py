@@ -5,6 +5,7 @@ Keeps true:
 * A token holds at most half of what the other tokens leave of a pool. So there is room for others.
 * All tokens of an account together hold at most three quarters of what the other accounts leave,
   because an admin of an account can create many tokens. The cluster's own account is exempt.
+  There, the tokens of one trust rule count as an account, because each JWT can get many.
 Source: Choudhury and Hahne, *Dynamic queue length thresholds for shared-memory packet switches*
 (1998).
 """
@@ -12,7 +13,8 @@ Source: Choudhury and Hahne, *Dynamic queue length thresholds for shared-memory 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from ipaddress import IPv6Network
 from typing import Final, NamedTuple
 
 import trio
@@ -23,7 +25,8 @@ from kvp2p.core.errors import RequestError
 class Holder(NamedTuple):
     """Whose share a request uses: the hash of its token, and the id of the token's account.
 
-    A URL token has the hash of the token that signed it. `account` is b"" for the cluster's own.
+    A URL token has the hash of the token that signed it. `account` is b"" for the cluster's own,
+    or names the trust rule of a token there.
     `quota_bytes` is the quota of another account, if it has one.
     """
 
@@ -34,6 +37,14 @@ class Holder(NamedTuple):
 
 # All requests without a valid token share this one, so inventing tokens gains nothing.
 NO_TOKEN: Final = Holder(b"no token")
+
+
+def stranger_at(address: str) -> Holder:
+    """Return the holder for a caller who needs no token. All such callers count as an account."""
+    network = address
+    with suppress(ValueError):  # one customer of a provider has all addresses of a /64
+        network = str(IPv6Network((address, 64), strict=False))
+    return Holder(f"address {network}".encode(), NO_TOKEN.token)
 
 
 class Shares:

@@ -12,7 +12,6 @@ each.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import NamedTuple
 
 from kvp2p.core.data.edges import decode_row_value
@@ -68,13 +67,21 @@ class LiveSignIn(NamedTuple):
     expires_at: int
 
 
+_decoded: dict[bytes, LiveSignIn] = {}  # by the key of its row; these fields never change
+
+
 def live_sign_ins(txn: ReadTransaction, now_s: float) -> list[LiveSignIn]:
     """Return an entry for each signed-in token that has not expired."""
-    rows = (row for _, row in system_rows_under(txn, TOKEN_PREFIX) if row_expires_at(row) > now_s)
-    return [found for found in map(_sign_in_of, rows) if found.expires_at > now_s]
+    found = {
+        key: _decoded.get(key) or _sign_in_of(row)
+        for key, row in system_rows_under(txn, TOKEN_PREFIX)
+        if row_expires_at(row) > now_s
+    }
+    _decoded.clear()
+    _decoded.update(found)
+    return [sign_in for sign_in in found.values() if sign_in.expires_at > now_s]
 
 
-@lru_cache(2 * SIGNED_IN_TOKENS_MAX)
 def _sign_in_of(row: bytes) -> LiveSignIn:
     token = decode_value(row_body(row), Token, b"")
     return (

@@ -214,7 +214,7 @@ class TokenChecker:
             token = self.find(view, authorization)
             if token is None:
                 return NO_TOKEN
-            holder = Holder(token.token_hash)
+            holder = Holder(token.token_hash, f"rule {token.rule}".encode() if token.rule else b"")
             if token.account != view.transaction.identity.account:
                 row = view.transaction.row(SYSTEM_NAMESPACE, account_key(token.account)) or b""
                 quota = decode_quota(row_body(row))

@@ -47,6 +47,7 @@ from kvp2p.http.api.sign_in.jwt_check import (
     verified_claims,
 )
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.fair_shares import stranger_at
 from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
 from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
 from kvp2p.store.reads.replica import Replica
@@ -96,7 +97,7 @@ class SignIn:
             if grant_type == _EXCHANGE:
                 claims = await self._verified(rule, fields["subject_token"])
             else:
-                claims = await self._redeemed(rule, fields)
+                claims = await self._redeemed(rule, fields, entry.address)
             subject = subject_of(claims)
             entry.subject = f"{anchor.rule} {subject}"
             if reason := rule.why_no_match(claims):
@@ -132,15 +133,16 @@ class SignIn:
             keys = await self._issuers.of(rule).keys(key_id, skips_pause=is_from_issuer)
         return verified_claims(text, keys, key_id)
 
-    async def _redeemed(self, rule: TrustRule, fields: Mapping[str, str]) -> Claims:
+    async def _redeemed(self, rule: TrustRule, fields: Mapping[str, str], address: str) -> Claims:
         if not rule.client_id:
             raise RequestError("bad_request", "this rule has no client id, so it takes only JWTs")
         issuer = self._issuers.of(rule)
-        redeemed = await issuer.redeem(rule, fields)
-        claims = await self._verified(rule, redeemed.id_token, is_from_issuer=True)
-        if all(claim_in(claims, name) is not None for name in (*rule.claims, "email")):
-            return claims
-        more = await issuer.user_info(redeemed.access_token)
+        with issuer.place_for_code(stranger_at(address)):
+            redeemed = await issuer.redeem(rule, fields)
+            claims = await self._verified(rule, redeemed.id_token, is_from_issuer=True)
+            if all(claim_in(claims, name) is not None for name in (*rule.claims, "email")):
+                return claims
+            more = await issuer.user_info(redeemed.access_token)
         if more.get("sub") != claims["sub"]:
             return claims
         if "email" in more:  # an address and its confirmation must have one source

@@ -5,7 +5,8 @@ Keeps true:
 * Each request uses HTTPS, to an address that a rule or its issuer names, without redirects.
 * No key is used for longer than ISSUER_KEYS_SECONDS_MAX after the issuer has listed it.
 * I9. Callers need no token, so they can cause only one discovery in _PAUSE_S for each issuer. Only
-  a few of them wait for one issuer, so one that hangs delays no other.
+  a few of them wait for one issuer, so one that hangs delays no other. Codes have places of their
+  own, of which one address may have half.
 * A code goes only to the issuer that it came from, if issuers name themselves (RFC 9207, 2022).
 In and out: the methods raise RequestError `issuer_unavailable` and `sign_in_refused`.
 Source: OpenID Connect Discovery 1.0 (2014), section 4; Core 1.0, sections 3.1.3 and 5.3.
@@ -32,6 +33,7 @@ from kvp2p.core.errors import LinkClosed, RequestError
 from kvp2p.core.limits import ISSUER_KEYS_SECONDS_MAX, TRUST_RULES_MAX
 from kvp2p.http.api.sign_in.jwt_check import Claims, keys_with_id, parse_key_set
 from kvp2p.net.edges.proxy import proxy_for
+from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 from kvp2p.version import __version__
 
 _LOG = structlog.get_logger("kvp2p.api")
@@ -39,6 +41,7 @@ _LOG = structlog.get_logger("kvp2p.api")
 _PAUSE_S: Final = 5.0  # between two discoveries. A new key may be refused for this long; guess
 _TIMEOUT_S: Final = 8.0  # a dead first name server takes 5 s
 _WAITING_MAX: Final = 8  # callers that wait for one issuer; guess
+_CODES_MAX: Final = 16  # that are on their way to one issuer; guess
 _BODY_BYTES_MAX: Final = 256 * 1024  # guess
 _FAILURES: Final = (
     httpcore2.NetworkError,
@@ -106,6 +109,7 @@ class Issuer:
         self._tried_at = -math.inf
         self._problem = ""  # of the last discovery
         self._waiting = 0
+        self._codes = Shares()
 
     async def keys(self, key_id: str | None, *, skips_pause: bool = False) -> Sequence[jwt.PyJWK]:
         """Return the issuer's keys. Ask it again if it may have added the one with this id.
@@ -160,6 +164,16 @@ class Issuer:
             self._discovery, self._problem = _Discovery(found, keys, began_at), ""
         self._tried_at = trio.current_time()
 
+    @contextmanager
+    def place_for_code(self, caller: Holder) -> Iterator[None]:
+        """Count a caller during `redeem` and `user_info`. Raises RequestError `overloaded`."""
+        self._codes.require(caller, _CODES_MAX, "open requests to this issuer")
+        self._codes.add(caller)
+        try:
+            yield
+        finally:
+            self._codes.release(caller)
+
     async def redeem(self, rule: TrustRule, fields: Mapping[str, str]) -> RedeemedCode:
         """Exchange a code for an ID token. `fields` has those of the caller's form."""
         found = await self.configuration()
@@ -175,7 +189,7 @@ class Issuer:
         elif rule.client_secret:
             pair = f"{quote_plus(rule.client_id)}:{quote_plus(rule.client_secret)}"
             headers["Authorization"] = f"Basic {base64.b64encode(pair.encode()).decode()}"
-        with self._place(), self._asking():
+        with self._asking():
             body = urlencode(form).encode()
             status, answer = await self._send("POST", found.token_endpoint, headers, body)
             if status not in {200, 400, 401}:
@@ -191,7 +205,7 @@ class Issuer:
         url = (await self.configuration()).userinfo_endpoint
         if not (url and access_token):
             return {}
-        with self._place(), self._asking():
+        with self._asking():
             answer = await self._get(url, {"Authorization": f"Bearer {access_token}"})
             return msgspec.json.decode(answer, type=Claims)
 

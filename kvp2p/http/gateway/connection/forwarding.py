@@ -4,8 +4,8 @@ Keeps true:
 * Each request has its own connection to the api process. It is closed when the client leaves, so
   the api process stops a bulk write.
 * I9. A request holds about _HELD_BYTES_MAX in each direction, and their number is limited: for
-  administration, for the REST API, and for each token. Requests without a valid token count as
-  one token. So neither a client nor an api process that hangs can use up what others need.
+  administration, for the REST API, and for each token. Without a valid token, each address counts
+  as one. So neither a client nor an api process that hangs can use up what others need.
 * I10. The gateway answers a change with an error only if the api process has received none of it.
   Otherwise the client's connection ends without a response: the outcome is unknown.
 """
@@ -33,7 +33,7 @@ from kvp2p.http.gateway.request.exchange import FORWARDED, Exchange, Route
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import with_close, with_lag
 from kvp2p.http.pause_detector import PauseDetector
-from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder, Shares
+from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder, Shares, stranger_at
 
 _LOG: Final = structlog.get_logger("kvp2p.gateway")
 CONNECT_SECONDS = 2.0  # guess: time for the supervisor to start the api process again
@@ -123,11 +123,13 @@ class Forwarding:
         authorization = bearer_of(self._exchange.fields.values)
         with suppress(StoreError):  # the api process reports it, or does not need the store
             holder = self._api.view.holder(authorization)
+        self._authorization = None if holder is NO_TOKEN else authorization
+        if holder is NO_TOKEN:
+            holder = stranger_at(self._exchange.address)
         if places.held_by(holder) >= HTTP_FORWARDED_PER_TOKEN_MAX:
             raise RequestError("overloaded", _BUSY, HTTP_FORWARDED_PER_TOKEN_MAX)
         places.require(holder, HTTP_FORWARDED_MAX, "requests for the api process")
         places.add(holder)
-        self._authorization = None if holder is NO_TOKEN else authorization
         self._api.nursery.start_soon(self._run, holder)
 
     def advance(self) -> None:

@@ -102,7 +102,7 @@ class Issuer:
 
     def __init__(self, url: str, certificate: str) -> None:
         self.url = url
-        self.rule = {"issuer": url, "issuer_ca": certificate, "keys": None}
+        self.rule: dict[str, Any] = {"issuer": url, "issuer_ca": certificate, "keys": None}
         self.requests: list[str] = []
         self.has_ended = threading.Event()
         self.answers: dict[str, Any] = {DISCOVERY: {"issuer": url, "jwks_uri": f"{url}/keys"}}
