@@ -125,6 +125,14 @@ def test_revocations_are_repeated_after_the_imports(tmp_path: Path) -> None:
     ]
 
 
+def test_lost_changes_of_trust_rules_are_named_and_last_uses_are_not(tmp_path: Path) -> None:
+    rows = system_row("trust/old"), system_row("trust/pods", "put"), system_row("used/ab", "put")
+    made = export(tmp_path, *rows)
+    assert "kvp2p trust remove old" in made.commands
+    assert any("trust set-keys" in command for command in made.commands)
+    assert made.files == {"by-hand.tsv": 2}
+
+
 def test_deleted_namespace_is_undeleted_and_not_created(tmp_path: Path) -> None:
     made = export(tmp_path, replace(lost(1, "a"), namespace_exists=False, can_undelete=True))
     assert made.commands[1:] == [

@@ -34,7 +34,8 @@ from kvp2p.client.status.wording import counted
 from kvp2p.core.data.admission import JOIN_PREFIX
 from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.sites import SITE_PREFIX
-from kvp2p.core.data.system_rows import TOKEN_PREFIX
+from kvp2p.core.data.system_rows import TOKEN_PREFIX, USED_PREFIX
+from kvp2p.core.data.trust import TRUST_PREFIX
 from kvp2p.core.ids import VERSION_ZERO, EpochId, Version, version_epoch
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
@@ -46,9 +47,14 @@ _TITLE_CHARS_MAX: Final = 40  # in the name of a file; guess
 _REVOCATIONS: Final = {
     "edge remove": re.compile(EDGE_PREFIX.decode() + r"([A-Za-z0-9][A-Za-z0-9._-]*)"),
     "site remove": re.compile(SITE_PREFIX.decode() + r"([A-Za-z0-9][A-Za-z0-9._-]*)"),
+    "trust remove": re.compile(TRUST_PREFIX.decode() + r"([A-Za-z0-9][A-Za-z0-9._-]*)"),
     "join-token revoke": re.compile(JOIN_PREFIX.decode() + "([0-9a-f]{16})[0-9a-f]*"),
     "token revoke": re.compile(TOKEN_PREFIX.decode() + "([0-9a-f]+)"),
 }
+
+
+def _is_below(prefix: bytes, row: JournalRow) -> bool:
+    return (row.key or "").startswith(prefix.decode())
 
 
 def cells_of(row: JournalRow) -> tuple[str, ...]:
@@ -127,10 +133,15 @@ class JournalExport:
         self._drop_replaced_deletes()
         system_keys = self._writes.pop(None, {}).values()
         system_rows = [write.row for writes in system_keys for write in _by_time(writes)]
-        self._by_hand += system_rows
+        self._by_hand += [row for row in system_rows if not _is_below(USED_PREFIX, row)]
         for keys in self._writes.values():
             self._write_namespace(keys)
         self._suggest_revocations([row for row in system_rows if row.deleted])
+        if any(_is_below(TRUST_PREFIX, row) and not row.deleted for row in system_rows):
+            self.commands.append(
+                "# The lost epoch has added trust rules, or changed their keys. A withdrawn key "
+                "works again until you repeat `kvp2p trust set-keys`."
+            )
         if self._by_hand:
             self._write_by_hand()
         sync_directory(self._directory)
