@@ -111,7 +111,7 @@ function trustRules(rules) {
 
 function scopes({ namespaces, only_in: onlyIn = {} }, titleOf) {
   const titles = (ids) => ids?.map(titleOf).join(", ") ?? "all";
-  const narrowed = Object.entries(onlyIn).map(([name, ids]) => `${name} only in ${titles(ids)}`);
+  const narrowed = Object.entries(onlyIn).map(([name, ids]) => `${name} limited to ${titles(ids)}`);
   return [titles(namespaces), ...narrowed].join("; ");
 }
 

@@ -84,7 +84,7 @@ def test_token_has_buttons_only_in_the_namespace_that_it_may_write(
     button(dialog(page), "Create").click()
     secret = dialog(page).get_by_label("Token", exact=True).input_value()
     confirm(page, "Close")
-    expect(row_with(page, "till")).to_contain_text("; write only in berlin")
+    expect(row_with(page, "till")).to_contain_text("; write limited to berlin")
     other = page.context.new_page()
     sign_in(other, node.url, secret)
     for title, buttons in (("berlin", 1), (namespace, 0)):

@@ -395,7 +395,7 @@ def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
 def _scopes(token: TokenInfo, *, is_brief: bool) -> str:
     """Return the namespaces of a token, and the permissions that hold in only some of them."""
     narrowed = [
-        f"{permission} only in {_namespaces(ids, is_brief=is_brief)}"
+        f"{permission} limited to {_namespaces(ids, is_brief=is_brief)}"
         for permission, ids in token.only_in.items()
     ]
     return "; ".join([_namespaces(token.namespaces, is_brief=is_brief), *narrowed])
