@@ -162,6 +162,7 @@ SYSTEM_ROWS = {
             client_id="client",
             client_secret="secret",
             scope="openid",
+            added_by="ana",
             provenance=PROVENANCE,
         )
     ),

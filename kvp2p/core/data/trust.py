@@ -40,6 +40,8 @@ class TrustRule(Record, frozen=True, omit_defaults=True):
     keys         the issuer's key set, as JSON. Empty: members find it by discovery
     issuer_ca    the only certificates that may vouch for the issuer's servers, as PEM
     client_id    if it is set, people can sign in with a browser, and ask the issuer for `scope`
+    added_by     the subject of its creator, if that has signed in. The creator chooses the issuer,
+                 and so can invent any subject. So this one is put before it
     provenance   only `changed_by`: the tokens that have replaced its keys
     """
 
@@ -56,6 +58,7 @@ class TrustRule(Record, frozen=True, omit_defaults=True):
     client_id: str = field(name="client_id", default="")
     client_secret: str = field(name="client_secret", default="")
     scope: str = field(name="scope", default="")
+    added_by: str = field(name="added_by", default="")
     provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
 
     def why_no_match(self, claims: Mapping[str, object]) -> str:
@@ -95,11 +98,12 @@ def _as_text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def subject_of(claims: Mapping[str, object]) -> str:
+def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
     """Return the name of the person or the job: a verified email address, or else `sub`."""
     email = claim_in(claims, "email")
     subject = email if isinstance(email, str) and email else str(claims["sub"])
-    return (subject if subject.isprintable() else ascii(subject))[:SUBJECT_CHARS_MAX]
+    subject = subject if subject.isprintable() else ascii(subject)
+    return (f"{added_by} as {subject}" if added_by else subject)[:SUBJECT_CHARS_MAX]
 
 
 def trust_key(name: str) -> bytes:

@@ -14,7 +14,8 @@ import re
 import ssl
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 from urllib.parse import urlsplit
@@ -27,7 +28,7 @@ from starlette.responses import Response
 from kvp2p.client.admin_documents import TrustInfo, TrustList
 from kvp2p.client.admin_requests import RightsRequest, TrustKeysRequest, TrustRequest
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
-from kvp2p.core.data.edges import NAME_PATTERN, normal_pattern
+from kvp2p.core.data.edges import NAME_PATTERN, matches_title, normal_pattern
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put, unknown
 from kvp2p.core.data.system_rows import Permission, Token, token_key
 from kvp2p.core.data.trust import TrustRule, claim_path, trust_key, trust_put
@@ -100,7 +101,7 @@ class AdminTrust:
             account = requested_account(view, creator, asked.account)
             _, child = new_token(view, creator, asked.name, account, TokenRights({}), 0)
             anchor = structs.replace(child, rule=asked.name, subject="")
-            rule = _rule_of(asked, anchor, txn.identity.cluster.hex())
+            rule = _rule_of(asked, anchor, txn.identity.cluster.hex(), creator.subject)
             writes = _making_room(asked.name, txn)
             replaced = find_rule(txn, asked.name)
         put = _put_of(asked.name, rule, None if replaced is None else replaced.version)
@@ -213,11 +214,12 @@ def _require_key_set(text: str) -> None:
         raise RequestError("bad_request", f"the key set is invalid: {error}") from error
 
 
-def _rule_of(asked: TrustRequest, anchor: Token, cluster_id: str) -> TrustRule:
+def _rule_of(asked: TrustRequest, anchor: Token, cluster_id: str, added_by: str) -> TrustRule:
     rights = RightsRequest(asked.permissions, asked.namespaces, asked.only_in, asked.write_prefixes)
     prefixes = parse_prefixes(asked.prefixes)
     # This refuses the rights now if each sign-in would.
-    with_rights(anchor, requested_rights(rights, _one_for_each)._replace(prefixes=prefixes))
+    find = partial(_one_for_each, asked.write_prefixes or ())
+    with_rights(anchor, requested_rights(rights, find)._replace(prefixes=prefixes))
     return TrustRule(
         anchor=anchor.token_hash,
         issuer=asked.issuer,
@@ -232,12 +234,14 @@ def _rule_of(asked: TrustRequest, anchor: Token, cluster_id: str) -> TrustRule:
         client_id=asked.client_id or "",
         client_secret=asked.client_secret or "",
         scope=asked.scope or (_DEFAULT_SCOPE if asked.client_id else ""),
+        added_by=added_by,
     )
 
 
-def _one_for_each(patterns: Sequence[str]) -> frozenset[NamespaceId]:
-    """Return ids as if each pattern matched one namespace of its own."""
-    texts = (normal_pattern(pattern).encode(errors="replace") for pattern in patterns)
+def _one_for_each(titles: Iterable[str], patterns: Sequence[str]) -> frozenset[NamespaceId]:
+    """Return ids as if each pattern matched one namespace of its own, and some of `titles`."""
+    matched = [title for title in titles if any(matches_title(each, title) for each in patterns)]
+    texts = (normal_pattern(name).encode(errors="replace") for name in (*patterns, *matched))
     return frozenset(NamespaceId(blake2b(text, digest_size=ID_BYTES).digest()) for text in texts)
 
 

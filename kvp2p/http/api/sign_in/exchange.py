@@ -98,7 +98,7 @@ class SignIn:
                 claims = await self._verified(rule, fields["subject_token"])
             else:
                 claims = await self._redeemed(rule, fields, entry.address)
-            subject = subject_of(claims)
+            subject = subject_of(claims, rule.added_by)
             entry.subject = f"{anchor.rule} {subject}"
             if reason := rule.why_no_match(claims):
                 raise refused(reason)

@@ -207,3 +207,21 @@ async def test_interrupted_removal_can_be_repeated_after_another_rule_was_added(
         assert code_of(await member.add()) == "rule_exists"
         assert code_of(await member.client.delete(f"{TRUST}/ci")) == "ok"
         assert await member.described(token) is None
+
+
+async def test_rule_of_a_signed_in_admin_cannot_hide_its_creator(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+        await member.add(**ADMIN)
+        await member.add("forged", await member.sign_in(), claims={"sub": "ana"})
+        token = await member.sign_in(signer().sign(AUDIENCE, sub="ana"), "forged")
+        assert (await member.described(token) or {})["subject"] == "job as ana"
+
+
+async def test_write_prefix_may_be_for_one_namespace_of_a_pattern(short_tmp_path: Path) -> None:
+    async with running_member(short_tmp_path) as member:
+        rights: dict[str, Any] = {"permissions": ["write"], "write_prefixes": {"words": ["a/"]}}
+        assert code_of(await member.add(namespaces=["x*"], **rights)) == "bad_request"
+        assert code_of(await member.add(namespaces=["*"], **rights)) == "ok"
+        own = bearer(await member.sign_in())
+        for key, code in (("a/1", "ok"), ("b/1", "forbidden")):
+            assert code_of(await member.client.put(f"/v1/words/{key}", headers=own)) == code
