@@ -13,12 +13,14 @@ import httpx
 import pytest
 
 from kvp2p import Client, Replica
+from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.server.offline.data_directory import create_edge, create_member
 from kvp2p.testing.ports import choose_ports
 from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
+from tests.http.api.sign_in.rig import signer
 from tests.system.cluster.rig import kvp2p_at
 from tests.system.disks.nodes import new_key
 from tests.system.edges.rig import EdgeCluster, edge_cluster
@@ -125,6 +127,20 @@ def test_thief_of_a_token_loses_it_and_its_url_tokens(cluster: EdgeCluster) -> N
     assert follow(cluster, "a token", ID=id_of(stolen)) == "Revoked.\n"
     assert is_refused(cluster, stolen)
     assert httpx.get(url, trust_env=False).status_code == 401
+
+
+def test_thief_of_a_jwt_loses_its_tokens_and_gets_no_more(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    (tmp_path / "keys").write_text(signer().key_set)
+    issuer = f"--issuer {signer().issuer} --audience kv --jwks-file {tmp_path}/keys"
+    run(cluster, f"trust add ci {issuer} --claim sub=job --read menu")
+    url, form = f"{cluster.member.url}/sign-in/ci", jwt_form(signer().sign("kv"))
+    stolen = httpx.post(url, data=form, trust_env=False).json()["access_token"]
+    assert not is_refused(cluster, stolen)
+    follow(cluster, "a JWT, or the key of an issuer", RULE="ci")
+    assert is_refused(cluster, stolen)
+    assert httpx.post(url, data=form, trust_env=False).status_code == 404
 
 
 def test_thief_of_an_admin_token_loses_all_that_it_has_added(
