@@ -32,6 +32,10 @@ REFUSALS = (
     ("PUT /admin/v1/accounts/", "first account has no quota"),
     ("PUT /admin/v1/namespaces/", "bad_flag|cannot be in the bucket"),
     ("POST /admin/v1/authority/rotate", "only these names can be removed"),
+    ("POST /admin/v1/trust", "no account has"),
+    # Only an issuer can make a JWT, a code, a key or a certificate.
+    ("POST /sign-in/", "sign_in_refused|must be a form"),
+    ("(PUT|POST) /admin/v1/trust", "key set is invalid|certificates as PEM"),
     # Only the node can make a cursor or a position.
     ("GET /v1/", "bad_cursor|bad_position"),
     # One parameter or field limits another.
@@ -42,7 +46,9 @@ REFUSALS = (
     ("POST /v1/{namespace}$", "1 to 256 operations"),  # only `batch` allows more
     ("POST .*#url_token", "a key or a prefix"),
     ("POST /admin/v1/join-tokens", "only for (edges|members)|must be from"),
-    ("POST /admin/v1/tokens", "limited to prefixes|only_in has|create two tokens"),
+    ("POST /admin/v1/(tokens|trust)", "limited to prefixes|only_in has|create two tokens"),
+    ("POST /admin/v1/trust", "the rule is invalid"),
+    ("(PUT|POST) /admin/v1/sites", "each write prefix as two|prefix, but no right to write"),
     ("PUT .*/storage", "only the storage"),
     # JSON Schema counts characters, and not bytes.
     ("[A-Z]+ /v1/", "(key|prefix)_too_long|metadata_too_large|bytes with their names"),
@@ -93,7 +99,7 @@ def _split_forms(paths: Any) -> None:
             if selector and selector != "batch":
                 form.pop("requestBody", None)
             elif (
-                path.endswith(("/join-tokens", "/undelete", "/rotate", "/finalize", "/grant"))
+                path.endswith(("/join-tokens", "/undelete", "/rotate", "/finalize", "{site}/grant"))
                 and method == "post"
             ):
                 form["requestBody"]["required"] = False  # only generated clients need a body
@@ -120,7 +126,12 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
         case.headers["KV-Wait"] = "1"
     if label == "GET /wait":
         _shorten_wait(case.query)
+    if label == "GET /sites" and _is_like(case.query.get("namespace"), "menu", is_in_path=True):
+        case.query["namespace"] = "menu"
     _calls[label] += 1
+    is_valid = case.meta and case.meta.generation.mode == "positive"
+    if is_valid and _calls[label] % 2 and label in REAL["bodies"]:
+        case.body = REAL["bodies"][label]
     if _calls[label] % 4 and case.meta and case.meta.phase.name != "stateful":  # that has real ids
         real = REAL["values"] | REAL["by_operation"].get(label, {})
         for given in (case.path_parameters, case.query, case.headers, body):

@@ -63,7 +63,9 @@ def build_typescript(folder: Path) -> list[str]:
     return ["node", str(HERE / "caller.cjs")]
 
 
-def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str, dict[str, Any]]:
+def arguments_by_form(
+    cluster: EdgeCluster, values: dict[str, str], real_bodies: dict[str, Any]
+) -> dict[str, dict[str, Any]]:
     """Return the arguments besides the path, by the id of the operation and its selector."""
     folder = cluster.member.directory.parent
     version = values["version"]
@@ -85,6 +87,10 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
         "change_settings": {"voters": [values["node_id"]]},
         "create_account": {"name": "second"},
         "change_quota": {"bytes": LARGE, "keys": None},
+        "change_namespace_quota": {"bytes": LARGE},
+        "add_rights_to_token": {"permissions": ["write"], "write_prefixes": {"menu": ["a/"]}},
+        "add_trust_rule": real_bodies["POST /admin/v1/trust"],
+        "set_keys_of_trust_rule": real_bodies["PUT /admin/v1/trust/{rule}/keys"],
         "change_storage": {"storage": "bucket"},
         "mark_flags": {"has_flags": True},
         "set_bucket": {"url": (folder / "bucket").as_uri()},
@@ -93,6 +99,8 @@ def arguments_by_form(cluster: EdgeCluster, values: dict[str, str]) -> dict[str,
     }
     return {name: {"body": body} for name, body in bodies.items()} | {
         "wait_for_arrival": {"namespace": "menu"},
+        "list_sites_of_namespace": {"namespace": "menu"},
+        "sign_in": real_bodies["POST /sign-in/{rule}"],
         "get_readiness": {"for": "writes"},
         "get_value?version": {"version": version},
         "put_value": {"body": "openapi.json", "KV-Expires-At": LARGE, "KV-Metadata": '"text"'},
@@ -113,7 +121,7 @@ def every_call(cluster: EdgeCluster, edge: Node) -> list[tuple[str, dict[str, An
     real: Any = real_things(cluster)
     paths = json.loads(openapi_json())["paths"]
     values = real["values"] | {"key": "tea/green"}
-    by_form = arguments_by_form(cluster, values)
+    by_form = arguments_by_form(cluster, values, real["bodies"])
     calls = []
     for line, _ in request_forms():
         plain_line, mark, selector = line.partition("?")

@@ -8,15 +8,18 @@ import json
 import os
 import re
 import subprocess
+import time
 from pathlib import Path
 
 import httpx
 import pytest
 
+from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.core.limits import KEY_WAIT_SECONDS_MAX
 from kvp2p.http.api.openapi.document import openapi_json, request_forms
 from kvp2p.http.api.openapi.schemas import PARAMETERS
 from scripts.programs.third_party.installing import SCHEMATHESIS, installed
+from tests.http.api.sign_in.rig import signer
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 
 pytestmark = pytest.mark.long
@@ -41,6 +44,10 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
     client.delete_namespace("back")
     client.admin("PUT", "/bucket", {"url": cluster.member.directory.with_name("bucket").as_uri()})
     token = client.admin("POST", "/tokens", {"name": "spare", "permissions": ["read"]})
+    rule = {"issuer": signer().issuer, "audience": "kv", "keys": signer().key_set}
+    rights = {"claims": {"sub": "job"}, "permissions": ["read"]}
+    for name in ("ci", "ended"):
+        client.admin("POST", "/trust", {"name": name, **rule, **rights})
     forms: dict[str, dict[str, list[str]]] = {}
     for whole, form in request_forms():
         line, _, selector = whole.partition("?")
@@ -64,10 +71,23 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
             "epoch": status["epoch"],
             "account_id": client.admin("POST", "/accounts", {"name": "shop"})["id"],
             "token_id": token["id"],
+            "rule": "ci",
+        },
+        # No random body of these operations is valid.
+        "bodies": {
+            "POST /admin/v1/trust": {"name": "new", **rule, **rights},
+            "PUT /admin/v1/trust/{rule}/keys": {"keys": signer().key_set},
+            "POST /sign-in/{rule}": jwt_form(signer().sign("kv", exp=int(time.time()) + 3_600)),
         },
         "by_operation": {
             "DELETE /v1/{namespace}": {"namespace": "old"},
             "DELETE /admin/v1/sites/{site}": {"site": client.set_site("closed", read=["*"]).name},
+            "DELETE /admin/v1/trust/{rule}": {"rule": "ended"},
+            "POST /admin/v1/tokens/{token_id}/grant": {
+                "token_id": client.admin("POST", "/tokens", {"name": "a", "permissions": ["read"]})[
+                    "id"
+                ]
+            },
             "DELETE /v1/{namespace}/{key}": {"key": "other"},
             f"DELETE {namespace}": {"namespace_id": ids["gone"]},
             f"POST {namespace}/undelete": {"namespace_id": ids["back"]},
