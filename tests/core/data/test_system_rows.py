@@ -242,3 +242,22 @@ def test_token_descends_from_each_of_its_ancestors_but_not_from_itself() -> None
     assert [ancestor.has_rates for ancestor in ancestors] == [False, True]
     assert token.lineage == ("a" * 16, "b" * 16, "c" * 16)
     assert [token.descends_from(digit * 16) for digit in "abc"] == [True, True, False]
+
+
+def test_anchor_has_a_rule_and_no_subject() -> None:
+    plain = token(Permission.READ)
+    anchor = structs.replace(plain, rule="ci")
+    signed_in = structs.replace(anchor, subject="job")
+    assert [each.is_anchor for each in (plain, anchor, signed_in)] == [False, True, False]
+
+
+def test_write_prefixes_do_not_limit_the_keys_that_a_token_sees() -> None:
+    writer = structs.replace(token(Permission.WRITE), write_prefixes=((SPACE, b"a/"),))
+    assert writer.allows_key(b"b/1")
+    assert not structs.replace(writer, prefixes=(b"a/",)).allows_key(b"b/1")
+
+
+def test_limit_of_zero_is_a_quota() -> None:
+    plain = StoredNamespace(SPACE, ACCOUNT, "title", 0)
+    assert not plain.has_quota
+    assert structs.replace(plain, quota_keys=0).has_quota

@@ -18,7 +18,6 @@ from jwt.algorithms import ECAlgorithm, OKPAlgorithm
 
 from kvp2p.core.data.row import row_expires_at
 from kvp2p.core.data.system_rows import hash_token, token_key
-from kvp2p.core.data.trust import TrustRule, subject_of
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import JWT_BYTES_MAX
 from kvp2p.runtime.audit.settings import EXCHANGES_FILE
@@ -109,39 +108,6 @@ async def test_other_algorithms_with_public_keys_work(short_tmp_path: Path, algo
     async with running_member(short_tmp_path) as member:
         await member.add(keys=json.dumps({"keys": [public]}))
         await member.sign_in(jwt.encode(claims, jwt.Key.load(key, algorithm), algorithm))
-
-
-@pytest.mark.parametrize(
-    ("wanted", "claims", "matches"),
-    [
-        ({"a": "1", "b": "2"}, {"a": "1", "b": "2", "c": "3"}, True),
-        ({"a": "1", "b": "2"}, {"a": "1", "b": "22"}, False),
-        ({"a": "1", "b": "2"}, {"a": "1"}, False),
-        ({"ref": "main*"}, {"ref": "main2"}, False),
-        ({"groups": "ops"}, {"groups": ["dev", "ops"]}, True),
-        ({"groups": "ops"}, {"groups": ["devops"]}, False),
-        ({"groups": "ops"}, {"groups": {"ops": True}}, False),
-        ({"id": "7", "on": "true"}, {"id": 7, "on": True}, True),
-        ({"id": "1"}, {"id": True}, False),
-        ({"/k8s.io/a~1b": "shop"}, {"k8s.io": {"a/b": "shop"}}, True),
-        ({"/k8s.io/a": "shop"}, {"k8s.io": "shop"}, False),
-        ({"email": "a@b"}, {"email": "a@b", "email_verified": True}, True),
-        ({"email": "a@b"}, {"email": "a@b", "email_verified": "false"}, False),
-        ({"email": "a@b"}, {"email": "a@b"}, False),
-        ({"/email": "a@b"}, {"email": "a@b"}, False),
-    ],
-)
-def test_all_claims_must_match_exactly(
-    wanted: dict[str, str], claims: dict[str, object], matches: bool
-) -> None:
-    rule = TrustRule(b"", "", "", wanted, "", 60, 1)
-    assert (rule.why_no_match(claims) == "") == matches
-
-
-def test_subject_is_an_email_address_only_if_that_is_verified() -> None:
-    assert subject_of({"sub": "7", "email": "boss@b", "email_verified": True}) == "boss@b"
-    assert subject_of({"sub": "7", "email": "boss@b"}) == "7"
-    assert subject_of({"sub": "a\nb" * 200}).isprintable()
 
 
 async def test_token_has_the_namespaces_that_match_at_its_exchange(short_tmp_path: Path) -> None:

@@ -1,0 +1,52 @@
+"""Which claims match a trust rule, whom they name, and how a rule is written."""
+
+import pytest
+
+from kvp2p.core.data.operations import Condition
+from kvp2p.core.data.system_rows import decode_value
+from kvp2p.core.data.trust import TrustRule, subject_of, trust_put
+from tests.core.harness import version
+
+
+@pytest.mark.parametrize(
+    ("wanted", "claims", "matches"),
+    [
+        ({"a": "1", "b": "2"}, {"a": "1", "b": "2", "c": "3"}, True),
+        ({"a": "1", "b": "2"}, {"a": "1", "b": "22"}, False),
+        ({"a": "1", "b": "2"}, {"a": "1"}, False),
+        ({"ref": "main*"}, {"ref": "main2"}, False),
+        ({"groups": "ops"}, {"groups": ["dev", "ops"]}, True),
+        ({"groups": "ops"}, {"groups": ["devops"]}, False),
+        ({"groups": "ops"}, {"groups": {"ops": True}}, False),
+        ({"id": "7", "on": "true"}, {"id": 7, "on": True}, True),
+        ({"id": "1"}, {"id": True}, False),
+        ({"/k8s.io/a~1b": "shop"}, {"k8s.io": {"a/b": "shop"}}, True),
+        ({"/k8s.io/a": "shop"}, {"k8s.io": "shop"}, False),
+        ({"email": "a@b"}, {"email": "a@b", "email_verified": True}, True),
+        ({"email": "a@b"}, {"email": "a@b", "email_verified": "false"}, False),
+        ({"email": "a@b"}, {"email": "a@b"}, False),
+        ({"/email": "a@b"}, {"email": "a@b"}, False),
+    ],
+)
+def test_all_claims_must_match_exactly(
+    wanted: dict[str, str], claims: dict[str, object], matches: bool
+) -> None:
+    rule = TrustRule(b"", "", "", wanted, "", 60, 1)
+    assert (rule.why_no_match(claims) == "") == matches
+
+
+def test_subject_is_an_email_address_only_if_that_is_verified() -> None:
+    assert subject_of({"sub": "7", "email": "boss@b", "email_verified": True}) == "boss@b"
+    assert subject_of({"sub": "7", "email": "boss@b"}) == "7"
+    assert subject_of({"sub": "a\nb" * 200}).isprintable()
+
+
+def test_long_subject_does_not_hide_the_creator_of_its_rule() -> None:
+    assert subject_of({"sub": "b" * 300}, "ana").startswith("ana as b")
+
+
+def test_rule_is_written_only_over_the_row_that_was_read() -> None:
+    rule = TrustRule(b"anchor", "issuer", "audience", {"sub": "job"}, "{}", 60, 1)
+    new, changed = trust_put("ci", rule, None), trust_put("ci", rule, version(1))
+    assert (new.key, decode_value(new.value, TrustRule)) == (b"trust/ci", rule)
+    assert (new.condition, changed.condition) == (Condition.ABSENT, Condition.VERSION_IS)
