@@ -15,6 +15,7 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from kvp2p import Client
+from kvp2p.client.tokens.sign_in import jwt_form
 from scripts.programs.cluster.node import Node
 from scripts.programs.jwt_signer import JwtSigner
 from scripts.programs.screenshots.browser import button, link, sign_in
@@ -230,11 +231,7 @@ def test_history_names_who_had_signed_in_and_says_unknown_for_others(
     signer = JwtSigner()
     rule = {"name": "jobs", "issuer": signer.issuer, "audience": "kv", "claims": {"sub": "job"}}
     kv.admin("POST", "/trust", rule | {"keys": signer.key_set, "permissions": ["write"]})
-    form = {
-        "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
-        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
-        "subject_token": signer.sign("kv"),
-    }
+    form = jwt_form(signer.sign("kv"))
     token = exchange(node, "POST", "/sign-in/jobs", data=form).json()["access_token"]
     kv.put(namespace, "theme", "first")
     open_keys(page, node, namespace, "theme")

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.runtime.audit.settings import SIGNED_IN_FILE
 from scripts.programs.jwt_signer import JwtSigner
 from tests.system.cluster.rig import exchange, kvp2p_at, running_cluster
@@ -28,11 +29,7 @@ def test_history_names_the_job_after_its_token_is_gone(tmp_path: Path) -> None:
             *("--audience", "kvp2p", "--write", "config", "--jwks-file", tmp_path / "keys"),
         )
         assert "cannot name who writes through n3," in added.stderr
-        form = {
-            "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
-            "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
-            "subject_token": signer.sign("kvp2p"),
-        }
+        form = jwt_form(signer.sign("kvp2p"))
         token = exchange(n2, "POST", "/sign-in/ci", data=form).json()["access_token"]
         assert n1.ask("PUT", "/v1/config/k", b"lasting").status == 200
         assert n2.with_token(token).ask("PUT", "/v1/config/k", b"job").status == 200

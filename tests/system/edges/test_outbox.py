@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.core.data.edges import sessions_key
 from kvp2p.core.data.row import is_value
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -257,11 +258,7 @@ def test_history_names_who_had_signed_in_at_an_edge_and_marks_a_queued_write(
     admin, signer = shop.cluster.admin, JwtSigner()
     rule = {"name": "ci", "issuer": signer.issuer, "audience": "kvp2p", "claims": {"sub": "job"}}
     admin.admin("POST", "/trust", rule | {"keys": signer.key_set, "permissions": ["write"]})
-    form = {
-        "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
-        "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
-        "subject_token": signer.sign("kvp2p"),
-    }
+    form = jwt_form(signer.sign("kvp2p"))
     token = exchange(shop.cluster.member, "POST", "/sign-in/ci", data=form).json()["access_token"]
     job = QueuingShop(shop.cluster, shop.till.with_token(token))
     wait_until(lambda: job.till.ask("PUT", "/v1/menu/signed", b"direct").status == 200)

@@ -17,6 +17,7 @@ from itertools import cycle
 from statistics import fmean
 from urllib.parse import urlencode
 
+from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.core.limits import SIGN_IN_SECONDS_DEFAULT, SIGN_IN_SECONDS_MIN
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.peers import protocols
@@ -41,13 +42,7 @@ class _Pods:
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
         signer = JwtSigner()
-        self._form = urlencode(
-            {
-                "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
-                "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
-                "subject_token": signer.sign(_AUDIENCE, exp=int(time.time()) + 86_400),
-            }
-        )
+        self._form = urlencode(jwt_form(signer.sign(_AUDIENCE, exp=int(time.time()) + 86_400)))
         rule = {"issuer": signer.issuer, "audience": _AUDIENCE, "keys": signer.key_set}
         rights = {"permissions": ["read"], "namespaces": ["bench"], "claims": {"sub": "job"}}
         for name, life_s in (("lasting", SIGN_IN_SECONDS_DEFAULT), ("short", SIGN_IN_SECONDS_MIN)):

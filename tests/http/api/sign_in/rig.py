@@ -15,6 +15,7 @@ from typing import Any
 
 import httpx
 
+from kvp2p.client.tokens.sign_in import jwt_form
 from scripts.programs.certificates import write_certificate
 from scripts.programs.jwt_signer import JwtSigner
 from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
@@ -66,11 +67,7 @@ class Member:
         )
 
     async def exchange(self, text: str = "", rule: str = "ci") -> httpx.Response:
-        form = {
-            "grant_type": "urn:ietf:params:oauth:grant-type:token-exchange",
-            "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
-            "subject_token": text or signer().sign(AUDIENCE),
-        }
+        form = jwt_form(text or signer().sign(AUDIENCE))
         request = self.client.build_request("POST", f"/sign-in/{rule}", data=form)
         del request.headers["Authorization"]
         return await self.client.send(request)
