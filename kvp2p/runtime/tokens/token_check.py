@@ -325,11 +325,7 @@ class TokenChecker:
             self._require_readable()
         if found is None or not _sees(token, found):
             if self.is_edge and found is not None and found.account == token.account:
-                raise RequestError(
-                    "forbidden",
-                    f"the token {token.name!r} has no right to the namespace {text[:80]!r}; see "
-                    f"`kvp2p token grant {token.token_id} --help`",
-                )
+                raise _no_right(token, text)
             if self.is_edge:
                 raise missing_namespace(text, is_edge=True)
             raise RequestError(
@@ -482,6 +478,14 @@ def member_required(view: View) -> RequestError:
         f"{view.transaction.identity.name} is an edge, and only members administer the cluster; "
         f"send this request to a member{f', such as {names[0]}' if names else ''}",
     )
+
+
+def _no_right(token: Token, namespace: str) -> RequestError:
+    advice = f"see `kvp2p token grant {token.token_id} --help`"
+    if token.rule:  # `token grant` refuses a token from signing in
+        advice = f"sign in again, or check the trust rule {token.rule}"
+    message = f"the token {token.name!r} has no right to the namespace {namespace[:80]!r}; {advice}"
+    return RequestError("forbidden", message)
 
 
 def _decoded_token(key: bytes, row: bytes) -> Token:

@@ -7,11 +7,15 @@ from typing import Any
 from unittest.mock import patch
 
 from jwt.algorithms import RSAAlgorithm
+from msgspec import structs
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.operations import Put
+from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.http.api.admin import tokens
+from kvp2p.runtime.tokens.token_check import _no_right
+from tests.core.data.test_system_rows import token as example_token
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
 
 ADMIN: dict[str, Any] = {"permissions": ["admin"], "namespaces": None}
@@ -225,3 +229,10 @@ async def test_write_prefix_may_be_for_one_namespace_of_a_pattern(short_tmp_path
         own = bearer(await member.sign_in())
         for key, code in (("a/1", "ok"), ("b/1", "forbidden")):
             assert code_of(await member.client.put(f"/v1/words/{key}", headers=own)) == code
+
+
+def test_edge_advises_a_grant_only_for_a_lasting_token() -> None:
+    lasting = example_token(Permission.READ)
+    assert "token grant" in _no_right(lasting, "menu").message
+    signed_in = _no_right(structs.replace(lasting, rule="ci", subject="job"), "menu").message
+    assert signed_in.endswith("sign in again, or check the trust rule ci")
