@@ -20,7 +20,7 @@ data:
     gateways = 2
     log_format = "json"
 
-    # The volume also keeps signed-in.log, up to 128 MiB, from which the history names authors.
+    # The volume also keeps up to 256 MiB of audit lines: signed-in.log and exchanges.log.
     [audit]
     to = "stdout"
 ---
