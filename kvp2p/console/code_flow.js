@@ -85,7 +85,7 @@ async function redeem({ rule, verifier }, { code, iss, error, error_description:
     redirect_uri: REDIRECT_URI,
     ...(iss && { iss }),
   });
-  // Like a read, it needs no warning if its outcome is unknown: nobody has that token.
+  // Like a read, it needs no warning if its outcome is unknown: no client has that token.
   const issued = await request("POST", pathOf(rule), { body, isRead: true }).catch((cause) => {
     const why = cause.message.replace(/^the JWT is refused, because its /, "your ");
     throw new Error(`you cannot sign in with ${rule}: ${why}`);

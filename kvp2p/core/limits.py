@@ -42,7 +42,7 @@ QUOTA_MAX: Final = 2**53 - 1  # of bytes or keys; all JSON parsers read it exact
 # The tombstones of an account may take as many bytes as its quota, but at least this many. Guess:
 # 50 000 deletes of short keys between two Purges.
 QUOTA_DELETED_BYTES_MIN: Final = 4 * 1024 * 1024
-# The same for a namespace. It is lower, so that one namespace cannot use up that of its account.
+# The same for a namespace. It is lower, so that one namespace cannot use up the account's limit.
 NAMESPACE_DELETED_BYTES_MIN: Final = 256 * 1024
 TOKEN_NAMESPACES_MAX: Final = 1_000  # in all its lists; their ids take 27 kB of its row
 TOKEN_NAME_CHARS_MAX: Final = 128  # guess

@@ -30,7 +30,7 @@ class JwtSigner:
         return json.dumps({"keys": [self.public_jwk]})
 
     def sign(self, audience: str, headers: dict[str, Any] | None = None, **claims: Any) -> str:
-        """Return a JWT of the subject `job`, for ten minutes. A claim that is None is left out."""
+        """Return a JWT for `job` that expires in ten minutes. Pass None to omit a claim."""
         usual = {"iss": self.issuer, "aud": audience, "sub": "job", "exp": int(time.time()) + 600}
         payload = {name: value for name, value in (usual | claims).items() if value is not None}
         named = {"kid": self.key_id} | (headers or {})

@@ -58,10 +58,10 @@ def login(
     """Sign in by a trust rule, and store the token for later commands.
 
     A person signs in with a browser. The issuer must allow the redirect to
-    http://127.0.0.1/callback, at any port or at that of --port. A job or a pod names a JWT file.
+    http://127.0.0.1/callback, at any port or at the given --port. A job or a pod names a JWT file.
     Later commands read that file again, and renew the token at half of its life.
 
-    The token is sent only to the addresses in --url, and one of them must be that of a member.
+    The token is sent only to the addresses in --url, and one of them must be a member.
     --token, KVP2P_TOKEN, KVP2P_TOKEN_FILE and KVP2P_JWT_FILE come before a stored token.
 
     Examples:

@@ -228,7 +228,7 @@ class Token(Record, frozen=True, omit_defaults=True):
 
     @property
     def is_anchor(self) -> bool:
-        """Whether it stands for a trust rule. It then has no rights, and nobody has its secret."""
+        """Whether this is the anchor of a trust rule. `trust.py` explains anchors."""
         return bool(self.rule and not self.subject)
 
     @property

@@ -1,9 +1,9 @@
 """Trust rules: which JWTs a member exchanges for tokens, and what these tokens may do.
 
 Decides: the row of a rule, and whether the claims of a JWT match it.
-Keeps true: a rule has two rows. One is that of a token without rights, whose secret nobody has: the
-*anchor*. It is the child of the rule's creator, and the parent of each token of the rule. So a rule
-inherits limits, and is revoked, as any token is. It is in force only while its anchor is.
+Keeps true: each rule has an *anchor*: a token without rights, whose secret was discarded. The
+anchor is the child of the rule's creator, and the parent of the rule's tokens. So a rule inherits
+limits and is revoked like a token. A rule is in force only while its anchor is valid.
 In and out: typed values in, writes out. An invalid row counts as missing.
 Source: OpenID Connect Core 1.0 (2014), section 5.1; JSON Pointer (RFC 6901, 2013).
 
@@ -35,7 +35,7 @@ class TrustRule(Record, frozen=True, omit_defaults=True):
     anchor       the hash of that token
     claims       each must match. A name that begins with "/" is a JSON pointer
     rights       the JSON of a `RightsRequest`, whose namespaces are patterns
-    prefixes     those of its tokens
+    prefixes     the key prefixes of its tokens
     tokens_max   the live tokens of one subject
     keys         the issuer's key set, as JSON. Empty: members find it by discovery
     issuer_ca    the only certificates that may vouch for the issuer's servers, as PEM

@@ -1,4 +1,4 @@
-"""Reads trust rules from a store, and limits the tokens of those who have signed in.
+"""Reads trust rules from a store, and limits the number of signed-in tokens.
 
 Decides: how many live tokens a subject, a rule and all rules may have.
 Keeps true: I9. These tokens use neither the quota of an account nor the room for lasting tokens.
@@ -25,7 +25,7 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
 
 class StoredRule(NamedTuple):
-    """A rule with the version of its row. `anchor` is None if that token was revoked."""
+    """A rule as a store has it. `anchor` is None if the anchor token was revoked."""
 
     name: str
     rule: TrustRule

@@ -1,4 +1,4 @@
-"""Which claims match a trust rule, whom they name, and how a rule is written."""
+"""Trust rules: matching claims, the subject of a JWT, and the write of a rule."""
 
 import pytest
 

@@ -82,7 +82,7 @@ def check_direct_writes(cluster: EdgeCluster, edge: Node, own: str, foreign: str
     batch = [{"op": "put", "key": key, "value": "batch"} for key in (foreign, own)]
     assert b"forbidden" in edge.ask("POST", "/v1/sales?batch", json.dumps(batch).encode()).body
     assert cluster.admin.get("sales", foreign) == before
-    if edge.checkout is None:  # an edge of 0.2 refuses the other keys of that write too
+    if edge.checkout is None:  # an edge of 0.2 refuses the whole batch, also its valid key
         assert cluster.admin.get("sales", own) == b"batch"
 
 

@@ -111,11 +111,11 @@ def _object_stores(txn: ReadTransaction) -> Iterator[Grant]:
 
 def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
     tokens = {token.token_id: token for token in all_tokens(view)}
-    lasting = (token for token in tokens.values() if not token.rule)  # its rule ends each other one
+    lasting = (token for token in tokens.values() if not token.rule)  # the others end with a rule
     for token in sorted(lasting, key=lambda token: token.created_ms):
         is_own = token.account == view.transaction.identity.account
         account = "" if is_own else f"; account {token.account.hex()}"
-        # Whoever has made it an admin may have used it to create further tokens.
+        # If a thief has granted it admin, the thief may have created its children.
         is_raised = token.provenance.changed_by and token.has(Permission.ADMIN)
         yield Grant(
             kind="token",

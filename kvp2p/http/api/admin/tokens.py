@@ -250,7 +250,7 @@ async def revoke_token(
 ) -> Outcome:
     """Revoke a token. With the query `with_children=true`, also revoke all its descendants.
 
-    Those of a trust rule, and those of a signed-in token, always end with it.
+    For an anchor or a signed-in token, the descendants are always revoked.
 
     Raises RequestError, and revokes nothing, if there is no such token or no admin would be left.
     A majority is enough, even if the settings ask for all voters: a lost voter must not keep a
@@ -400,7 +400,7 @@ def _info(token: Token, text: str = "", version: str = "") -> TokenInfo:
 
 
 def requested_account(view: View, creator: Token, account_id: str | None) -> AccountId:
-    """Return the account with an id, or without one that of the creator. Raises RequestError."""
+    """Return the account with this id. The default is the creator's. Raises RequestError."""
     account = creator.account if account_id is None else AccountId(bytes.fromhex(account_id))
     if account_id is not None and find_account(view, account) is None:
         raise RequestError("bad_request", f"no account has the id {account_id}")

@@ -99,7 +99,7 @@ class Issuers:
 
 
 class Issuer:
-    """One issuer, and what it has last said. Times are those of trio."""
+    """One issuer, with its cached keys and endpoints. Times are from the clock of trio."""
 
     def __init__(self, url: str, certificates: str) -> None:
         self._url = url
@@ -136,7 +136,7 @@ class Issuer:
         return known if known and trio.current_time() - known.began_at < age_s_max else None
 
     async def _current(self, *, is_urgent: bool = False, pause_s: float = _PAUSE_S) -> _Discovery:
-        # Renew at half of the time, so that a short outage of the issuer refuses nobody.
+        # Refresh the keys at half their life, so that sign-ins survive a short outage.
         is_due = self._usable(ISSUER_KEYS_SECONDS_MAX / 2) is None
         if is_urgent or self._usable() is None or (is_due and not self._discovering.locked()):
             with self._place():
@@ -175,7 +175,7 @@ class Issuer:
             self._codes.release(caller)
 
     async def redeem(self, rule: TrustRule, fields: Mapping[str, str]) -> RedeemedCode:
-        """Exchange a code for an ID token. `fields` has those of the caller's form."""
+        """Exchange a code for an ID token. `fields` comes from the caller's form."""
         found = await self.configuration()
         form = {**fields, "grant_type": "authorization_code", "client_id": rule.client_id}
         named = form.pop("iss")
@@ -260,7 +260,7 @@ class Issuer:
 
 
 def _reason_of(error: BaseException) -> str:
-    """Return the first text among an error and its causes. That of TLS is the last of three."""
+    """Return the message of an error, or else of its cause. TLS errors are wrapped twice."""
     cause = error.__cause__ or error.__context__
     return str(error) or (type(error).__name__ if cause is None else _reason_of(cause))
 
