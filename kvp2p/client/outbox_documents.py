@@ -25,10 +25,12 @@ class OutboxSummary(Struct, kw_only=True):
 class QueuedWrite(Struct, kw_only=True, omit_defaults=True):
     """A queued write. `state` is `waiting`, `applied`, `rejected` or `unknown`.
 
-    An applied write has only a `min_version`: a read with this KV-Min-Version shows the write. For
-    the others, `namespace` is the title or the id that the caller has named, and `operations` is
-    the body of an atomic write that does the same. `code` and `message` say why a write is
-    rejected or unknown.
+    `namespace` is the title or the id that the caller has named, and `operations` is the body of an
+    atomic write that does the same. Copies of one write have the same `idempotency_key`. `code` and
+    `message` say why a write is rejected or unknown.
+
+    An applied write has a `min_version`: a read with this KV-Min-Version shows the write. It has
+    the other fields only while the edge keeps it.
     """
 
     id: str
@@ -40,6 +42,7 @@ class QueuedWrite(Struct, kw_only=True, omit_defaults=True):
     token_id: str = ""
     code: str = ""
     message: str = ""
+    idempotency_key: str = ""
 
 
 class OutboxPage(Struct, kw_only=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import json
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from kvp2p.client.outbox_documents import QueuedWrite
@@ -20,7 +20,8 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
 
-TABLE_OF_STATE = {
+STATES = ("waiting", "applied", "rejected", "unknown")
+_TABLE_OF_STATE = {
     "waiting": OutboxTable.WAITING,
     "rejected": OutboxTable.FAILED,
     "unknown": OutboxTable.FAILED,
@@ -28,10 +29,11 @@ TABLE_OF_STATE = {
 
 
 def entries_in(
-    txn: ReadTransaction, tables: Iterable[OutboxTable], start: bytes = b""
+    txn: ReadTransaction, states: Collection[str], start: bytes = b""
 ) -> Iterator[tuple[WriteId, OutboxEntry]]:
-    """Iterate over the writes of some tables in the order of their ids, from `start` on."""
-    scans = [txn.outbox(table, start) for table in set(tables) if txn.has_outbox]
+    """Iterate over the tables that have some states, in the order of the ids, from `start` on."""
+    tables = {table for state, table in _TABLE_OF_STATE.items() if not states or state in states}
+    scans = [txn.outbox(table, start) for table in tables if txn.has_outbox]
     return ((write, decode_entry(stored)) for write, stored in heapq.merge(*scans))
 
 

@@ -38,7 +38,7 @@ _QUERY_PARAMETERS = {
     "/admin/v1/self": ("title",),
     "/admin/v1/tokens/{token_id}": ("with_children",),
     "/admin/v1/traffic": ("after",),
-    "/outbox": ("state", "cursor"),
+    "/outbox": ("state", "namespace", "prefix", "cursor"),
     "/sites": ("namespace",),
     "/wait": ("namespace", "version", "site", "timeout"),
 }

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from msgspec import structs
@@ -25,6 +25,7 @@ from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.edges.outbox.store import FAILED, WAITING, find_entry, find_run, outbox_state
 from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.permissions import ClusterPermissions
@@ -33,7 +34,7 @@ from kvp2p.runtime.ipc.messages import LocalDropWrite
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.runtime.outbox_listing import (
-    TABLE_OF_STATE,
+    STATES,
     describe_entry,
     entries_in,
     named_namespace,
@@ -48,6 +49,27 @@ _NOT_FOUND: Final = (
     "this edge has no such write for this token. It was queued at another edge, was retried or "
     "dropped, was applied long ago, or damage has destroyed its id; see `kvp2p outbox list`"
 )
+
+
+class _Query(NamedTuple):
+    """What a list asks for. An empty field selects all writes."""
+
+    states: frozenset[str]
+    namespace: str
+    prefix: bytes
+    start: bytes
+
+    def selects(self, entry: OutboxEntry, namespace: NamespaceId | None) -> bool:
+        """Return whether the list has a write. `namespace` is the id of `self.namespace`."""
+        if self.states and state_of_entry(entry) not in self.states:
+            return False
+        if not entry.operations:
+            return True  # damage has destroyed it, so it may have had any key
+        if self.namespace not in ("", named_namespace(entry)) and (
+            entry.operations[0].namespace != namespace
+        ):
+            return False
+        return any(operation.key.startswith(self.prefix) for operation in entry.operations)
 
 
 class OutboxRoutes:
@@ -73,20 +95,27 @@ class OutboxRoutes:
             yield view, token
 
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return a page of the writes that are not applied."""
+        """Return a page of the writes that the query selects, and that the token may see."""
         with self._view(request) as (view, token):
-            states, start = _parse_query(request)
+            query = _parse_query(request)
+            namespace = self._id_of(view, token, query.namespace)
             page = self._empty_page(view.transaction)
-            tables = [TABLE_OF_STATE[state] for state in states]
             size = 0
-            for write, entry in entries_in(view.transaction, tables, start):
+            for write, entry in entries_in(view.transaction, query.states, query.start):
                 if size >= _PAGE_BYTES:
                     page.cursor = write.hex()
                     break
                 size += entry.size + len(entry.message)
-                if state_of_entry(entry) in states and _may_see(token, entry):
+                if query.selects(entry, namespace) and _may_see(token, entry):
                     page.writes.append(_described(token, write, entry))
         return json_response(page)
+
+    def _id_of(self, view: View, token: Token, title_or_id: str) -> NamespaceId | None:
+        """Return the id of a namespace, or None. Writes outlast their namespace and its rights."""
+        with suppress(RequestError):
+            segment = quote(title_or_id, safe="").encode()
+            return self._permissions.used_namespace(view, token, segment).namespace
+        return None
 
     def _empty_page(self, txn: ReadTransaction) -> OutboxPage:
         state = outbox_state(txn)
@@ -148,15 +177,17 @@ class OutboxRoutes:
         return Response(status_code=204, headers={"Cache-Control": "no-store"})
 
 
-def _parse_query(request: Request) -> tuple[tuple[str, ...], bytes]:
-    """Return the states that a list asks for, and its first id."""
-    state = request.query_params.get("state")
-    cursor = request.query_params.get("cursor", "")
-    if state is not None and state not in TABLE_OF_STATE:
-        raise RequestError("bad_query", f"state must be one of {', '.join(TABLE_OF_STATE)}")
+def _parse_query(request: Request) -> _Query:
+    query = request.query_params
+    states = frozenset(query["state"].split(",") if "state" in query else ())
+    cursor = query.get("cursor", "")
+    if not states.issubset(STATES):
+        message = f"state must be one or more of {', '.join(STATES)}, separated by commas"
+        raise RequestError("bad_query", message)
     if cursor and not _ID.fullmatch(cursor):
         raise RequestError("bad_cursor", "the cursor must be that of the page before")
-    return tuple(TABLE_OF_STATE) if state is None else (state,), bytes.fromhex(cursor)
+    prefix = query.get("prefix", "").encode()
+    return _Query(states, query.get("namespace", ""), prefix, bytes.fromhex(cursor))
 
 
 def _write_in_path(request: Request, txn: ReadTransaction) -> WriteId:

@@ -159,7 +159,7 @@ def test_edge_refuses_at_once_what_can_never_be_applied(shop: QueuingShop) -> No
     assert code_of(till, "PUT", "/v1/menu/k", b"v", **{"KV-Acknowledge": "all"}) == "bad_request"
     assert code_of(shop.with_token("read").till, "PUT", "/v1/menu/k", b"v") == "forbidden"
     assert code_of(till, "GET", "/outbox/12") == "bad_request"
-    assert code_of(till, "GET", "/outbox?state=applied") == "bad_query"
+    assert code_of(till, "GET", "/outbox?state=waiting,sent") == "bad_query"
     assert code_of(till, "GET", "/outbox?cursor=x") == "bad_cursor"
 
 

@@ -149,7 +149,9 @@ _NATIVE: Final = {
     "GET /sites": RequestForm(
         "List sites of namespace", NamespaceSites, None, "namespace.wait KV-Consistency"
     ),
-    "GET /outbox": RequestForm("List outbox", OutboxPage, None, "state cursor"),
+    "GET /outbox": RequestForm(
+        "List outbox", OutboxPage, None, "state namespace.outbox prefix.outbox cursor"
+    ),
     "GET /outbox/{write_id}": RequestForm("Get queued write", QueuedWrite),
     "POST /outbox/{write_id}/retry": RequestForm(
         "Retry queued write", Queued, headers="Location", statuses=(202,)

@@ -72,7 +72,12 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     **dict.fromkeys(("account_id", "namespace_id", "node_id"), (ID, "")),
     "at_node": (ID, "The id of the member that shall answer."),
     "write_id": (_with(str, pattern=f"^[0-9a-f]{{{2 * WRITE_ID_BYTES}}}$"), "That of a 202."),
-    "state": (Literal["waiting", "rejected", "unknown"], "Only the writes in this state."),
+    "state": (
+        Literal["waiting", "applied", "rejected", "unknown", "waiting,applied", "rejected,unknown"],
+        "Only the writes in these states. By default, all that reads at this edge do not show.",
+    ),
+    "namespace.outbox": (_TITLE, "Only the writes to the namespace with this title or id."),
+    "prefix.outbox": (str, "Only the writes with a key that begins with it."),
     "token_id": (_TOKEN_ID, ""),
     "rule": (_with(str, min_length=1), "The name of a trust rule."),
     **dict.fromkeys(("edge", "site.path"), (_with(str, min_length=1), "Its name.")),
