@@ -54,7 +54,7 @@ class KnownAddress:
     """What is known of one address. The times are monotonic."""
 
     state: AddressState = AddressState.UNKNOWN
-    is_edge: bool = False
+    is_edge: bool | None = None  # None until it has answered a probe
     noted_at: float = -math.inf
     known_until: float = -math.inf
     probed_at: float = -math.inf
@@ -94,6 +94,18 @@ class Addresses:
 
     def is_silent(self, node: int) -> bool:
         return self._all[node].is_silent
+
+    def is_member(self, node: int) -> bool:
+        return self._all[node].is_edge is False
+
+    def is_answering_edge(self, node: int) -> bool:
+        """Return whether an address is an edge that answers. If it may become one, probe it."""
+        address = self._all[node]
+        if address.is_edge and address.state <= AddressState.LAGGING:
+            return True
+        if not self.is_member(node):
+            self._probe(node)
+        return False
 
     def choose(
         self, among: Sequence[int], first: int | None = None, alternatives_s: float = 0.0

@@ -55,17 +55,19 @@ from kvp2p.client.documents import (
 )
 from kvp2p.client.errors import NotArrived, RequestFailed, Unavailable, failure_of
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
+from kvp2p.client.idempotency import KeyedWrite
 from kvp2p.client.many_writes import ManyWrites
 from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
 from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.ids import LOOKS_LIKE_ID
-from kvp2p.core.limits import VALUE_BYTES_MAX
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change
 _WAIT_STEP_S = 1  # each request of a wait brings its progress
+_STATES = ("applied", "waiting", "unknown", "rejected")  # of two copies, the earlier state counts
 
 
 class Calls:
@@ -218,6 +220,7 @@ class Calls:
         if_version: str | None = None,
         if_exists: bool | None = None,
         on_progress: OnProgress | None = None,
+        idempotency_key: str | None = None,
     ) -> Plan[WrittenVersion]:
         """Store a value, and return its version. Text is stored as UTF-8.
 
@@ -232,6 +235,9 @@ class Calls:
 
         `headers` may have `content-type`, `content-encoding` and `cache-control`. The value keeps
         them, and a browser gets them with it.
+
+        `idempotency_key` works as in `write`, and limits the value to 192 KiB. The client makes one
+        only if the put has a condition, and its value has at most 1 KiB.
         """
         sent = put_headers(metadata, if_version, if_exists, expires_in_s, expires_at)
         for name, text in (headers or {}).items():
@@ -239,7 +245,17 @@ class Calls:
                 raise ValueError(f"a value keeps {', '.join(VALUE_HEADERS)}, but not {name!r}")
             sent += ((name.encode(), text.strip().encode()),)
         body = _body_of(value, on_progress)
-        return _version((yield from self._write("PUT", target_of(namespace, key), sent, body)))
+        if idempotency_key is not None and len(body) > ATOMIC_BYTES_MAX:
+            limit = f"with an idempotency key, the limit is {ATOMIC_BYTES_MAX}"
+            raise RequestFailed("value_too_large", f"the value has {len(body)} bytes; {limit}")
+        keyed = None
+        # A key would keep a larger value out of the bucket, if its namespace uses that.
+        if idempotency_key is not None or len(body) <= BUCKET_THRESHOLD_BYTES_MIN:
+            keyed = _keyed_write(idempotency_key, if_version, if_exists)
+        if keyed and isinstance(body, FileBody):  # a file may change between two attempts
+            body = b"".join(body)
+        target = target_of(namespace, key)
+        return _version((yield from self._write("PUT", target, sent, body, keyed)))
 
     def delete(
         self,
@@ -248,13 +264,16 @@ class Calls:
         *,
         if_version: str | None = None,
         if_exists: bool | None = None,
+        idempotency_key: str | None = None,
     ) -> Plan[WrittenVersion]:
         """Delete a key, and return the version of the deletion.
 
-        Conditions work as in `put`, but nodes reject `if_exists=False`.
+        Conditions and `idempotency_key` work as in `put`, but nodes reject `if_exists=False`.
         """
         headers = put_headers(None, if_version, if_exists, None, None)
-        return _version((yield from self._write("DELETE", target_of(namespace, key), headers)))
+        keyed = _keyed_write(idempotency_key, if_version, if_exists)
+        target = target_of(namespace, key)
+        return _version((yield from self._write("DELETE", target, headers, keyed=keyed)))
 
     def put_many(
         self, namespace: str, values: Mapping[str, bytes | str] | Iterable[KeyPut]
@@ -301,26 +320,104 @@ class Calls:
 
         return (yield from many.send(namespace, put_large))
 
-    def write(self, namespace: str, operations: Iterable[KeyOperation]) -> Plan[WrittenVersion]:
+    def write(
+        self,
+        namespace: str,
+        operations: Iterable[KeyOperation],
+        *,
+        idempotency_key: str | None = None,
+    ) -> Plan[WrittenVersion]:
         """Apply all operations or none, and return their common version, with the new `values` of
         the counters.
 
         There may be 1 to 256 operations, with different keys and 192 KiB together. Raises
         ConditionFailed if one of the conditions is not met.
+
+        For 10 minutes, a repetition with the same `idempotency_key`, such as a UUID, changes
+        nothing, and gets the first result. Without one, the client makes one for its own retries.
         """
-        body = _atomic_body(operations)
-        return _atomic_version((yield from self._write("POST", target_of(namespace), (), body)))
+        body, keyed = _atomic_write(operations, idempotency_key, is_queued=False)
+        response = yield from self._write("POST", target_of(namespace), (), body, keyed)
+        return _atomic_version(response)
 
     def queue(
-        self, namespace: str, operations: Iterable[KeyOperation]
+        self,
+        namespace: str,
+        operations: Iterable[KeyOperation],
+        *,
+        idempotency_key: str | None = None,
+        copies: int = 1,
     ) -> Plan[Queued | WrittenVersion]:
         """Let an edge store an atomic write, also without an uplink. A member just does the write.
 
-        A `Queued` write is on one disk only, and reads do not show it yet. `acknowledge` does not
-        apply. After OutcomeUnknown, the write may be queued, and be applied at any later time.
+        Reads do not show a `Queued` write yet. `acknowledge` does not apply. `idempotency_key`
+        works as in `write`, but for 30 days. After OutcomeUnknown, the write may be queued, and be
+        applied at any later time: repeat it with the `idempotency_key` of the error.
+
+        With `copies=2`, a second edge among the addresses stores the write, too. The call succeeds
+        if one edge has it, and `copies` of the result says how many have confirmed it.
         """
-        response = yield from self._nodes.queue(target_of(namespace), _atomic_body(operations))
-        return _written(response, Queued) if response.status == 202 else _atomic_version(response)
+        if copies < 1:
+            raise ValueError(f"copies is {copies}; it must be at least 1")
+        nodes, target = self._nodes, target_of(namespace)
+        body, keyed = _atomic_write(operations, idempotency_key, is_queued=True)
+        response = yield from nodes.queue(target, body, keyed)
+        if response.status != 202:
+            return _atomic_version(response)
+        queued, first = _written(response, Queued), nodes.queuing
+        edges = {queued.edge}  # two addresses may lead to one edge
+        for node in range(len(nodes.urls)):
+            # Without the key, the leader would apply each copy.
+            if node != first and len(edges) < copies and keyed.is_sent_with_key:
+                copy = yield from nodes.queue_copy(node, target, body, keyed)
+                with suppress(RequestFailed):
+                    edges |= {_typed(_document(copy), Queued).edge} if copy else set()
+        queued.copies = len(edges)
+        return queued
+
+    def queued_writes(
+        self,
+        namespace: str,
+        prefix: str = "",
+        *,
+        states: Iterable[str] = ("waiting", "applied"),
+        on_failure: Callable[[RequestFailed], object] | None = None,
+    ) -> Series[QueuedWrite]:
+        """Yield the queued writes that have a key with a prefix, from all edges among the
+        addresses, oldest first. The copies of a write count once.
+
+        `states` may also have `rejected` and `unknown`. If an address fails, and is not known to be
+        a member, the call raises its error. With `on_failure`, it passes the error to this function
+        instead, and lists the writes of the other edges. It raises if no edge answers.
+        """
+        if not (wanted := set(states)) <= set(_STATES):
+            raise ValueError(f"states must be a list of some of {', '.join(_STATES)}")
+        query = {"namespace": namespace, "prefix": prefix, "state": ",".join(_STATES)}
+        pages: list[OutboxPage] = []
+        failure = RequestFailed("edge_required", "no address is an edge with an outbox; name one")
+        for node in range(len(self._nodes.urls)):
+            try:
+                pages += yield from self._outbox_at(node, query)
+            except RequestFailed as error:
+                if on_failure is None:
+                    raise
+                on_failure(failure := error)
+        if not pages:
+            raise failure
+        for write in _each_once(write for page in pages for write in page.writes):
+            if write.state in wanted:
+                yield steps.Deliver(write)
+
+    def _outbox_at(self, node: int, query: dict[str, str]) -> Plan[builtins.list[OutboxPage]]:
+        """Return all pages of one address. A member has none."""
+        pages: list[OutboxPage] = []
+        while response := (yield from self._nodes.read_outbox_at(node, urlencode(query))):
+            pages.append(page := _typed(_document(response), OutboxPage))
+            _require_same_edge(pages[0].edge, page)
+            if page.cursor is None:
+                break
+            query = query | {"cursor": page.cursor}
+        return pages
 
     def queued_write(self, write_id: str) -> Plan[QueuedWrite]:
         """Return the state of a queued write. Raises RequestFailed `write_not_found`."""
@@ -333,8 +430,7 @@ class Calls:
         while True:
             response = yield from self._nodes.ask_outbox("GET", f"?{urlencode(query)}")
             page = _typed(_document(response), OutboxPage)
-            if edge not in (None, page.edge):
-                raise Unavailable("changed_meanwhile", f"{page.edge} answered for {edge}; retry")
+            _require_same_edge(edge or page.edge, page)
             yield steps.Deliver(page)
             if page.cursor is None:
                 return
@@ -350,15 +446,23 @@ class Calls:
         yield from self._nodes.ask_outbox("DELETE", _last_segment(write_id))
 
     def increment(
-        self, namespace: str, key: str, by: int = 1, *, expires_in_s: int | None = None
+        self,
+        namespace: str,
+        key: str,
+        by: int = 1,
+        *,
+        expires_in_s: int | None = None,
+        idempotency_key: str | None = None,
     ) -> Plan[int]:
         """Add to a counter, and return its new value. The token must also be allowed to read.
 
         An absent key counts as 0, and gets the lifetime `expires_in_s`. A counter that exists keeps
         its expiry. Raises RequestFailed `not_a_counter` if the value is no whole number.
+        `idempotency_key` works as in `write`.
         """
         operation = KeyIncrement(key, by, expires_in_s=expires_in_s)
-        return (yield from self.write(namespace, [operation])).values[key]
+        version = yield from self.write(namespace, [operation], idempotency_key=idempotency_key)
+        return version.values[key]
 
     def list(
         self, namespace: str, prefix: str = "", *, values: bool = False, linearizable: bool = False
@@ -720,9 +824,14 @@ class Calls:
             raise failure_of(response, "the server", is_write=is_write) from None
 
     def _write(
-        self, method: str, target: str, headers: Headers = (), body: bytes | FileBody = b""
+        self,
+        method: str,
+        target: str,
+        headers: Headers = (),
+        body: bytes | FileBody = b"",
+        keyed: KeyedWrite | None = None,
     ) -> Plan[Response]:
-        return self._nodes.write(method, target, headers + self._write_headers, body)
+        return self._nodes.write(method, target, headers + self._write_headers, body, keyed=keyed)
 
 
 def _site_request(
@@ -805,8 +914,38 @@ def _version(response: Response) -> WrittenVersion:
     return version
 
 
-def _atomic_body(operations: Iterable[KeyOperation]) -> bytes:
-    return json.dumps([*map(operation_document, operations)]).encode("ascii")
+def _keyed_write(
+    key: str | None, if_version: str | None, if_exists: bool | None
+) -> KeyedWrite | None:
+    """Return None for a put or a delete that has neither an idempotency key nor a condition."""
+    if key is None and if_version is None and if_exists is None:
+        return None
+    return KeyedWrite(key, checks_only_versions=if_exists is None)
+
+
+def _atomic_write(
+    operations: Iterable[KeyOperation], key: str | None, *, is_queued: bool
+) -> tuple[bytes, KeyedWrite]:
+    documents = [*map(operation_document, operations)]
+    only_versions = all("if_exists" not in document for document in documents)
+    keyed = KeyedWrite(key, checks_only_versions=only_versions, is_queued=is_queued)
+    return json.dumps(documents).encode("ascii"), keyed
+
+
+def _require_same_edge(edge: str, page: OutboxPage) -> None:
+    if page.edge != edge:
+        raise Unavailable("changed_meanwhile", f"{page.edge} answered for {edge}; retry")
+
+
+def _each_once(copies: Iterable[QueuedWrite]) -> list[QueuedWrite]:
+    """Return one copy of each write to a namespace, in the order of their first copies."""
+    writes: dict[object, QueuedWrite] = {}
+    for copy in sorted(copies, key=lambda copy: copy.queued_at_ms):
+        keys = frozenset(operation["key"] for operation in copy.operations)
+        name = (copy.idempotency_key, keys) if copy.idempotency_key else copy.id
+        known = writes.get(name, copy)
+        writes[name] = min(known, copy, key=lambda write: _STATES.index(write.state))
+    return [*writes.values()]
 
 
 def _atomic_version(response: Response) -> WrittenVersion:

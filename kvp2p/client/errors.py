@@ -17,7 +17,7 @@ A missing key is not an error.
 from __future__ import annotations
 
 import json
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from kvp2p.client.documents import Arrival
 from kvp2p.client.steps import ConnectionLost, NotSent, Response
@@ -28,6 +28,8 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
     WRITE_LARGE_MS_PER_MIB,
 )
+
+_NO_IDEMPOTENCY: Final = "does not know the header 'kv-idempotency-key'"  # says a node before 0.3.0
 
 
 class RequestFailed(KvError):
@@ -79,14 +81,17 @@ class OutcomeUnknown(KvError):
     then read the key with `linearizable=True`.
 
     `wait_s` is 0 after the 504 of a node. Without that response, the write may still be applied
-    until its deadline.
+    until its deadline. If the write had an `idempotency_key`, you can instead repeat it with that.
     """
 
     applied = "unknown"
     blame = "world"
 
-    def __init__(self, reason: str, wait_s: float = 0.0) -> None:
+    def __init__(
+        self, reason: str, wait_s: float = 0.0, idempotency_key: str | None = None
+    ) -> None:
         super().__init__(reason)
+        self.idempotency_key = idempotency_key
         self.wait_s = wait_s
         self.reason = reason
 
@@ -155,6 +160,8 @@ def failure_of(
     error = _error_of(result)
     code = error.get("code") or f"http_{status}"
     message = error.get("message") or f"{url} answered {status}, but not like a kvp2p node"
+    if code == "bad_request" and _NO_IDEMPOTENCY in message:
+        code = "upgrade_required"
     applied = error.get("applied", "")
     # Nodes say in the body whether a write was applied. A 5xx that does not say so may come from a
     # proxy that had already forwarded the write.

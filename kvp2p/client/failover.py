@@ -4,9 +4,10 @@ Decides: a request goes to each node once, the best first (`addresses.py`). Afte
 rounds follow with growing pauses, for `retry_s`. A request that an edge cannot serve goes to the
 next node, but the client stays with the edge.
 Queued writes stay with the edge that took the last one: it fails other calls while it is cut off.
-Keeps true: a write is sent again only with proof that it was not applied [I10]. A read asks for
-the newest version that this client has written to its namespace (`own_writes.py`), so it shows
-that write at any node. If a recovery has dropped this version, the client forgets it.
+Keeps true: a write is sent again only with proof that it was not applied, or with its idempotency
+key (`idempotency.py`) [I10]. A read asks for the newest version that this client has written to its
+namespace (`own_writes.py`), so it shows that write at any node. If a recovery has dropped this
+version, the client forgets it.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from urllib.parse import quote
 from kvp2p.client import steps
 from kvp2p.client.addresses import ALTERNATIVES_S, SILENT_S, Addresses, StartProbe
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
+from kvp2p.client.idempotency import SHARE_FULL, WITHOUT_KEY_S, KeyedWrite
 from kvp2p.client.own_writes import OwnWrites
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 from kvp2p.client.tokens.sources import TokenSource
@@ -32,6 +34,7 @@ from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 # Guesses. A new leader takes over within a second or a few.
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
+COPY_TIMEOUT_S: Final = 5.0  # guess: a sale waits so long for an edge that has just fallen silent
 LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
 _RESPOND_ASYNC: Final[Headers] = ((b"Prefer", b"respond-async"),)
@@ -76,6 +79,7 @@ class Nodes:
         self.answered_url = ""  # of the node that has answered last
         self.lag_s = 0  # of that node
         self._written = OwnWrites()
+        self._without_key_until: dict[tuple[int, bool], float] = {}  # by node and `is_queued`
 
     def read(
         self,
@@ -115,33 +119,115 @@ class Nodes:
         *,
         may_exist: bool = False,
         rounds: Rounds | None = None,
+        keyed: KeyedWrite | None = None,
     ) -> Plan[Response]:
         """Send a write. Raises RequestFailed and OutcomeUnknown.
 
         With `may_exist`, the status 200 means that nothing was written, and the version is old.
         """
         earlier = self._written.newest
-        response = yield from self.ask(method, target, headers, body, is_write=True, rounds=rounds)
+        rounds = rounds or Rounds(self, self.retry_s)
+        response = yield from (
+            self._repeat(keyed, rounds, method, target, headers, body)
+            if keyed
+            else self.ask(method, target, headers, body, is_write=True, rounds=rounds)
+        )
         if version := response.headers.get(b"kv-version"):
             names = response.headers.get(b"kv-namespace", b"")
             is_new = not (may_exist and response.status == 200)
+            is_new = is_new and b"kv-repeated" not in response.headers
             with _lock:
                 self._written.note(
                     version, names, is_last=is_new and self._written.newest == earlier
                 )
         return response
 
-    def queue(self, target: str, body: bytes) -> Plan[Response]:
+    def _repeat(
+        self,
+        write: KeyedWrite,
+        rounds: Rounds,
+        method: str,
+        target: str,
+        headers: Headers,
+        body: bytes | FileBody,
+    ) -> Plan[Response]:
+        """Send a write with its idempotency key, also after an unknown attempt."""
+        steps.check_headers(headers)
+        target = _checked_target(target)
+        yield from rounds.choose_node()
+        while True:
+            place = rounds.node, write.is_queued
+            refuses_keys = time.monotonic() < self._without_key_until.get(place, 0)
+            write.begin_attempt(node_refuses_keys=refuses_keys)
+            step = steps.SendRequest(
+                method, rounds.url, target, headers + write.headers, body, self.timeout_s, True
+            )
+            result = yield from self._attempt(rounds, step)
+            if isinstance(result, Response):
+                return result
+            if isinstance(result, OutcomeUnknown):
+                if not write.is_unknown:  # this attempt may have used up the time
+                    rounds.prolong(self.retry_s)
+                write.note_unknown(result)
+                result = Unavailable("outcome_unknown", result.reason)
+            elif write.may_drop_key(result):
+                self._without_key_until[place] = time.monotonic() + WITHOUT_KEY_S
+                continue
+            try:
+                yield from rounds.move_on(result)
+            except RequestFailed as refusal:
+                raise write.error_after(refusal) from None
+            yield from rounds.choose_node()
+
+    def queue(self, target: str, body: bytes, keyed: KeyedWrite) -> Plan[Response]:
         """Send an atomic write that an edge may queue. Raises as `write` does."""
         rounds = Rounds(self, self.retry_s, self.queuing)
         try:
-            response = yield from self.write("POST", target, _RESPOND_ASYNC, body, rounds=rounds)
+            response = yield from self.write(
+                "POST", target, _RESPOND_ASYNC, body, rounds=rounds, keyed=keyed
+            )
         except OutcomeUnknown:
             self.queuing = (rounds.node + 1) % len(self.urls)
             raise
         if response.status == 202:
             self.queuing = rounds.node
         return response
+
+    def queue_copy(
+        self, node: int, target: str, body: bytes, keyed: KeyedWrite
+    ) -> Plan[Response | None]:
+        """Send a queued write once to one further address. Return its 202, or None.
+
+        A member gets no copy. It would apply the write at once, before the earlier queued ones.
+        """
+        rounds = Rounds(self, 0)
+        if self.addresses.is_member(node):
+            return None
+        yield from rounds.go_to(node)
+        if not self.addresses.is_answering_edge(node):
+            return None
+        headers, timeout_s = _RESPOND_ASYNC + keyed.headers, min(self.timeout_s, COPY_TIMEOUT_S)
+        step = steps.SendRequest("POST", rounds.url, target, headers, body, timeout_s, True)
+        result = yield from self._attempt(rounds, step)
+        return result if isinstance(result, Response) and result.status == 202 else None
+
+    def read_outbox_at(self, node: int, query: str) -> Plan[Response | None]:
+        """Ask one address once for a page of its outbox. Return None if it has no outbox."""
+        rounds = Rounds(self, 0)
+        if not self.addresses.is_member(node):
+            yield from rounds.go_to(node)
+        if self.addresses.is_member(node):
+            return None
+        if self.addresses.is_silent(node):
+            raise Unavailable("not_sent", f"{rounds.url} does not answer")
+        target = _checked_target(f"/outbox?{query}")
+        step = steps.SendRequest("GET", rounds.url, target, (), b"", self.timeout_s)
+        result = yield from self._attempt(rounds, step)
+        if isinstance(result, Response):
+            return result
+        if isinstance(result, RequestFailed) and result.code in _LACKS_ROUTE:
+            return None
+        raise result
 
     def ask_outbox(self, method: str, rest: str) -> Plan[Response]:
         """Send a request to /outbox plus `rest`. Skip the nodes that lack the outbox or write."""
@@ -171,37 +257,49 @@ class Nodes:
         With `rounds`, continue the attempts of an earlier request.
         """
         steps.check_headers(headers)
-        target = _UNSAFE_IN_TARGET.sub(lambda found: quote(found[0]), target)
-        if len(target) > HTTP_URL_BYTES_MAX:
-            message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"
-            raise RequestFailed(
-                "url_too_long", f"{message}. A key has at most {KEY_BYTES_MAX}", 414
-            )
+        target = _checked_target(target)
         rounds = rounds or Rounds(self, self.retry_s)
         while True:
             yield from rounds.choose_node()
             step = steps.SendRequest(
                 method, rounds.url, target, headers, body, self.timeout_s, is_write, is_stream
             )
-            result: Response | ConnectionLost
-            try:
-                result = (yield from self.tokens.send(self, step)) if has_token else (yield step)
-            except RequestFailed as lack_of_token:
-                yield from rounds.move_on(lack_of_token)
-                continue
+            result = yield from self._attempt(rounds, step, has_token=has_token)
             if isinstance(result, Response):
-                self.answered_url, self.lag_s = rounds.url, result.lag_s
-                if 200 <= result.status < 300:
-                    if _is_page(result):  # the call will reject it
-                        self.addresses.note_failure(rounds.node)
-                    else:
-                        self.addresses.note_answer(rounds.node, result.lag_s)
-                    return result
-            failure = failure_of(result, rounds.url, is_write=is_write, body_bytes=len(body))
-            rounds.note_failure(failure, result.lag_s if isinstance(result, Response) else 0)
-            if isinstance(failure, OutcomeUnknown):
-                raise failure
-            yield from rounds.move_on(failure)
+                return result
+            if isinstance(result, OutcomeUnknown):
+                raise result
+            yield from rounds.move_on(result)
+
+    def _attempt(
+        self, rounds: Rounds, step: steps.SendRequest, *, has_token: bool = True
+    ) -> Plan[Response | RequestFailed | OutcomeUnknown]:
+        """Send a request to the present node, and record what the result shows of its address."""
+        result: Response | ConnectionLost
+        try:
+            result = (yield from self.tokens.send(self, step)) if has_token else (yield step)
+        except RequestFailed as lack_of_token:
+            return lack_of_token
+        if isinstance(result, Response):
+            self.answered_url, self.lag_s = rounds.url, result.lag_s
+            if 200 <= result.status < 300:
+                if _is_page(result):  # the call will reject it
+                    self.addresses.note_failure(rounds.node)
+                else:
+                    self.addresses.note_answer(rounds.node, result.lag_s)
+                return result
+        failure = failure_of(result, rounds.url, is_write=step.is_write, body_bytes=len(step.body))
+        rounds.note_failure(failure, result.lag_s if isinstance(result, Response) else 0)
+        return failure
+
+
+def _checked_target(target: str) -> str:
+    """Return a target that HTTP can carry. Raises RequestFailed."""
+    target = _UNSAFE_IN_TARGET.sub(lambda found: quote(found[0]), target)
+    if len(target) > HTTP_URL_BYTES_MAX:
+        message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"
+        raise RequestFailed("url_too_long", f"{message}. A key has at most {KEY_BYTES_MAX}", 414)
+    return target
 
 
 def _is_page(response: Response) -> bool:
@@ -231,6 +329,10 @@ class Rounds:
         self._untried = list(range(len(self._urls)))  # in this round
         self._misdirected: dict[int, RequestFailed] = {}  # the nodes that cannot serve this call
         self._pause_s = PAUSE_S_MIN
+        self.prolong(retry_s)
+
+    def prolong(self, retry_s: float) -> None:
+        """Allow retries for `retry_s` from now."""
         self._deadline = time.monotonic() + retry_s
 
     @property
@@ -242,6 +344,10 @@ class Rounds:
         alternatives_s = ALTERNATIVES_S if len(self._untried) < len(self._urls) else 0.0
         self.node = yield from self._addresses.choose(self._untried, self._first, alternatives_s)
         self._addresses.note_request(self.node)
+
+    def go_to(self, node: int) -> Plan[None]:
+        """Set `node` for an attempt that no other one can serve. Probe it if needed."""
+        self.node = yield from self._addresses.choose([node])
 
     def finds_better_node(self) -> Plan[bool]:
         """Return whether a watch should leave its node, which lags or is later in the list."""
@@ -260,7 +366,7 @@ class Rounds:
             self._addresses.note_failure(self.node)
             return
         self._addresses.note_answer(self.node, lag_s)
-        if isinstance(failure, Unavailable):
+        if isinstance(failure, Unavailable) and failure.code != SHARE_FULL:  # so it is at all nodes
             self._addresses.note_failure(self.node, is_refusal=True)
 
     def move_on(self, failure: RequestFailed) -> Plan[None]:

@@ -7,11 +7,12 @@ from typing import Any
 from msgspec import Struct
 
 
-class Queued(Struct, kw_only=True):
+class Queued(Struct, kw_only=True, dict=True):
     """A write that is on the disk of one edge. There, `/outbox/{id}` tells its state."""
 
     id: str
     edge: str
+    copies = 1  # no field of the document: the edges that have confirmed the write to `queue`
 
 
 class OutboxSummary(Struct, kw_only=True):

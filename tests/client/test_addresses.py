@@ -12,6 +12,7 @@ from kvp2p.client import OutcomeUnknown, Unavailable
 from kvp2p.client.addresses import ALTERNATIVES_S, KNOWN_S, PROBE_TIMEOUT_S, SILENT_S
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import Nodes
+from kvp2p.client.idempotency import KeyedWrite
 from kvp2p.client.steps import Pause, Plan, Response, SendRequest, Unanswered
 
 REFUSAL = b'{"error": {"code": "no_leader", "applied": "no"}}'
@@ -196,12 +197,13 @@ def test_node_that_passes_probes_and_loses_writes_is_tried_less_and_less(world: 
 
 
 def test_queued_writes_stay_at_an_edge_that_lags_and_leave_a_silent_one(world: World) -> None:
+    keyed = KeyedWrite(None, checks_only_versions=True, is_queued=True)
     world.lags["a"] = 60
     assert world.reads(2)[-1][0] == "b"
-    assert world.run(world.nodes.queue("/", b""))[0] == "a"
+    assert world.run(world.nodes.queue("/", b"", keyed))[0] == "a"
     world.silent.add("a")
     world.reads(10)
-    assert world.run(world.nodes.queue("/", b"")) == ("b", 0)
+    assert world.run(world.nodes.queue("/", b"", keyed)) == ("b", 0)
 
 
 @pytest.mark.parametrize(

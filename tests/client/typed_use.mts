@@ -16,7 +16,10 @@ await kv.putMany("n", new Map([["k", "v"]]));
 await kv.putMany("n", [{ key: "k", value: "v", ifExists: false }]);
 await kv.deleteMany("n", ["k"]).catch((error) => error instanceof BatchIncomplete && error.refused);
 await kv.wait("n", version, { site: "b*", onProgress: ({ missing }) => missing[0]?.silentMs });
-const sale = await kv.queue("n", [{ op: "increment", key: "k" }]);
+const sale = await kv.queue("n", [{ op: "increment", key: "k" }], { copies: 2 });
+for await (const { idempotencyKey } of kv.queuedWrites("n", { states: ["applied"] })) {
+  await kv.increment("n", "k", { idempotencyKey });
+}
 if ("id" in sale) await kv.write("n", (await kv.queuedWrite(sale.id)).operations);
 const mirror: Mirror = await kv.mirror("n", "flags/", { file: "flags.json" });
 mirror.onChange((changes) => changes.get("k")?.json());

@@ -17,6 +17,7 @@ import json
 import mimetypes
 import os
 import re
+import shlex
 import stat
 import sys
 import time
@@ -45,7 +46,16 @@ from kvp2p.cli.session import (
     with_session,
 )
 from kvp2p.cli.standard_streams import finish_output, parts_of
-from kvp2p.client import FileChanged, KeyDelete, KeyInfo, KeyPut, Queued, WrittenVersion
+from kvp2p.client import (
+    FileChanged,
+    KeyDelete,
+    KeyInfo,
+    KeyPut,
+    OutcomeUnknown,
+    Queued,
+    WrittenVersion,
+)
+from kvp2p.client.idempotency import check_key
 from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import RequestError
@@ -82,6 +92,10 @@ Queues = Annotated[
 ]
 IfVersion = Annotated[
     str | None, Option(help="Write only if the key has this version.", metavar="VERSION")
+]
+IdempotencyKey = Annotated[
+    str | None,
+    Option(help="Name the write, as with a UUID, so that a repetition is safe.", metavar="TEXT"),
 ]
 
 
@@ -183,6 +197,7 @@ def put(
     waits: Waits = False,
     site: Site = None,
     timeout: Timeout = None,
+    idempotency_key: IdempotencyKey = None,
 ) -> None:
     """Store a value, and print its version.
 
@@ -191,6 +206,9 @@ def put(
 
     With --queue, the write is only on the disk of the edge, and reads do not show it yet. It may
     have 192 KiB. A member just does the write.
+
+    A repetition with the same --idempotency-key changes nothing: for 10 minutes, or with --queue
+    for 30 days. Such a write may have 192 KiB, too.
 
     Examples:
       kvp2p put settings theme dark
@@ -212,6 +230,7 @@ def put(
     if queues and waits:
         usage("use either --queue or --wait, not both")
     check_version("--if-version", if_version)
+    _check_idempotency_key(idempotency_key)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
     wait = plan_wait(session, namespace, site, timeout, waits=waits)
@@ -234,8 +253,10 @@ def put(
         }
         try:
             if queues:
-                version = client.queue(namespace, [KeyPut(name, _queued_value(source), **options)])
+                operation = KeyPut(name, _queued_value(source), **options)
+                version = client.queue(namespace, [operation], idempotency_key=idempotency_key)
             else:
+                options["idempotency_key"] = idempotency_key
                 version = client.put(namespace, name, source, on_progress=on_progress, **options)
         except FileChanged:
             usage(f"{source_name} changed its size while it was read; nothing was stored")
@@ -260,6 +281,7 @@ def delete(
     waits: Waits = False,
     site: Site = None,
     timeout: Timeout = None,
+    idempotency_key: IdempotencyKey = None,
 ) -> None:
     """Delete a key, and print the version of the deletion. A missing key is not an error.
 
@@ -276,6 +298,8 @@ def delete(
     if prefix is not None:
         if key is not None or if_version is not None or encoded:
             usage("--prefix works without KEY, --if-version and --encoded")
+        if idempotency_key is not None:
+            usage("--idempotency-key names one write, so it works without --prefix")
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         _delete_prefix(session, namespace, prefix, wait, is_dry_run=is_dry_run, yes=yes)
         return
@@ -284,15 +308,27 @@ def delete(
     if is_dry_run:
         usage("--dry-run is only for --prefix")
     check_version("--if-version", if_version)
+    _check_idempotency_key(idempotency_key)
     name = key_of(key, encoded=encoded)
     wait = plan_wait(session, namespace, site, timeout, waits=waits)
     namespace = wait.namespace if wait else namespace
     with _fitting_advice(queues=queues), session.client() as client:
         if queues:
-            version = client.queue(namespace, [KeyDelete(name, if_version=if_version)])
+            operation = KeyDelete(name, if_version=if_version)
+            version = client.queue(namespace, [operation], idempotency_key=idempotency_key)
         else:
-            version = client.delete(namespace, name, if_version=if_version)
+            version = client.delete(
+                namespace, name, if_version=if_version, idempotency_key=idempotency_key
+            )
     _print_version(session, version, wait)
+
+
+def _check_idempotency_key(key: str | None) -> None:
+    try:
+        if key is not None:
+            check_key(key)
+    except ValueError as error:
+        usage(str(error))
 
 
 def _queued_value(source: IO[bytes]) -> bytes:
@@ -305,11 +341,16 @@ def _queued_value(source: IO[bytes]) -> bytes:
 
 @contextmanager
 def _fitting_advice(*, queues: bool) -> Iterator[None]:
-    """Replace the advice that is wrong for a queued write."""
+    """Replace the advice that is wrong for a queued write, or one with an idempotency key."""
     try:
         yield
     except Failure as failure:
-        if queues and failure.status == UNKNOWN:
+        cause = failure.__cause__
+        if isinstance(cause, OutcomeUnknown) and (key := cause.idempotency_key):
+            when = "" if queues else " within 5 minutes"
+            failure.advice = f"Run it again{when} with --idempotency-key={shlex.quote(key)}"
+            failure.document["idempotency_key"] = key
+        elif queues and failure.status == UNKNOWN:
             failure.advice = "Before you retry, check `kvp2p outbox list`, and then the key."
         elif queues and failure.code == "disk_full":
             failure.advice = "Nothing was written. Free some space on that disk."

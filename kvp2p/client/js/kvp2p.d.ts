@@ -70,6 +70,16 @@ export interface WriteOptions extends Abortable {
   acknowledge?: "majority" | "all";
 }
 
+export interface Repeatable {
+  /**
+   * A repetition with the same key, such as a UUID, changes nothing, and gets the first result: for
+   * 10 minutes, or with `queue` for 30 days. The write may have 192 KiB. Without a key, the client
+   * makes one for its own retries, except for a put or a delete without a condition, and for a put
+   * of over 1 KiB.
+   */
+  idempotencyKey?: string;
+}
+
 export type Content = string | ArrayBuffer | ArrayBufferView;
 
 export type Operation =
@@ -81,9 +91,11 @@ export type Operation =
 export interface Queued {
   id: string;
   edge: string;
+  /** Only in the result of `queue`: how many edges have confirmed the write. */
+  copies?: number;
 }
 
-/** An applied write has only `minVersion`, for `get`, and no operations. */
+/** An applied write has a `minVersion`, for `get`. It has operations while the edge keeps it. */
 export interface QueuedWrite {
   id: string;
   state: "waiting" | "applied" | "rejected" | "unknown";
@@ -92,6 +104,8 @@ export interface QueuedWrite {
   operations: Operation[];
   queuedAtMs?: number;
   tokenId?: string;
+  /** The copies of one write have the same. */
+  idempotencyKey?: string;
   /** Why the write is rejected or unknown. `message` is its sentence. */
   code?: string;
   message?: string;
@@ -238,6 +252,8 @@ export class KvError extends Error {
   retryAfterSeconds: number;
   /** For how long a write with an unknown outcome may still begin. 0 after the 504 of a node. */
   waitSeconds: number;
+  /** After an unknown outcome: the key with which you can repeat the write, if it had one. */
+  idempotencyKey: string | null;
 }
 
 /** `putMany` or `deleteMany` has not written all keys. Each key is in one of the three maps. */
@@ -364,11 +380,15 @@ export class Client {
     namespace: string,
     key: string,
     value: Content | Blob,
-    options?: Attributes & Condition & WriteOptions,
+    options?: Attributes & Condition & WriteOptions & Repeatable,
   ): Promise<string>;
 
   /** Delete a key, also if it does not exist. Returns the version of the deletion. */
-  delete(namespace: string, key: string, options?: Condition & WriteOptions): Promise<string>;
+  delete(
+    namespace: string,
+    key: string,
+    options?: Condition & WriteOptions & Repeatable,
+  ): Promise<string>;
 
   /**
    * Store any number of values of any size, and return the version of each key. Pass a Map, pairs,
@@ -395,7 +415,7 @@ export class Client {
   write(
     namespace: string,
     operations: Operation[],
-    options?: WriteOptions,
+    options?: WriteOptions & Repeatable,
   ): Promise<{ version: string; values: Record<string, number> }>;
 
   /**
@@ -405,22 +425,40 @@ export class Client {
   increment(
     namespace: string,
     key: string,
-    options?: { by?: number } & Attributes & Condition & WriteOptions,
+    options?: { by?: number } & Attributes & Condition & WriteOptions & Repeatable,
   ): Promise<number>;
 
   /**
-   * Let an edge store an atomic write, also without an uplink. A member just does the write. A
-   * queued write is on one disk only, and reads do not show it yet. After an unknown outcome, the
-   * write may be queued, and be applied at any later time.
+   * Let an edge store an atomic write, also without an uplink. A member just does the write.
+   * Reads do not show a queued write yet. After an unknown outcome, the write may be queued, and be
+   * applied at any later time: repeat it with the `idempotencyKey` of the error.
+   *
+   * With `copies: 2`, a second edge among the addresses stores the write, too. The call succeeds if
+   * one edge has it, and `copies` of the result says how many have confirmed it.
    */
   queue(
     namespace: string,
     operations: Operation[],
-    options?: Abortable,
+    options?: { copies?: number } & Repeatable & Abortable,
   ): Promise<Queued | { version: string; values: Record<string, number> }>;
 
   /** Return the state of a queued write. Fails with `write_not_found` if no node has it. */
   queuedWrite(id: string, options?: Abortable): Promise<QueuedWrite>;
+
+  /**
+   * Yield the queued writes that have a key with a prefix, from all edges among the addresses,
+   * oldest first. The copies of a write count once. `states` is `waiting` and `applied` by default.
+   * If an address fails, and is not known to be a member, the call throws its error. With
+   * `onFailure`, it lists the writes of the other edges instead. It throws if no edge answers.
+   */
+  queuedWrites(
+    namespace: string,
+    options?: {
+      prefix?: string;
+      states?: QueuedWrite["state"][];
+      onFailure?: (error: KvError) => void;
+    } & Abortable,
+  ): AsyncGenerator<QueuedWrite, void>;
 
   /** Yield pages with the writes of one edge that are not applied. */
   outbox(

@@ -1,6 +1,7 @@
 // The client of kvp2p for browsers and Node.js. kvp2p.d.ts describes each call.
 //
-// Keeps true: this module sends a write again only with proof that it was not applied [I10].
+// Keeps true: this module sends a write again only with proof that it was not applied, or with its
+// idempotency key [I10].
 // A read shows the earlier writes of the same client, also at another node, unless a recovery of
 // the cluster has dropped them.
 // A watch yields the events of an atomic write only when all of them have arrived.
@@ -19,6 +20,17 @@ const INCOMPLETE = "0"; // the position of a watch until all existing keys are s
 const BATCH_KEYS_MAX = 1_000;
 const BATCH_BYTES = 256 * 1024;
 const BATCH_VALUE_BYTES_MAX = 32 * 1024;
+// For idempotency keys; idempotency.py, failover.py and calls.py have the reasons.
+const REPEAT_MS_MAX = 300_000;
+const WITHOUT_KEY_MS = 10_000;
+const COPY_TIMEOUT_MS = 5_000;
+const OWN_KEY_VALUE_BYTES_MAX = 1024;
+const SHARE_FULL = "too_many_idempotency_keys";
+const REMEMBERED = ["precondition_failed", "not_a_counter"];
+const JUDGED = [...REMEMBERED, "idempotency_key_reused"];
+const NO_IDEMPOTENCY = "does not know the header 'kv-idempotency-key'"; // says a node before 0.3.0
+const STATES = ["applied", "waiting", "unknown", "rejected"];
+const LACKS_ROUTE = ["edge_required", "route_not_found"];
 // For several addresses; addresses.py has the reasons.
 const KNOWN_MS = 30_000;
 const UNANSWERED_MS = 1_000;
@@ -61,6 +73,7 @@ export class KvError extends Error {
     this.retryable = details.retryable ?? false;
     this.retryAfterSeconds = details.retryAfterSeconds ?? 0;
     this.waitSeconds = details.waitSeconds ?? 0;
+    this.idempotencyKey = details.idempotencyKey ?? null;
   }
 }
 
@@ -156,6 +169,84 @@ function later(version, other = "") {
   return version > other ? version : other;
 }
 
+// One write with the caller's idempotency key, or a new one. The same rules as in idempotency.py.
+class KeyedWrite {
+  node; // of the present attempt
+  isSentWithKey = true; // in that attempt
+  #isCallers;
+  #checksOnlyVersions;
+  #unknown = [];
+  #began;
+
+  constructor(key, conditions, { isQueued = false } = {}) {
+    if (key != null && !(typeof key === "string" && /^[!-~]{1,128}$/.test(key))) {
+      const rule = "it must have 1 to 128 printable ASCII characters, and no space. Use a UUID";
+      throw new TypeError(`invalid idempotency key ${JSON.stringify(key)}; ${rule}`);
+    }
+    // A page without HTTPS lacks `randomUUID`.
+    const hex = (byte) => byte.toString(16).padStart(2, "0");
+    this.key = key ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), hex).join("");
+    this.isQueued = isQueued;
+    this.#isCallers = key != null;
+    this.#checksOnlyVersions = conditions.every(({ ifExists }) => ifExists == null);
+  }
+
+  get isUnknown() {
+    return this.#unknown.length > 0;
+  }
+
+  get #needsKey() {
+    return this.#isCallers || this.isUnknown;
+  }
+
+  // Return the request of the present attempt.
+  addTo(request) {
+    const headers = { ...request.headers, "KV-Idempotency-Key": this.isSentWithKey && this.key };
+    return { ...request, headers };
+  }
+
+  beginAttempt(node, nodeRefusesKeys) {
+    this.node = node;
+    const now = [performance.now(), Date.now()]; // the first may stand still while a machine sleeps
+    if (!this.isUnknown) this.#began = now;
+    if (Math.max(now[0] - this.#began[0], now[1] - this.#began[1]) >= REPEAT_MS_MAX) {
+      throw this.#outcomeUnknown();
+    }
+    this.isSentWithKey = this.#needsKey || !nodeRefusesKeys;
+  }
+
+  noteUnknown(error) {
+    if (!this.isSentWithKey) throw error;
+    this.#unknown.push(error);
+  }
+
+  mayDropKey({ code }) {
+    const isForKey = (code === SHARE_FULL && !this.isQueued) || code === "upgrade_required";
+    return isForKey && this.isSentWithKey && !this.#needsKey;
+  }
+
+  // Return the error of the call, whose last attempt has ended with `error`.
+  errorAfter(error) {
+    if (!this.isUnknown || this.#isProof(error?.code)) return error;
+    const isRefusal = error?.status && error.applied === "no";
+    const then = isRefusal ? `. A further attempt got ${error.code}: ${error.message}` : "";
+    return this.#outcomeUnknown(then);
+  }
+
+  #isProof(code) {
+    if (this.isQueued) return REMEMBERED.includes(code);
+    if (code === "precondition_failed" && this.#checksOnlyVersions) return true;
+    return JUDGED.includes(code) && this.#unknown.every(({ waitSeconds }) => !waitSeconds);
+  }
+
+  #outcomeUnknown(then = "") {
+    const { message, status, cause } = this.#unknown.at(-1);
+    const waitSeconds = Math.max(...this.#unknown.map((error) => error.waitSeconds));
+    const details = { applied: "unknown", status, cause, waitSeconds, idempotencyKey: this.key };
+    return new KvError("outcome_unknown", message + then, details);
+  }
+}
+
 export class Client {
   lagSeconds = 0; // of the node that has answered last
   #urls;
@@ -166,6 +257,7 @@ export class Client {
   #addresses;
   #queuing = 0; // the index of the node for queued writes; failover.py has the reason
   #written = new OwnWrites();
+  #withoutKeyUntil = new Map(); // by node and `isQueued`
 
   constructor({ url, token, tokenFile, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
     this.#urls = [url].flat().map(baseUrl);
@@ -207,12 +299,15 @@ export class Client {
       "KV-Expires-At": options.expiresAt,
     };
     const body = value instanceof Blob ? value : bytesOf(value);
-    return this.#write({ method: "PUT", path: keyPath(namespace, key), headers, body }, options);
+    const request = { method: "PUT", path: keyPath(namespace, key), headers, body };
+    const isSmall = (body.size ?? body.length) <= OWN_KEY_VALUE_BYTES_MAX;
+    return this.#write(request, options, keyedWriteOf(options, isSmall));
   }
 
   async delete(namespace, key, options = {}) {
     const headers = conditionHeaders(options);
-    return this.#write({ method: "DELETE", path: keyPath(namespace, key), headers }, options);
+    const request = { method: "DELETE", path: keyPath(namespace, key), headers };
+    return this.#write(request, options, keyedWriteOf(options, true));
   }
 
   async putMany(namespace, puts, options = {}) {
@@ -273,7 +368,7 @@ export class Client {
   async #writeBatch(namespace, batch, outcomes, { acknowledge, signal }) {
     const request = { method: "POST", path: namespacePath(namespace), isWrite: true };
     Object.assign(request, { query: { batch: true }, headers: { "KV-Acknowledge": acknowledge } });
-    const attempt = async (node, onProgress) => {
+    const attempt = async (node, { onProgress }) => {
       const body = bytesOf(`[${batch.map(({ json }) => json)}]`);
       const response = await this.#sendTo(node, { ...request, body }, signal);
       const ends = batchOutcomes(response, batch);
@@ -297,11 +392,12 @@ export class Client {
     });
   }
 
-  async write(namespace, operations, { acknowledge, signal } = {}) {
+  async write(namespace, operations, { acknowledge, idempotencyKey, signal } = {}) {
     const body = bytesOf(JSON.stringify(operations.map(operationJson)));
     const request = { method: "POST", path: namespacePath(namespace), body, isWrite: true };
     request.headers = { "KV-Acknowledge": acknowledge };
-    return { values: {}, ...(await this.#json(request, signal)) };
+    const keyed = new KeyedWrite(idempotencyKey, operations);
+    return { values: {}, ...documentOf(await this.#repeat(keyed, request, signal)) };
   }
 
   async increment(namespace, key, options = {}) {
@@ -309,20 +405,80 @@ export class Client {
     return (await this.write(namespace, [operation], options)).values[key];
   }
 
-  async queue(namespace, operations, { signal } = {}) {
+  async queue(namespace, operations, { idempotencyKey, copies = 1, signal } = {}) {
+    if (!(copies >= 1)) throw new TypeError(`copies is ${copies}; it must be at least 1`);
     const body = bytesOf(JSON.stringify(operations.map(operationJson)));
     const request = { method: "POST", path: namespacePath(namespace), body, isWrite: true };
     request.headers = { Prefer: "respond-async" };
-    const attempt = async (node) => {
-      const response = await this.#sendTo(node, request, signal).catch((error) => {
-        if (error?.applied === "unknown") this.#queuing = (node + 1) % this.#urls.length;
-        throw error;
-      });
-      if (response.status !== 202) return { values: {}, ...documentOf(response) };
-      this.#queuing = node;
-      return documentOf(response);
-    };
-    return this.#retrying(attempt, signal, this.#queuing);
+    const keyed = new KeyedWrite(idempotencyKey, operations, { isQueued: true });
+    const response = await this.#repeat(keyed, request, signal, this.#queuing).catch((error) => {
+      if (error?.applied === "unknown") this.#queuing = (keyed.node + 1) % this.#urls.length;
+      throw error;
+    });
+    if (response.status !== 202) return { values: {}, ...documentOf(response) };
+    this.#queuing = keyed.node;
+    const queued = documentOf(response);
+    const edges = new Set([queued.edge]); // two addresses may lead to one edge
+    for (const node of this.#addresses.nodes) {
+      // Without the key, the leader would apply each copy.
+      if (node === keyed.node || edges.size >= copies || !keyed.isSentWithKey) continue;
+      edges.add((await this.#queueCopy(node, keyed.addTo(request), signal)) ?? queued.edge);
+    }
+    return { ...queued, copies: edges.size };
+  }
+
+  // Return the name of the edge that has stored the copy, or null. A member gets none.
+  async #queueCopy(node, request, signal) {
+    if (this.#addresses.isMember(node)) return null;
+    await this.#addresses.choose([node], { signal });
+    if (!this.#addresses.isAnsweringEdge(node)) return null;
+    try {
+      const timeoutMs = Math.min(this.#timeoutMs, COPY_TIMEOUT_MS);
+      const response = await this.#sendTo(node, { ...request, timeoutMs }, signal);
+      return response.status === 202 ? documentOf(response).edge : null;
+    } catch {
+      signal?.throwIfAborted();
+      return null;
+    }
+  }
+
+  // The same rules as in calls.py.
+  async *queuedWrites(namespace, options = {}) {
+    const { prefix, states = ["waiting", "applied"], onFailure, signal } = options;
+    if (!Array.isArray(states) || !states.every((state) => STATES.includes(state))) {
+      throw new TypeError(`states must be an array of some of ${STATES.join(", ")}`);
+    }
+    const query = { namespace, prefix, state: STATES.join(",") };
+    const pages = [];
+    let failure = new KvError("edge_required", "no address is an edge with an outbox; name one");
+    for (const node of this.#addresses.nodes) {
+      try {
+        pages.push(...(await this.#outboxAt(node, query, signal)));
+      } catch (error) {
+        if (LACKS_ROUTE.includes(error?.code)) continue;
+        if (!onFailure || !(error instanceof KvError)) throw error;
+        onFailure((failure = error));
+      }
+    }
+    if (pages.length === 0) throw failure;
+    const writes = eachOnce(pages.flatMap((page) => page.writes.map(withOperations)));
+    yield* writes.filter(({ state }) => states.includes(state));
+  }
+
+  // Return all pages of one address. A member has none.
+  async #outboxAt(node, query, signal) {
+    if (!this.#addresses.isMember(node)) await this.#addresses.choose([node], { signal });
+    if (this.#addresses.isMember(node)) return [];
+    if (this.#addresses.isSilent(node)) {
+      throw new KvError("unreachable", `no answer from ${this.#urls[node]}`, { retryable: true });
+    }
+    const pages = [];
+    do {
+      const request = { path: "/outbox", query: { ...query, cursor: pages.at(-1)?.cursor } };
+      pages.push(documentOf(await this.#sendTo(node, request, signal)));
+      requireSameEdge(pages[0], pages.at(-1));
+    } while (pages.at(-1).cursor);
+    return pages;
   }
 
   async queuedWrite(id, { signal } = {}) {
@@ -334,10 +490,7 @@ export class Client {
     do {
       const request = { path: "/outbox", query: { state, cursor: last?.cursor } };
       const page = documentOf(await this.#askOutbox(request, signal));
-      if (last && last.edge !== page.edge) {
-        const message = `${page.edge} answered for ${last.edge}; retry`;
-        throw new KvError("changed_meanwhile", message, { retryable: true });
-      }
+      requireSameEdge(last ?? page, page);
       yield { ...page, writes: page.writes.map(withOperations) };
       last = page;
     } while (last.cursor);
@@ -358,8 +511,7 @@ export class Client {
     const attempt = (node) =>
       this.#sendTo(node, request, signal).catch((error) => {
         if (error?.code === "write_not_found") notFound = error;
-        const lacksRoute = ["edge_required", "route_not_found"].includes(error?.code);
-        throw lacksRoute ? (notFound ?? error) : error;
+        throw LACKS_ROUTE.includes(error?.code) ? (notFound ?? error) : error;
       });
     return this.#retrying(attempt, signal, this.#queuing);
   }
@@ -667,10 +819,36 @@ export class Client {
     if (lagSeconds) throw new KvError("not_caught_up", message, { retryable: true });
   }
 
-  async #write(request, { acknowledge, signal }) {
+  async #write(request, { acknowledge, signal }, keyed) {
     const headers = { ...request.headers, "KV-Acknowledge": acknowledge };
     const write = { ...request, headers, isWrite: true, hasVersion: true };
-    return (await this.#send(write, signal)).headers.get("KV-Version");
+    const response = await (keyed ? this.#repeat(keyed, write, signal) : this.#send(write, signal));
+    return response.headers.get("KV-Version");
+  }
+
+  // Send a write with its idempotency key, also after an unknown attempt.
+  async #repeat(keyed, request, signal, first) {
+    const attempt = async (node, { prolong }) => {
+      const place = `${node} ${keyed.isQueued}`;
+      keyed.beginAttempt(node, performance.now() < this.#withoutKeyUntil.get(place));
+      try {
+        return await this.#sendTo(node, keyed.addTo(request), signal);
+      } catch (error) {
+        if (!(error instanceof KvError)) throw error;
+        if (error.applied === "unknown") {
+          if (!keyed.isUnknown) prolong(); // this attempt may have used up the time
+          keyed.noteUnknown(error);
+          throw new KvError("outcome_unknown", error.message, { retryable: true });
+        }
+        if (!keyed.mayDropKey(error)) throw error;
+        this.#withoutKeyUntil.set(place, performance.now() + WITHOUT_KEY_MS);
+        return attempt(node, { prolong });
+      }
+    };
+    return this.#retrying(attempt, signal, first).catch((error) => {
+      signal?.throwIfAborted();
+      throw keyed.errorAfter(error);
+    });
   }
 
   async #json(request, signal) {
@@ -687,13 +865,15 @@ export class Client {
     let deadline = performance.now() + this.#retryMs;
     let failure = null; // of the last node that may serve the request later
     const rounds = new Rounds(this.#addresses, first);
+    const prolong = () => (deadline = performance.now() + this.#retryMs);
+    const onProgress = () => {
+      prolong();
+      rounds.startAgain();
+    };
     for (;;) {
       await rounds.chooseNode(signal);
       try {
-        return await attempt(rounds.node, () => {
-          deadline = performance.now() + this.#retryMs;
-          rounds.startAgain();
-        });
+        return await attempt(rounds.node, { prolong, onProgress });
       } catch (error) {
         if (!(error instanceof KvError && (rounds.mayMove(error) || error.retryable))) throw error;
         if (error.retryable) failure = error;
@@ -709,12 +889,14 @@ export class Client {
     if (lagSeconds && this.#awaitsTokenFile(error)) error.retryable = true; // it may be too new
     const isAnswer = error.status > 0 && error.applied === "no" && !isForeign(error);
     if (isAnswer) this.#addresses.noteAnswer(node, lagSeconds);
-    if (!isAnswer || error.retryable) this.#addresses.noteFailure(node, { isRefusal: isAnswer });
+    const isUnwell = !isAnswer || (error.retryable && error.code !== SHARE_FULL);
+    if (isUnwell) this.#addresses.noteFailure(node, { isRefusal: isAnswer });
     return error;
   }
 
   async #sendTo(node, request, signal) {
     const { isWrite = false, waitMs = 0, linearizable, body } = request;
+    const { timeoutMs = this.#timeoutMs } = request;
     const headers = { ...request.headers };
     if (linearizable) headers["KV-Consistency"] = "linearizable";
     const earlier = this.#written.newest;
@@ -730,9 +912,9 @@ export class Client {
     const timer = new Timer(signal);
     let response, bytes;
     try {
-      timer.start(this.#timeoutMs + waitMs + (request.method === "PUT" ? largeMs(bodyBytes) : 0));
+      timer.start(timeoutMs + waitMs + (request.method === "PUT" ? largeMs(bodyBytes) : 0));
       response = await this.#fetch(node, target, timer.signal);
-      const pauseMs = this.#timeoutMs + largeMs(Number(response.headers.get("Content-Length")));
+      const pauseMs = timeoutMs + largeMs(Number(response.headers.get("Content-Length")));
       bytes = await readBody(response, () => timer.start(pauseMs));
     } catch (error) {
       signal?.throwIfAborted();
@@ -752,8 +934,9 @@ export class Client {
     this.#addresses.noteAnswer(node, this.lagSeconds);
     const version = response.headers.get("KV-Version");
     if (isWrite && version) {
-      const isNew = !(request.mayExist && response.status === 200); // else the version is old
-      const isLast = isNew && this.#written.newest === earlier;
+      const hasExisted = request.mayExist && response.status === 200;
+      const isOld = hasExisted || response.headers.has("KV-Repeated");
+      const isLast = !isOld && this.#written.newest === earlier;
       this.#written.note(version, response.headers.get("KV-Namespace"), isLast);
     }
     return { status: response.status, headers: response.headers, bytes };
@@ -885,6 +1068,18 @@ class Addresses {
     return this.#all[node].state === SILENT && performance.now() < this.#all[node].knownUntil;
   }
 
+  isMember(node) {
+    return this.#all[node].isEdge === false;
+  }
+
+  // If the address may become an edge that answers, probe it.
+  isAnsweringEdge(node) {
+    const { isEdge, state } = this.#all[node];
+    if (isEdge && state <= LAGGING) return true;
+    if (!this.isMember(node)) this.#keepAlive(this.#probe(node));
+    return false;
+  }
+
   // Return the best of some addresses, or `first` unless that is silent. Probe it if needed. If it
   // lags, wait up to `alternativesMs` for the probes of the addresses that are unknown.
   async choose(among, { first, alternativesMs = 0, signal }) {
@@ -1007,7 +1202,7 @@ async function healthAt(url) {
     timer.start(PROBE_TIMEOUT_MS);
     const init = { cache: "no-store", redirect: "manual", signal: timer.signal };
     const response = await fetch(`${url}/healthz`, init);
-    const { node_id: nodeId, is_edge: isEdge } = await response.json();
+    const { node_id: nodeId, is_edge: isEdge = false } = await response.json();
     return nodeId ? { isEdge, lagSeconds: lagOf(response.headers) } : null;
   } catch {
     return null;
@@ -1483,6 +1678,31 @@ function writePath(id) {
   return `/outbox/${encodeURIComponent(id)}`;
 }
 
+// Return null for a put or a delete without an idempotency key, unless the client makes one.
+function keyedWriteOf(options, mayMakeKey) {
+  const { idempotencyKey, ifVersion, ifExists } = options;
+  const hasKey = idempotencyKey != null || (mayMakeKey && (ifVersion ?? ifExists) != null);
+  return hasKey ? new KeyedWrite(idempotencyKey, [options]) : null;
+}
+
+function requireSameEdge({ edge }, page) {
+  if (page.edge === edge) return;
+  const message = `${page.edge} answered for ${edge}; retry`;
+  throw new KvError("changed_meanwhile", message, { retryable: true });
+}
+
+// Return one copy of each write to a namespace, in the order of their first copies.
+function eachOnce(copies) {
+  const writes = new Map();
+  for (const copy of copies.sort((a, b) => (a.queuedAtMs ?? 0) - (b.queuedAtMs ?? 0))) {
+    const keys = copy.operations.map(({ key }) => key).sort();
+    const name = copy.idempotencyKey ? JSON.stringify([copy.idempotencyKey, keys]) : copy.id;
+    const known = writes.get(name) ?? copy;
+    writes.set(name, STATES.indexOf(copy.state) < STATES.indexOf(known.state) ? copy : known);
+  }
+  return [...writes.values()];
+}
+
 // Return a queued write whose operations `write` and `queue` accept.
 function withOperations({ operations = [], ...write }) {
   const decoded = ({ base64, ...fields }) =>
@@ -1519,7 +1739,9 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   const isRedirect = status === 0 || (status >= 300 && status < 400);
   const page = isRedirect ? "a redirect; use the final address" : text.slice(0, 200);
   const message = error?.message ?? `status ${status}: ${page}`;
-  return new KvError(isUnknown ? "outcome_unknown" : (error?.code ?? "bad_response"), message, {
+  const isTooOld = error?.code === "bad_request" && message.includes(NO_IDEMPOTENCY);
+  const code = isTooOld ? "upgrade_required" : (error?.code ?? "bad_response");
+  return new KvError(isUnknown ? "outcome_unknown" : code, message, {
     status,
     applied: isUnknown ? "unknown" : "no",
     // A proxy that has lost its route answers 404.
