@@ -403,6 +403,8 @@ class EdgeTotals(Struct, kw_only=True):
     old_key: int = 0  # without the silent edges
     old_key_names: list[str] = []
     awaiting_adoption: int = 0
+    unseen_in_epoch: int = 0  # they may queue writes, but may be unable to follow a new epoch
+    unseen_in_epoch_names: list[str] = []
     staying_behind: int = 0
     staying_behind_names: list[str] = []
     outbox: OutboxSummary | None = None  # the sums of the last reports, and the greatest age
@@ -656,6 +658,8 @@ class JournalRow(Struct, kw_only=True):
     namespace_exists: bool = False  # the surviving epoch has the namespace
     can_undelete: bool = False  # the surviving epoch has deleted it, but still keeps its keys
     other_account: str | None = None  # the namespace's account, unless it is the cluster's own
+    may_be_queued: bool = False  # a site of the surviving epoch may queue writes to the namespace
+    queue_patterns: list[str] = []  # for the row of a site: its right `queue` in the lost epoch
     value: JournalValue | None = None  # only in an export. If a put has none, `note` says why
     note: str = ""
 

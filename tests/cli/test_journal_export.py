@@ -57,6 +57,15 @@ CASES = {
         "conflicts.json",
         ["a", None],
     ),
+    "right to queue": ([replace(lost(1, "a"), may_be_queued=True)], "conflicts.json", ["a"]),
+    "right to queue in the lost epoch": (
+        [
+            lost(2, "a"),
+            replace(lost(1, ""), namespace_id=None, key="site/oslo", queue_patterns=["s*"]),
+        ],
+        "conflicts.json",
+        ["a"],
+    ),
     "deleted namespace": (
         [lost(1, None), replace(lost(2, None), kind="namespace", key=None)],
         "conflicts.json",

@@ -49,6 +49,7 @@ def journal(
     """List, export or discard the rows that members lost when they changed their epoch.
 
     A row is a conflict if the surviving epoch has written its key since the fork, or may have.
+    So is each row of a namespace to which a site may queue writes: its edges send them again.
 
     --export writes these files into an empty directory, and prints the commands to run next.
     It changes nothing in the cluster. The files are not encrypted.

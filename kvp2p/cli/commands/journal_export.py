@@ -4,6 +4,8 @@ Decides: the file of each key. If a key has several rows from one epoch, the las
 whose order is unknown all go to the file of conflicts. The operator chooses among them. So does
 a put that a member had got past, if the journal of this member lacks its key.
 Keeps true:
+* If a site may queue writes to a namespace in either epoch, all its keys are conflicts. The edges
+  send these writes again, so an import would count them twice.
 * A command that needs a decision of the operator is printed as a comment.
 * File names and commands contain only the letters, digits and underscores of a title.
 * The keys are in memory, as in an import. The values wait in a spool [I9].
@@ -32,7 +34,7 @@ from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.client.admin_documents import JournalRow, JournalValue
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.admission import JOIN_PREFIX
-from kvp2p.core.data.edges import EDGE_PREFIX
+from kvp2p.core.data.edges import EDGE_PREFIX, matches_title
 from kvp2p.core.data.sites import SITE_PREFIX
 from kvp2p.core.data.system_rows import TOKEN_PREFIX, USED_PREFIX
 from kvp2p.core.data.trust import TRUST_PREFIX
@@ -41,6 +43,9 @@ from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
 COLUMNS: Final = ("TIME", "NAMESPACE", "KEY", "WRITE", "NOTE")
 _BY_HAND_FILE: Final = "by-hand.tsv"
+_QUEUED: Final = (
+    "# Edges may queue writes to {!r}, and send the lost ones again. Import only its other keys."
+)
 _TITLE_CHARS_MAX: Final = 40  # in the name of a file; guess
 # The commands that repeat the delete of a system row, by its key. Tokens come last, because one of
 # them may be the operator's own.
@@ -102,6 +107,7 @@ class JournalExport:
         # For each delete with an unknown time: a position that it is not after.
         self._deleted_by: dict[tuple[str | None, str | None], Version] = {}
         self._by_hand: list[JournalRow] = []
+        self._queue_patterns: set[str] = set()  # of the sites in the lost epochs
         self.files: dict[str, int] = {}
         self.commands: list[str] = []
 
@@ -110,6 +116,7 @@ class JournalExport:
         keys = set()
         for row in rows:
             self._add(row, left_at)
+            self._queue_patterns.update(row.queue_patterns)
             keys.add((row.namespace_id, row.key))
         self._journals.append((left_at, keys))
 
@@ -174,13 +181,15 @@ class JournalExport:
         self._by_hand += own_rows
         # The journal may have a delete for each key of a namespace that its epoch has deleted.
         was_deleted = any(row.deleted for row in own_rows)
+        rows = (write.row for writes in keys.values() for write in writes.values())
+        is_queued = self._may_be_queued([*own_rows, *rows])
         plain: list[_Write] = []
         conflicts: list[_Write] = []
         for key in sorted(keys, key=str):
             for write in _by_time(keys[key]):
                 if write.value is None and not write.row.deleted:
                     self._by_hand.append(write.row)
-                elif was_deleted or len(keys[key]) > 1 or self._is_conflict(write.row):
+                elif was_deleted or is_queued or len(keys[key]) > 1 or self._is_conflict(write.row):
                     conflicts.append(write)
                 else:
                     plain.append(write)
@@ -188,7 +197,16 @@ class JournalExport:
             about = (plain or conflicts)[0].row
             if own_rows and not about.namespace_exists:
                 about = own_rows[-1]
+            if is_queued:
+                self.commands.append(_QUEUED.format(_plain_name(about.namespace or "")))
             self._write_imports(about, plain, conflicts)
+
+    def _may_be_queued(self, rows: list[JournalRow]) -> bool:
+        """Return whether a site of either epoch may queue writes to the namespace of these rows."""
+        names = {name for row in rows for name in (row.namespace, row.namespace_id) if name}
+        return any(row.may_be_queued for row in rows) or any(
+            matches_title(pattern, name) for pattern in self._queue_patterns for name in names
+        )
 
     def _is_conflict(self, row: JournalRow) -> bool:
         """Return whether the surviving epoch or the lost one may have replaced a row."""

@@ -1,7 +1,8 @@
 """The routes under /admin/v1/leader/journal: list, export and forget the rows of the journal.
 
 Decides: which rows are conflicts. Those are the rows whose keys this epoch has written since the
-fork, or may have. No clock decides that, and nothing here writes a key.
+fork, or may have. No clock decides that, and nothing here writes a key. All rows of a namespace to
+which a site may queue writes are conflicts too, because its edges send the lost ones again.
 Keeps true:
 * I9. A request returns one slice of the journal. A client repeats it until `more` is false.
 * I11. The value of a system row never leaves the node. It may be a key of the cluster.
@@ -22,7 +23,7 @@ from kvp2p.client.admin_documents import JournalRow, JournalStep, JournalValue
 from kvp2p.client.admin_requests import DiscardRequest
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.edges import SIGNING_KEY
+from kvp2p.core.data.edges import SIGNING_KEY, decode_row_value, matches
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import (
     is_chunked,
@@ -34,7 +35,9 @@ from kvp2p.core.data.row import (
     row_value_bytes,
     row_version,
 )
+from kvp2p.core.data.sites import SITE_PREFIX, SiteRow
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
+from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import (
     BucketError,
     ObjectDamaged,
@@ -75,6 +78,7 @@ class JournalRoutes:
     """Lists, exports and removes the rows of this node's journal."""
 
     def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._directory = Directory()
         self._permissions = permissions
         self._replica = permissions.replica
         self._node = node
@@ -121,8 +125,10 @@ class JournalRoutes:
             rows = _slice_after(txn, after)
             last = _last_version(txn)
             upto = max((row_version(row) for _, _, row in rows), default=after)
+            described = [_describe(txn, keyed_row, now_s) for keyed_row in rows]
+            self._mark_queued(txn, described)
             step = JournalStep(
-                rows=[_describe(txn, keyed_row, now_s) for keyed_row in rows],
+                rows=described,
                 upto=upto.hex(),
                 more=upto < last,
                 epoch=txn.epoch.id.hex(),
@@ -131,6 +137,22 @@ class JournalRoutes:
                 left_at=txn.left_at.hex(),
             )
         return step, rows
+
+    def _mark_queued(self, txn: ReadTransaction, rows: list[JournalRow]) -> None:
+        """Mark the keys of the namespaces to which a site may queue writes."""
+        directory = self._directory
+        directory.update(txn)
+        patterns = {text for site in directory.sites.values() for text in site.row.rights.queue}
+        named = {row.namespace_id for row in rows}
+        queued = {
+            known.namespace.hex()
+            for known in directory.namespaces.values()
+            if known.namespace.hex() in named and matches(patterns, known, txn.identity.account)
+        }
+        for row in rows:
+            if row.kind == "key" and row.namespace_id in queued:
+                row.conflict = row.may_be_queued = True
+                row.note = "edges send queued writes again"
 
     async def _add_value(self, described: JournalRow, row: bytes) -> None:
         """Add the value of a row to its description, or a note that says why it is missing."""
@@ -216,6 +238,8 @@ def _describe(txn: ReadTransaction, keyed_row: KeyedRow, now_s: float) -> Journa
             described.key = public.decode("utf-8", "replace")
         elif key == SIGNING_KEY:
             described.note = "edges that have got this key must join again"
+        elif key.startswith(SITE_PREFIX) and (site := decode_row_value(row, SiteRow)):
+            described.queue_patterns = list(site.rights.queue)
     return described
 
 
