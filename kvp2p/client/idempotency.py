@@ -1,7 +1,7 @@
 """The idempotency key of one write, and what the failures of its attempts prove.
 
 Decides: when a write is sent without its key, and whether it ends as refused or as unknown.
-`js/kvp2p.js` has the same rules, and `tests/client/repeated_writes.json` has cases for both.
+`js/kvp2p.js` has the same rules, and `tests/client/test_repeated_writes.py` has cases for both.
 Keeps true: I10.
 * After an unknown attempt, each further one has the same key, and is sent long before the leader
   forgets that key.

@@ -24,8 +24,10 @@ __all__ = ["run_command"]
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
 WITH_NODE = [
     "test_event_readers.py",
+    "test_exactly_once.py",
     "test_javascript.py",
     "test_mirror_consistency.py",
+    "test_repeated_writes.py",
     "test_silent_nodes.py",
     "test_swaps_and_recoveries.py",
 ]

@@ -26,11 +26,22 @@ test("queued writes stay at an edge that fails other calls", async () => {
   assert.deepEqual((await increment(client(member), "js-stays")).values, { "js-stays": 2 });
 });
 
-test("a write without an answer is not queued again", async () => {
-  const kv = client(loses, second);
-  await assert.rejects(increment(kv, "js-once"), { applied: "unknown" });
-  for (const at of [kv, client(first)]) await settled(at, await increment(at, "js-once"));
-  assert.equal((await client(member).get("menu", "js-once")).text(), "3");
+test("a write without an answer is queued again, and counts once", async () => {
+  for (const kv of [client(loses, second), client(first)]) {
+    const { id, edge } = await increment(kv, "js-once");
+    await settled(client(edge === "first" ? first : second), { id });
+  }
+  assert.equal((await client(member).get("menu", "js-once")).text(), "2");
+});
+
+test("copies at two edges are listed once", async () => {
+  const kv = client(first, member, second);
+  const sale = await kv.queue("menu", [{ op: "increment", key: "js-copied" }], { copies: 2 });
+  const keys = [];
+  for await (const { operations } of kv.queuedWrites("menu", { prefix: "js-copied" })) {
+    keys.push(operations[0].key);
+  }
+  assert.deepEqual([sale.copies, keys], [2, ["js-copied"]]);
 });
 
 test("a write is found at the edge that has it", async () => {

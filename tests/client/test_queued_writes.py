@@ -2,7 +2,8 @@
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import NamedTuple
 
 import pytest
@@ -10,7 +11,6 @@ import pytest
 from kvp2p import AsyncClient, Client
 from kvp2p.client import (
     KeyIncrement,
-    OutcomeUnknown,
     Queued,
     RequestFailed,
     Unavailable,
@@ -18,7 +18,8 @@ from kvp2p.client import (
 )
 from scripts.programs.cluster.node import Node
 from scripts.programs.other_commits import checkout_of, has_history
-from tests.client.rig import NOWHERE, CuttingProxy
+from tests.cli.conftest import Result
+from tests.client.rig import NOWHERE, CuttingProxy, javascript
 from tests.client.test_examples import CLIENTS, printed_in_comments
 from tests.client.test_javascript import run
 from tests.documents.test_documents import code_blocks
@@ -80,16 +81,44 @@ def test_queued_writes_stay_at_an_edge_that_fails_other_calls(tills: TwoTills) -
         assert queued_increment(kv, "stays").edge == "first"
 
 
-def test_write_without_an_answer_is_not_queued_again(tills: TwoTills) -> None:
+def test_write_without_an_answer_is_queued_again_and_counts_once(tills: TwoTills) -> None:
     with (
         CuttingProxy(tills.first.url, b"HTTP/1.1") as loses,
         tills.client(loses.url, tills.second.url) as kv,
     ):
-        with pytest.raises(OutcomeUnknown):
-            kv.queue("menu", [KeyIncrement("once")])
         assert queued_increment(kv, "once").edge == "second"
     wait_until(lambda: not tills.first.status()["outbox"]["waiting"])
-    assert tills.member.ask("GET", "/v1/menu/once").body == b"2"
+    assert tills.member.ask("GET", "/v1/menu/once").body == b"1"
+
+
+def test_copies_at_two_edges_count_once_and_are_listed_once(tills: TwoTills) -> None:
+    member, first, second = (node.url for node in tills)
+    with tills.client(first, member, second) as both, tills.client(first, NOWHERE) as alone:
+        sales = [kv.queue("menu", [KeyIncrement("copied")], copies=2) for kv in (both, alone)]
+        assert [sale.copies for sale in sales if isinstance(sale, Queued)] == [2, 1]
+        wait_until(lambda: not any(edge.status()["outbox"]["waiting"] for edge in tills[1:]))
+        assert [write.state for write in both.queued_writes("menu", "copied")] == ["applied"] * 2
+        with pytest.raises(Unavailable):
+            list(alone.queued_writes("menu", "copied"))
+    with tills.client(second) as kv:
+        assert len(list(kv.queued_writes("menu", "copied"))) == 1
+    with tills.client(member) as kv, pytest.raises(RequestFailed, match="no address is an edge"):
+        list(kv.queued_writes("menu"))
+    assert tills.member.ask("GET", "/v1/menu/copied").body == b"2"
+
+
+def test_command_names_the_key_with_which_it_can_be_repeated(
+    tills: TwoTills, run_command: Callable[..., Result]
+) -> None:
+    put = ("put", "menu", "by-command", "1", "--if-absent", "--token", tills.member.token, "--url")
+    with CuttingProxy(tills.member.url, b"HTTP/1.1") as loses:
+        lost = run_command(*put, loses.url)
+    option = lost.err.split()[-1]
+    assert (lost.status, option.partition("=")[0]) == (4, "--idempotency-key")
+    assert [run_command(*put, tills.member.url, *more).status for more in ([], [option])] == [3, 0]
+    assert run_command(*put, tills.member.url, "--idempotency-key", "a b").status == 2
+    delete = ("delete", "menu", "by-command", *put[-3:], tills.member.url, "--idempotency-key=d")
+    assert run_command(*delete).out == run_command(*delete).out != b""
 
 
 def test_write_is_found_at_the_edge_that_has_it(tills: TwoTills) -> None:
@@ -116,6 +145,22 @@ def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Node) -> 
     with older.client() as kv:
         kv.put("menu", "passed-on", "1")
     assert older.status()["patterns"] == ["menu"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.1"])
+def test_older_edge_gets_writes_without_the_keys_of_the_client(
+    cluster: EdgeCluster, release: str
+) -> None:
+    checkout = checkout_of(release) if has_history() else None
+    edge = cluster.join_edge(f"of-{release.replace('.', '-')}", site="shop", checkout=checkout)
+    with edge.client() as kv, javascript([edge.url], edge.token) as evaluate:
+        assert kv.increment("menu", release) == 1
+        assert evaluate(f"kv.increment('menu', '{release}')") == 2
+        kv.queue("menu", [KeyIncrement(release)])
+        wait_until(lambda: kv.get("menu", release) == b"3")
+        with pytest.raises(RequestFailed, match="upgrade") if checkout else nullcontext():
+            kv.increment("menu", release, idempotency_key="mine")
 
 
 @pytest.mark.exhaustive
