@@ -14,6 +14,7 @@ from enum import Enum, auto
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
 from kvp2p.core.data.row import CHUNK_ID_BYTES, ChunkId
 from kvp2p.core.errors import RemoteProtocolError
@@ -46,6 +47,20 @@ class ArrayStruct(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
 
         `wire/array_codec.py` and the decoder of the unix socket call this. msgspec does not.
         """
+
+
+def short_array(struct: ArrayStruct, fields_min: int) -> tuple[object, ...]:
+    """Return the fields of a stored Struct without the defaults at their end.
+
+    So a release that knows only `fields_min` of them can read it, until a later field is used.
+    """
+    fields = astuple(struct)
+    count = len(fields)
+    for default in reversed(struct.__struct_defaults__):
+        if count == fields_min or fields[count - 1] != default:
+            break
+        count -= 1
+    return fields[:count]
 
 
 class MapStruct(Struct, frozen=True):

@@ -46,6 +46,9 @@ TOKEN_HASH_BYTES = 32
 _COUNTER_BITS = 16
 
 SYSTEM_NAMESPACE = NamespaceId(bytes(ID_BYTES))  # has the rows of namespaces, tokens and settings
+# Has the records of idempotency keys. It has no system row, so no token or pattern can name it.
+IDEMPOTENCY_NAMESPACE = NamespaceId(b"idempotency".rjust(ID_BYTES, b"\0"))
+RESERVED_NAMESPACES = frozenset({SYSTEM_NAMESPACE, IDEMPOTENCY_NAMESPACE})
 FIRST_DISK = DiskId(bytes(DISK_BYTES))  # the disk of each node until it is replaced
 FIRST_EPOCH = EpochId(bytes(EPOCH_BYTES))  # the epoch in which each cluster begins
 

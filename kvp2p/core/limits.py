@@ -82,6 +82,7 @@ BATCH_KEY_BYTES_MIN: Final = 256  # a key counts at least so much for that limit
 
 # With both limits, an atomic write fits into one log entry. So every node applies it in one step.
 ATOMIC_OPERATIONS_MAX: Final = 256
+ATOMIC_ROWS_MAX: Final = ATOMIC_OPERATIONS_MAX + 1  # the first may be an idempotency record
 ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
 COUNTER_MAX: Final = 2**53 - 1  # the minimum is its negative; JSON parsers read both exactly
 # The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
@@ -743,3 +744,13 @@ OUTBOX_BATCH_WRITES_MAX: Final = 1_000  # guess
 OUTBOX_BATCH_BYTES_MAX: Final = 128 * 1024  # unless the batch has only one write; guess
 OUTBOX_APPLIED_RUNS_MAX: Final = 10_000  # runs of applied writes that an edge remembers; guess
 PUBLISHER_QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024  # batches that wait for their turn; guess
+OUTBOX_KEEP_S: Final = 7 * 86_400  # an edge keeps applied writes: longer than backups are apart
+OUTBOX_REMOVED_S: Final = 30 * 86_400  # the outbox of a removed edge can be imported; guess
+
+# --- idempotency keys
+IDEMPOTENCY_KEY_BYTES_MAX: Final = 128  # a UUID with a prefix; guess
+IDEMPOTENCY_DIRECT_S: Final = 600  # the record of a direct write: many times a client's retries
+IDEMPOTENCY_QUEUED_S: Final = 30 * 86_400  # that of a queued write: a long outage; guess
+IDEMPOTENCY_QUEUED_S_MAX: Final = 3_650 * 86_400  # guess: longer than any useful setting
+IDEMPOTENCY_DIRECT_RECORDS: Final = 250_000  # the default share: 400 writes a second; guess
+IDEMPOTENCY_QUEUED_RECORDS: Final = 2_000_000  # the same: twice a full outbox of small writes

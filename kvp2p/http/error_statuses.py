@@ -106,6 +106,12 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "member_required": ErrorStatus(421, "this edge does not administer, or refuses this write"),
     "edge_required": ErrorStatus(421, "a member has no outbox; ask the edge"),
     "upgrade_required": ErrorStatus(421, "the request needs a later release than this node has"),
+    "idempotency_key_reused": ErrorStatus(
+        422, "an earlier write with this idempotency key had other values"
+    ),
+    "too_many_idempotency_keys": ErrorStatus(
+        429, "the account or the site has used its share of idempotency keys", retryable=True
+    ),
     "overloaded": ErrorStatus(429, "too many requests are in progress", retryable=True),
     "too_many_writes": ErrorStatus(429, "the key was written a moment ago", retryable=True),
     "rate_limited": ErrorStatus(429, "the token is over its rate", retryable=True),

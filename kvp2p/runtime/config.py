@@ -38,6 +38,8 @@ from kvp2p.core.limits import (
     HTTP_IDLE_TIMEOUT_SECONDS,
     MEMBERS_MAX,
     OUTBOX_BYTES_DEFAULT,
+    OUTBOX_KEEP_S,
+    OUTBOX_REMOVED_S,
     STORE_RESERVE_BYTES,
 )
 from kvp2p.core.member.settings import ReplicaSettings
@@ -95,6 +97,9 @@ class StoreSettings:
     #: Only for an edge: room for queued writes that wait, or are rejected or unknown. Beyond it,
     #: new ones get 507.
     outbox_bytes_max: int = OUTBOX_BYTES_DEFAULT
+    #: Only for an edge: how long it keeps applied writes in the rest of that room. It lists them,
+    #: and sends them again if a recovery loses them. With 0, only until its readers see them.
+    outbox_keep_s: int = OUTBOX_KEEP_S
 
     def __post_init__(self) -> None:
         if len(self.cached_namespaces) > EDGE_PATTERNS_MAX or not all(self.cached_namespaces):
@@ -104,6 +109,7 @@ class StoreSettings:
         _require_range("map_bytes", self.map_bytes, MAP_BYTES_MIN, MAP_BYTES_MAX)
         _require_range("history_bytes_max", self.history_bytes_max, 0, MAP_BYTES_MAX)
         _require_range("outbox_bytes_max", self.outbox_bytes_max, 0, MAP_BYTES_MAX)
+        _require_range("outbox_keep_s", self.outbox_keep_s, 0, OUTBOX_REMOVED_S)
         _require_range("cache_bytes_max", self.cache_bytes_max, 0, MAP_BYTES_MAX)
         _require_range(
             "backlog_bytes_max", self.backlog_bytes_max, BACKLOG_BYTES_MIN, MAP_BYTES_MAX

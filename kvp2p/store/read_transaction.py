@@ -12,6 +12,7 @@ from typing import TypeVar
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable, OutboxTotals, WriteId
@@ -262,6 +263,10 @@ class StoreReadTransaction:
     @property
     def has_outbox(self) -> bool:
         return format_in(self.tables).version >= OUTBOX_CLUSTER_VERSION
+
+    @property
+    def keeps_applied(self) -> bool:
+        return format_in(self.tables).version >= IDEMPOTENCY_CLUSTER_VERSION
 
     @property
     def outbox_totals(self) -> OutboxTotals:

@@ -39,19 +39,27 @@ from kvp2p.core.data import admission, edges, sites, system_rows
 from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow
 from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.idempotency import (
+    IdempotencyRecord,
+    IdempotencySettings,
+    ShareUse,
+    decode_record,
+    encode_record,
+)
 from kvp2p.core.data.log_entry import LogEntry, Purge
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.outbox import OutboxTotals, WriteId
 from kvp2p.core.data.outbox_sessions import RefusedRun, SessionProgress, SessionsRow
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
-from kvp2p.core.data.row import ChunkId
+from kvp2p.core.data.row import ChunkId, encode_plain_row
 from kvp2p.core.data.system_rows import Permission, decode_value, encode_value
 from kvp2p.core.data.trust import TrustRule
 from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.formats import ArrayStruct, MapStruct
 from kvp2p.core.ids import (
+    VERSION_ZERO,
     AccountId,
     ClusterId,
     DiskId,
@@ -80,6 +88,16 @@ def system_row(record: Record, id_in_key: bytes | None = None) -> Example:
     return Example(
         record, encode_value, partial(decode_value, kind=type(record), id_in_key=id_in_key)
     )
+
+
+def record_row(record: IdempotencyRecord | ShareUse) -> Example:
+    """It is saved in hex."""
+
+    def decode(saved: bytes) -> object:
+        row = encode_plain_row(bytes.fromhex(saved.decode()), VERSION_ZERO)
+        return decode_record(row, type(record))
+
+    return Example(record, lambda value: encode_record(value).hex().encode(), decode)
 
 
 def meta_value(field: meta.Field[Any], record: object) -> Example:
@@ -222,8 +240,12 @@ SYSTEM_ROWS = {
             (SessionProgress(b"s" * 16, upto=4, unknown_upto=1),),
             (RefusedRun(b"s" * 16, first=2, last=3, code="forbidden", message=b"why"),),
             dropped_upto=b"d" * 16,
+            site="shop",
         )
     ),
+    "idempotency": system_row(IdempotencySettings(1, 2, 3, changed_ms=4, earlier_keep_s=5)),
+    "idempotency_record": record_row(IdempotencyRecord(b"f", True, (-1,), LATER, "code", "shop")),
+    "share": record_row(ShareUse(1.5, at_ms=2)),
     "signing": system_row(edges.SigningRow(KEY, (SUCCESSION,), occasion=b"occasion", withheld=1)),
     "archive": system_row(
         ArchiveRow(
@@ -281,7 +303,7 @@ SYSTEM_ROWS = {
 META_VALUES = {
     "identity": meta_value(meta.IDENTITY, Identity(CLUSTER, ACCOUNT, NODE, "n1")),
     "epoch": meta_value(meta.EPOCH, Epoch(id=EpochId(b"eeee"), forks=(EARLIER,))),
-    "outbox": meta_value(meta.OUTBOX_TOTALS, OutboxTotals(1, WriteId(b"w" * 24))),
+    "outbox": meta_value(meta.OUTBOX_TOTALS, OutboxTotals(1, WriteId(b"w" * 24), 2, LATER)),
     "purged": meta_value(meta.PURGED, Purged(position=LATER, expired_s=1)),
     "history": meta_value(
         meta.HISTORY_TOTALS, HistoryTotals(kept=1, unordered_upto=LATER, start=Stamp(2))
@@ -481,6 +503,8 @@ SYSTEM_ROWS_0_2 = {
     "token_0_2": system_row(
         replace(_TOKEN, write_prefixes=(), provenance=NO_PROVENANCE, rule="", subject=""), KEY
     ),
+    "outbox_0_2": meta_value(meta.OUTBOX_TOTALS, OutboxTotals(1, WriteId(b"w" * 24))),
+    "sessions_0_2": system_row(replace(SYSTEM_ROWS["sessions"].record, site="")),
     "site_0_2": system_row(sites.SiteRow(RIGHTS, PROVENANCE)),
 }
 _PRESENT = SYSTEM_ROWS | META_VALUES | COPIES | OF_COMMANDS

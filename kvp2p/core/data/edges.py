@@ -7,10 +7,14 @@ In and out: typed values in, writes and (key, compact JSON) out. An invalid row 
 
     edge/{name}      an `EdgeRow`. Only members have it.
     outbox/{name}    a `SessionsRow` (`core/data/outbox_sessions.py`). Only members have it.
+    outbox/{name}/{key}
+                     the same for a removed or replaced edge, by its public key. It expires.
     revoked/{name}   no value. The certificates of this edge from before the row's version are void.
                      The row expires after them. All edges get it.
     rewind           the id of an epoch, in hex. An edge that is beyond the fork of this epoch may
                      drop its data.
+    no-resend        any value. If it has the version of `rewind`, such an edge must not send the
+                     queued writes again that the epoch lacks.
     tls/signing      a `SigningRow`. Only members have it.
 """
 
@@ -53,6 +57,7 @@ EDGE_PREFIX: Final = b"edge/"
 SESSIONS_PREFIX: Final = b"outbox/"
 REVOKED_PREFIX: Final = b"revoked/"
 REWIND_KEY: Final = b"rewind"
+NO_RESEND_KEY: Final = b"no-resend"
 # Like the authority, this key comes after `removed/`, so that no removed member gets a new one.
 SIGNING_KEY: Final = b"tls/signing"
 NAME_PATTERN: Final = rf"^[A-Za-z0-9][A-Za-z0-9._-]{{0,{EDGE_NAME_CHARS_MAX - 1}}}\Z"
@@ -247,6 +252,11 @@ def sessions_key(name: str) -> bytes:
     return SESSIONS_PREFIX + name.encode()
 
 
+def removed_sessions_key(name: str, public_key: bytes) -> bytes:
+    """Return the key of that row after the edge was removed or replaced."""
+    return b"%b/%b" % (sessions_key(name), public_key.hex().encode())
+
+
 def sessions_removal(name: str) -> Delete:
     """Return the operation that belongs into the atomic write that removes an edge."""
     return Delete(SYSTEM_NAMESPACE, sessions_key(name), is_atomic=True)
@@ -272,18 +282,22 @@ def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put
     return revocation(name), structs.replace(edge_put(name, edge, replaces), is_atomic=True)
 
 
-def edge_rewind(epoch: EpochId) -> Put:
-    """Return the write that lets edges drop their data if they are beyond the fork of an epoch."""
-    return Put(SYSTEM_NAMESPACE, REWIND_KEY, epoch.hex().encode())
+def edge_rewind(epoch: EpochId, *, resends: bool = True) -> tuple[Put, ...]:
+    """Return the atomic write that lets edges drop their data if they are beyond an epoch's fork.
+
+    Without `resends`, which needs cluster version 3, they also drop their lost queued writes.
+    """
+    keys = (REWIND_KEY,) if resends else (REWIND_KEY, NO_RESEND_KEY)
+    return tuple(Put(SYSTEM_NAMESPACE, key, epoch.hex().encode(), is_atomic=True) for key in keys)
 
 
-def edge_adoption(signing: SigningRow, replaces: Version, epoch: EpochId) -> tuple[Put, Put]:
+def edge_adoption(
+    signing: SigningRow, replaces: Version, epoch: EpochId, *, resends: bool = True
+) -> tuple[Put, ...]:
     """Return the atomic write with which a restored cluster takes over the original's edges."""
     value = encode_value(structs.replace(signing, withheld=0))
     shown = Put(SYSTEM_NAMESPACE, SIGNING_KEY, value, None, 0, Condition.VERSION_IS, replaces)
-    return structs.replace(shown, is_atomic=True), structs.replace(
-        edge_rewind(epoch), is_atomic=True
-    )
+    return structs.replace(shown, is_atomic=True), *edge_rewind(epoch, resends=resends)
 
 
 def stream_of(held: Iterable[str], write_only: Iterable[str] = ()) -> StreamId:

@@ -27,6 +27,8 @@ from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.formats import (
     AccountField,
     ArrayStruct,
+    Count,
+    EpochField,
     KeyField,
     NamespaceField,
     Packing,
@@ -35,7 +37,14 @@ from kvp2p.core.formats import (
     exact_length,
     length,
 )
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, TOKEN_HASH_BYTES, NamespaceId, Version
+from kvp2p.core.ids import (
+    ID_BYTES,
+    IDEMPOTENCY_NAMESPACE,
+    SYSTEM_NAMESPACE,
+    TOKEN_HASH_BYTES,
+    NamespaceId,
+    Version,
+)
 from kvp2p.core.limits import COUNTER_MAX
 
 
@@ -73,6 +82,7 @@ _TitleOrEmpty = Annotated[str, length(0, limits.NAMESPACE_TITLE_CHARS_MAX)]
 SessionField = Annotated[bytes, exact_length(ID_BYTES)]
 WriteNumberField = Annotated[int, between(1, COUNTER_MAX - limits.OUTBOX_BATCH_WRITES_MAX)]
 _WriteLength = Annotated[int, between(1, limits.ATOMIC_OPERATIONS_MAX)]
+_SiteOrEmpty = Annotated[str, length(0, limits.EDGE_NAME_CHARS_MAX)]
 _Sum = Annotated[int, between(-COUNTER_MAX, COUNTER_MAX)]
 _VERSION_IS: Final = Condition.VERSION_IS  # faster than an attribute of the Enum
 
@@ -228,10 +238,67 @@ class OutboxHead(ArrayStruct, frozen=True, tag=11):
         return SYSTEM_NAMESPACE
 
 
+class IdempotencyKey(ArrayStruct, frozen=True, tag=12):
+    """The caller's name for an atomic write. Cluster version 3 adds it.
+
+    It is the last operation of a direct write. Those of a batch are in its head.
+
+    text       it is empty only in a head, for a write without an idempotency key
+    is_queued  a copy of the write may wait at an edge. So its record lasts long
+    since_ms   by the cluster's clock, an edge has queued the write at this time or later. 0: the
+               write has not waited
+    is_retry   a caller has retried the write, so an earlier refusal no longer counts
+    site       that of the edge that has taken the write. A member sets it, and never trusts it
+    """
+
+    text: Annotated[bytes, length(0, limits.IDEMPOTENCY_KEY_BYTES_MAX)]
+    is_queued: bool = False
+    since_ms: Count = 0
+    is_retry: bool = False
+    site: _SiteOrEmpty = ""
+
+    @property
+    def namespace(self) -> NamespaceId:
+        """The namespace of its record."""
+        return IDEMPOTENCY_NAMESPACE
+
+
+NO_IDEMPOTENCY_KEY: Final = IdempotencyKey(b"")
+
+
+class ImportedEdge(ArrayStruct, frozen=True):
+    """What an import knows of an edge. Both fields count only if the cluster has no row of it.
+
+    `site` is the operator's choice, or "". `contact_ms` is the edge's last contact with a member.
+    """
+
+    site: _SiteOrEmpty = ""
+    contact_ms: Count = 0
+
+
+class OutboxHeadV3(OutboxHead, frozen=True, tag=13):
+    """The head of a batch from cluster version 3 on.
+
+    epoch     only this epoch may judge the batch. For another, the edge may first have to send
+              earlier writes again
+    keys      one for each write, or none at all
+    imported  it is set if an operator sends the batch from an export
+    """
+
+    epoch: EpochField
+    keys: Annotated[tuple[IdempotencyKey, ...], length(0, limits.OUTBOX_BATCH_WRITES_MAX)] = ()
+    imported: ImportedEdge | None = None
+
+    def check(self) -> None:
+        """Check the number of the idempotency keys."""
+        if len(self.keys) not in (0, len(self.lengths)):
+            raise RemoteProtocolError("a batch needs an idempotency key for each queued write")
+
+
 RowOperation = (
     Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
 )
-Operation = RowOperation | OutboxHead
+Operation = RowOperation | OutboxHead | OutboxHeadV3 | IdempotencyKey
 # `check_write` has the limits of a whole write.
 OperationsField = Annotated[tuple[Operation, ...], Packing.OPERATIONS]
 _OF_KEY: Final = (Put, Delete)
@@ -256,12 +323,16 @@ OPERATION_OVERHEAD_BYTES: Final = ROW_HEAD_BYTES + 32
 _NAMESPACE_ROW_BYTES: Final = 320  # the system row of a namespace, without the title
 _TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two escapes
 _BY_TITLE_OVERHEAD_BYTES: Final = 8  # the heads of CBOR
+_RECORD_BYTES: Final = OPERATION_OVERHEAD_BYTES + 56  # the record of an idempotency key
+RECORDED_SUM_BYTES: Final = 9  # what an increment adds to it
+_FRAMING: Final = frozenset({OutboxHead, OutboxHeadV3, IdempotencyKey})
 
 
 def operation_bytes(operation: Operation) -> int:
     """Return an upper bound of the size of an operation in a queue, a message or a log entry.
 
-    It leaves out the tombstones of the older namespaces that an undoable delete may remove.
+    It leaves out the tombstones of the older namespaces that an undoable delete may remove, and
+    the sums in the record of an idempotency key.
     """
     if type(operation) is Put:  # this takes half the time of a `match`
         size = OPERATION_OVERHEAD_BYTES + len(operation.key) + len(operation.value)
@@ -274,6 +345,10 @@ def operation_bytes(operation: Operation) -> int:
             return size + by_title_bytes(operation.by_title)
         case CreateNamespace() | RenameNamespace() | UndeleteNamespace():
             return _NAMESPACE_ROW_BYTES + _TITLE_BYTES_PER_CHAR_MAX * len(operation.title)
+        case IdempotencyKey():
+            return _RECORD_BYTES + len(operation.text) if operation.text else 0
+        case OutboxHeadV3():
+            return limits.OUTBOX_ROW_BYTES_MAX + write_bytes(operation.keys)
         case OutboxHead():
             return limits.OUTBOX_ROW_BYTES_MAX
         case _:
@@ -311,12 +386,25 @@ def check_write(operations: tuple[Operation, ...]) -> None:
         raise RemoteProtocolError(
             f"a write has {total} bytes; the limit is {limits.WRITE_BYTES_MAX}"
         )
-    if OutboxHead in map(type, operations):
-        head = operations[0]
-        if type(head) is not OutboxHead or sum(head.lengths) != len(operations) - 1:
-            raise RemoteProtocolError("the head of a batch does not describe its queued writes")
-        for write in queued_writes(head, operations):
+    if not _FRAMING.isdisjoint(map(type, operations)):
+        for write in _framed_writes(operations):
             check_queued(write)
+
+
+def _framed_writes(operations: tuple[Operation, ...]) -> Iterable[tuple[Operation, ...]]:
+    """Return the writes of a batch, or the one that an idempotency key names."""
+    head, last = operations[0], operations[-1]
+    if isinstance(head, OutboxHead) and sum(head.lengths) == len(operations) - 1:
+        return queued_writes(head, operations)
+    if isinstance(last, IdempotencyKey) and last.text and len(operations) > 1:
+        return [operations[:-1]]
+    raise RemoteProtocolError("a head or an idempotency key does not describe its queued writes")
+
+
+def idempotency_keys(head: OutboxHead) -> tuple[IdempotencyKey, ...]:
+    """Return the idempotency key of each write of a batch, or NO_IDEMPOTENCY_KEY."""
+    keys = head.keys if isinstance(head, OutboxHeadV3) else ()
+    return keys or (NO_IDEMPOTENCY_KEY,) * len(head.lengths)
 
 
 def queued_writes(head: OutboxHead, batch: tuple[Operation, ...]) -> list[tuple[Put | Delete, ...]]:
@@ -329,7 +417,10 @@ def check_queued(write: tuple[Operation, ...]) -> None:
     """Raise RemoteProtocolError unless a write is atomic, and for one namespace."""
     for operation in write:
         if not is_atomic(operation) or operation.namespace != write[0].namespace:
-            raise RemoteProtocolError("a queued write must be atomic, and for one namespace")
+            raise RemoteProtocolError(
+                "a queued write, or one with an idempotency key, must be atomic and for one "
+                "namespace"
+            )
 
 
 def check_conditions(operations: tuple[Operation, ...]) -> None:
@@ -409,6 +500,9 @@ class Ending(IntEnum):
     UNKNOWN = 2
 
 
+REPETITION: Final = "repetition"  # the message of an acknowledgement that a record has given
+
+
 class Outcome(ArrayStruct, frozen=True):
     """How one write ended.
 
@@ -434,6 +528,11 @@ class Outcome(ArrayStruct, frozen=True):
     created: bool = False
     visible: bool = True
     sums: Annotated[tuple[_Sum, ...], length(0, limits.ATOMIC_OPERATIONS_MAX), Packing.SIGNED] = ()
+
+    @property
+    def is_repetition(self) -> bool:
+        """Whether an earlier write with the same idempotency key was applied, and not this one."""
+        return self.message == REPETITION
 
     def shortened(self) -> Outcome:
         """Return the outcome with its message truncated to the limit of the wire."""

@@ -1,6 +1,6 @@
 """What an edge stores in its outbox, and the ids of queued writes.
 
-Decides: the keys and values of the three tables of an outbox.
+Decides: the keys and values of the tables of an outbox.
 Keeps true: the order of the ids is the order in which one directory has queued its writes.
 In and out: a stored value is 0x00, followed by a Struct in MessagePack.
 
@@ -15,8 +15,16 @@ from typing import Annotated, Final, NewType
 
 import msgspec
 
-from kvp2p.core.data.operations import Delete, Put, write_bytes
-from kvp2p.core.formats import AccountField, ArrayStruct, Count, VersionField, exact_length, length
+from kvp2p.core.data.operations import Delete, IdempotencyKey, Put, operation_bytes, write_bytes
+from kvp2p.core.formats import (
+    AccountField,
+    ArrayStruct,
+    Count,
+    VersionField,
+    exact_length,
+    length,
+    short_array,
+)
 from kvp2p.core.ids import ID_BYTES
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 
@@ -39,6 +47,7 @@ class OutboxTable(StrEnum):
     WAITING = "outbox"  # an `OutboxEntry`
     FAILED = "outbox_failed"  # an `OutboxEntry` with a `code`
     APPLIED = "outbox_applied"  # the `AppliedRun` that ends with this write
+    KEPT = "outbox_kept"  # an `OutboxEntry` that is `applied`. Cluster version 3 adds the table
 
 
 class OutboxEntry(ArrayStruct, frozen=True):
@@ -49,6 +58,7 @@ class OutboxEntry(ArrayStruct, frozen=True):
     token_id    the public id of the caller's token
     queued_ms   by the cluster's clock, as far as the edge knew it
     code        why the write was rejected, or UNKNOWN_CODE. It is "" while the write waits
+    applied     the version of its receipt. Those of later writes are not lower
     """
 
     operations: Annotated[tuple[Put | Delete, ...], length(0, ATOMIC_OPERATIONS_MAX)]
@@ -57,11 +67,14 @@ class OutboxEntry(ArrayStruct, frozen=True):
     queued_ms: Count = 0
     code: str = ""
     message: str = ""
+    idempotency_key: IdempotencyKey | None = None
+    applied: VersionField | None = None
 
     @property
     def size(self) -> int:
         """The bytes that count for the limit of the outbox."""
-        return write_bytes(self.operations)
+        key = self.idempotency_key
+        return write_bytes(self.operations) + (0 if key is None else operation_bytes(key))
 
 
 class AppliedRun(ArrayStruct, frozen=True):
@@ -72,10 +85,15 @@ class AppliedRun(ArrayStruct, frozen=True):
 
 
 class OutboxTotals(ArrayStruct, frozen=True):
-    """The size of all waiting and failed writes, and the last id that was given."""
+    """The size of all waiting and failed writes, and the last id that was given.
+
+    `kept_size` is that of the kept writes. None of them has a version after `kept_upto`.
+    """
 
     size: Count = 0
     last: WriteIdField = NO_WRITE_ID
+    kept_size: Count = 0
+    kept_upto: VersionField | None = None
 
 
 class OutboxReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
@@ -102,16 +120,18 @@ def split_write_id(queued: WriteId) -> tuple[bytes, int]:
     return queued[:ID_BYTES], int.from_bytes(queued[ID_BYTES:], "big")
 
 
+_ENTRY_FIELDS_OF_0_2: Final = 6
+_encode: Final = msgspec.msgpack.Encoder().encode
 _decode_entry: Final = msgspec.msgpack.Decoder(OutboxEntry).decode
 
 
 def encode_stored(record: OutboxEntry | AppliedRun) -> bytes:
     """Return the stored value of an entry or a run."""
-    return b"\0" + msgspec.msgpack.encode(record)
+    return b"\0" + _encode(short_array(record, _ENTRY_FIELDS_OF_0_2))
 
 
 def decode_entry(stored: bytes) -> OutboxEntry:
-    """Decode a waiting or a failed write."""
+    """Decode a waiting, a failed or a kept write."""
     return _decode_entry(stored[1:])
 
 

@@ -84,13 +84,15 @@ class OutboxReceipt(ArrayStruct, frozen=True, forbid_unknown_fields=False):
 class SessionsRow(Record, frozen=True, omit_defaults=True):
     """The sessions of the machine with this key, and its last refusals, the oldest first.
 
-    `dropped_upto` is the greatest id of a session that was dropped.
+    `dropped_upto` is the greatest id of a session that was dropped. `site` is set only after the
+    edge was removed or replaced.
     """
 
     public_key: Key32 = field(name="public_key")
     sessions: tuple[SessionProgress, ...] = field(name="sessions", default=())
     refusals: tuple[RefusedRun, ...] = field(name="refusals", default=())
     dropped_upto: bytes = field(name="dropped_upto", default=b"")
+    site: str = field(name="site", default="")
 
     def progress_of(self, session: bytes) -> SessionProgress | None:
         """Return the progress of a known or a new session, or None if it may have been dropped."""

@@ -49,6 +49,7 @@ from kvp2p.core.formats import (
 )
 from kvp2p.core.ids import (
     ID_BYTES,
+    RESERVED_NAMESPACES,
     SYSTEM_NAMESPACE,
     TOKEN_HASH_BYTES,
     AccountId,
@@ -435,8 +436,8 @@ def namespace_of_key(key: bytes) -> NamespaceId | None:
     namespace = _id_in_key(key, NAMESPACE_PREFIX)
     if namespace is None or namespace_key(NamespaceId(namespace)) != key:
         return None
-    if namespace == SYSTEM_NAMESPACE:
-        return None  # The system namespace has no system row, so no tombstone can delete it.
+    if namespace in RESERVED_NAMESPACES:
+        return None  # It has no system row, so no tombstone can delete it.
     return NamespaceId(namespace)
 
 

@@ -33,7 +33,7 @@ from kvp2p.core.data.edges import (
     Url,
 )
 from kvp2p.core.data.log_entry import Purge, RowKey
-from kvp2p.core.data.operations import Delete, Put, SessionField, WriteNumberField
+from kvp2p.core.data.operations import Delete, IdempotencyKey, Put, SessionField, WriteNumberField
 from kvp2p.core.data.outbox import OutboxReport, TokenIdField
 from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.sites import NO_RIGHTS, Rights
@@ -278,7 +278,8 @@ class Renewal(_Growing, frozen=True, tag=4):
     """A member's answer to an EdgeProof or a Renew. `mono_ns` is its monotonic clock.
 
     `rewind` is the version of an administrator's permission to go back to this epoch.
-    `lacks_address` says that the cluster has not stored the URL of the edge yet.
+    `lacks_address` says that the cluster has not stored the URL of the edge yet. With `resends`, an
+    edge that goes back sends the queued writes again that this epoch lacks.
     """
 
     certificate: bytes
@@ -291,6 +292,7 @@ class Renewal(_Growing, frozen=True, tag=4):
     mono_ns: Count
     forget_after_s: Count = 0
     lacks_address: bool = False
+    resends: bool = True
 
 
 class Goodbye(_Growing, frozen=True, tag=5):
@@ -518,7 +520,8 @@ class WriteResponse(_Growing, frozen=True, tag=20):
 class OutboxRequest(_Growing, frozen=True, tag=21):
     """The queued writes of a session from the number `first` on. Edge protocol 2 adds it.
 
-    Each write has the id of its caller's token, which is only a claim [E9].
+    Each write has the id of its caller's token, which is only a claim [E9]. Edge protocol 3 adds
+    `epoch` and `keys`, as in an `OutboxHeadV3`. An older member would ignore them.
     """
 
     session: SessionField
@@ -526,6 +529,12 @@ class OutboxRequest(_Growing, frozen=True, tag=21):
     writes: Annotated[
         tuple[tuple[TokenIdField, _QueuedWrite], ...], length(1, OUTBOX_BATCH_WRITES_MAX)
     ]
+    epoch: EpochField | None = None
+    keys: Annotated[tuple[IdempotencyKey, ...], length(0, OUTBOX_BATCH_WRITES_MAX)] = ()
+
+
+# With these codes of an OutboxResponse, the writes wait at any member, and perhaps for days.
+LONG_WAITS: Final = ("quota_exceeded", "namespace_not_found", "too_many_idempotency_keys")
 
 
 class OutboxResponse(_Growing, frozen=True, tag=22):

@@ -47,6 +47,8 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import (
+    IDEMPOTENCY_NAMESPACE,
+    RESERVED_NAMESPACES,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     DiskId,
@@ -263,7 +265,7 @@ def _skipped_upto(written: Sequence[KeyedRow], position: Version) -> Version:
     versions = (
         row_version(row)
         for (namespace, _, row), count in Counter(written).items()
-        if namespace != SYSTEM_NAMESPACE and (count > 1 or row_version(row) > position)
+        if namespace not in RESERVED_NAMESPACES and (count > 1 or row_version(row) > position)
     )
     return max(versions, default=VERSION_ZERO)
 
@@ -550,7 +552,9 @@ class _BatchApplier:
 
     def _journal(self, keyed_row: KeyedRow) -> None:
         bookkeeping = (SESSIONS_PREFIX, system_rows.USED_PREFIX)
-        if keyed_row[0] == SYSTEM_NAMESPACE and keyed_row[1].startswith(bookkeeping):
+        if keyed_row[0] == IDEMPOTENCY_NAMESPACE or (
+            keyed_row[0] == SYSTEM_NAMESPACE and keyed_row[1].startswith(bookkeeping)
+        ):
             return  # an operator cannot write it again, and the journal has the writes themselves
         if keyed_row[:2] not in _NOT_JOURNALED and self.txn.put_journal_row(keyed_row):
             self.rows.chunks.add_references(keyed_row[2])

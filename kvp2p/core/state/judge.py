@@ -34,11 +34,13 @@ from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
     MAY_BE_BY_TITLE,
+    RECORDED_SUM_BYTES,
     Condition,
     CreateNamespace,
     Delete,
     DeleteNamespace,
     Ending,
+    IdempotencyKey,
     Operation,
     OutboxHead,
     Outcome,
@@ -72,6 +74,8 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import (
+    IDEMPOTENCY_NAMESPACE,
+    RESERVED_NAMESPACES,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
@@ -97,7 +101,8 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.apply_purge import plan_purge
 from kvp2p.core.state.batches import PurgeLimits
-from kvp2p.core.state.judge_queued import JudgedState, judge_queued
+from kvp2p.core.state.judge_idempotent import AtomicWrite, RecordJudge, RecordMaker
+from kvp2p.core.state.judge_queued import JudgedState, attempt_write, judge_queued, kept_sessions
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.namespace_table import NamespaceCache
 from kvp2p.core.state.quotas import QuotaJudge, is_system_put
@@ -205,11 +210,14 @@ class _Judge:
         self._entry_rows: list[KeyedRow] = []  # the next entry, which follows `_after`
         self._entry_bytes = 0
         self._flag_bytes = 0  # that this group has checked
+        self._records: RecordJudge | None = None  # most groups need none
 
     def judge(self) -> Judgement:
         group = self._group
         tokens = group.tokens or ((),) * len(group.writes)
         outcomes = tuple(starmap(self._submitted, zip(group.writes, tokens, strict=True)))
+        for share in () if self._records is None else self._records.share_puts():
+            self._accept(share)
         self._end_entry()
         purge = None if group.purge is None else plan_purge(self._txn, group.purge)
         if purge is not None:
@@ -218,13 +226,49 @@ class _Judge:
 
     def _submitted(self, operations: tuple[Operation, ...], tokens: Tokens) -> Outcome:
         """Judge a write, or a batch from an outbox. All rows of a batch are in one entry [O2]."""
-        if not operations or not isinstance(operations[0], OutboxHead):
-            return self._write(cast("tuple[RowOperation, ...]", operations), tokens)
-        if self._entry_bytes + write_bytes(operations) > ENTRY_BYTES_MAX:
-            self._end_entry()
-        system_row = partial(self._row, SYSTEM_NAMESPACE)
-        state = JudgedState(self._txn.identity.account, system_row, self._write, self._accept_puts)
-        return self._group.no_room or judge_queued(state, operations[0], operations)
+        if not operations:
+            return Outcome(Ending.ACKED, version=self._last)
+        first, last = operations[0], operations[-1]
+        if isinstance(first, OutboxHead):
+            size = write_bytes(operations) + RECORDED_SUM_BYTES * len(operations)
+            if self._entry_bytes + size > ENTRY_BYTES_MAX:
+                self._end_entry()
+            return self._group.no_room or judge_queued(self._state(), first, operations)
+        for token_hash, revoked in zip(tokens, _REVOKED, strict=False):
+            row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
+            if row is None or not is_value(row):
+                return revoked
+        if type(last) is IdempotencyKey:
+            return self._idempotent(cast("AtomicWrite", operations[:-1]), last)
+        return self._write(cast("tuple[RowOperation, ...]", operations), None, tokens)
+
+    def _idempotent(self, write: AtomicWrite, key: IdempotencyKey) -> Outcome:
+        """Judge a direct write with an idempotency key."""
+        # The caller's node looks up a changed title again, so that refusal needs no record.
+        refusal = self._title_refusal(write) or (self._group.no_room if key.is_queued else None)
+        state = self._state()
+        return refusal or state.records.judge(write, key, partial(attempt_write, state, write))[0]
+
+    def _state(self) -> JudgedState:
+        wall_ms = self._group.wall_ms
+        has_lost = partial(is_lost, self._txn, IDEMPOTENCY_NAMESPACE)
+        self._records = self._records or RecordJudge(self._row, self._accept, has_lost, wall_ms)
+        return JudgedState(
+            first_account=self._txn.identity.account,
+            epoch=self._epoch,
+            clock_ms=wall_ms,
+            system_row=partial(self._row, SYSTEM_NAMESPACE),
+            write=self._write,
+            accept_puts=self._accept_puts,
+            could_fit=self._quotas.could_fit,
+            records=self._records,
+        )
+
+    def _accept(self, put: Put) -> None:
+        """Add a row of the leader's own, which needs no check."""
+        keyed_row = self._row_of(put, self._version(0), self._group.wall_ms)
+        self._rows[keyed_row[:2]] = keyed_row[2]
+        self._add([keyed_row])
 
     def _accept_puts(self, puts: tuple[Put, ...]) -> bool:
         """Accept queued puts together, unless a rule could refuse only some of them."""
@@ -235,15 +279,11 @@ class _Judge:
         outcome = self._title_refusal(puts[:1]) or self._write_simple_puts(puts, ())
         return outcome.ending is Ending.ACKED
 
-    def _write(self, operations: tuple[RowOperation, ...], tokens: Tokens = ()) -> Outcome:
-        """Accept all operations of one write, or none of them."""
+    def _write(
+        self, operations: tuple[RowOperation, ...], record: RecordMaker | None, tokens: Tokens = ()
+    ) -> Outcome:
+        """Accept all operations of one write and its `record`, or none of them."""
         group = self._group
-        if not operations:
-            return Outcome(Ending.ACKED, version=self._last)
-        for token_hash, revoked in zip(tokens, _REVOKED, strict=False):
-            row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
-            if row is None or not is_value(row):
-                return revoked
         if (refusal := self._title_refusal(operations)) is not None:
             return refusal
         if group.no_room is not None and not self._may_use_reserve(operations, tokens):
@@ -267,6 +307,10 @@ class _Judge:
         refusal = refusal or self._limit_refusal(operations, namespaces, tokens)
         if refusal is not None:
             return refusal
+        if SYSTEM_NAMESPACE in namespaces:
+            self._keep_sessions(operations)
+        if record is not None:  # first, because an edge looks only at the last 256 positions
+            operations = (record(tuple(sums)), *operations)
         rows: list[KeyedRow] = []
         greatest = VERSION_ZERO
         namespace, created = None, False  # the result of the last CreateNamespace
@@ -288,6 +332,12 @@ class _Judge:
         return Outcome(
             Ending.ACKED, version=greatest, namespace=namespace, created=created, sums=tuple(sums)
         )
+
+    def _keep_sessions(self, operations: tuple[Operation, ...]) -> None:
+        state = self._state()
+        for put in kept_sessions(state.system_row, operations):
+            if state.records.is_finalized:
+                self._accept(put)
 
     def _title_refusal(self, operations: tuple[Operation, ...]) -> Outcome | None:
         """Check the titles again, which a node has looked up in a store that may be behind."""
@@ -519,7 +569,7 @@ class _Judge:
                 if (refusal := self._quotas.namespace_refusal(account)) is not None:
                     return refusal
                 row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
-                if row is not None or namespace == SYSTEM_NAMESPACE:
+                if row is not None or namespace in RESERVED_NAMESPACES:
                     return refused(
                         "bad_request", f"the namespace id {namespace.hex()} was used before"
                     )

@@ -1,7 +1,7 @@
 """Judges a batch of queued writes at the leader.
 
 Decides: which writes of a batch are new, whether the site may write them, and which refusals are
-final.
+final. It also keeps the sessions of a removed edge, for an import of its outbox.
 Keeps true
 * O2: a write is judged only if its number follows the progress of its session. The new progress is
   in the same log entry as the writes.
@@ -12,28 +12,38 @@ each queued write like any other.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache, partial
 from itertools import groupby
 from typing import Final, NamedTuple, cast
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import EdgeRow, decode_row_value, edge_key, sessions_key
+from kvp2p.core.data.edges import (
+    EDGE_PREFIX,
+    EdgeRow,
+    decode_row_value,
+    edge_key,
+    removed_sessions_key,
+    sessions_key,
+)
 from kvp2p.core.data.flags import checked_bytes
 from kvp2p.core.data.operations import (
     Delete,
     Ending,
+    IdempotencyKey,
     Operation,
     OutboxHead,
+    OutboxHeadV3,
     Outcome,
     Put,
+    idempotency_keys,
     not_applied,
     queued_writes,
     reads_its_key,
 )
-from kvp2p.core.data.outbox_sessions import OpenSession, sessions_in
-from kvp2p.core.data.row import row_body
+from kvp2p.core.data.outbox_sessions import OpenSession, SessionsRow, sessions_in
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.sites import (
     NO_RIGHTS,
     WOULD_REVEAL,
@@ -46,12 +56,13 @@ from kvp2p.core.data.system_rows import (
     StoredNamespace,
     decode_value,
     encode_value,
+    hides_namespace,
     namespace_key,
-    shows_namespace,
 )
 from kvp2p.core.data.unknown_fields import needs_upgrade
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
-from kvp2p.core.limits import ACCESS_CACHED_MAX, GROUP_FLAG_BYTES_MAX
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId
+from kvp2p.core.limits import ACCESS_CACHED_MAX, GROUP_FLAG_BYTES_MAX, OUTBOX_REMOVED_S
+from kvp2p.core.state.judge_idempotent import AtomicWrite, RecordJudge, RecordMaker, Ruling
 
 _NO_EDGE: Final = not_applied("edge_not_found", "the edge was removed or replaced")
 # It does not say whether the namespace exists.
@@ -61,6 +72,13 @@ _NOT_GRANTED: Final = not_applied(
     "or deleted; see `kvp2p site grant --queue`",
 )
 _WOULD_REVEAL: Final = not_applied("member_required", WOULD_REVEAL)
+_MAY_BE_UNDELETED: Final = not_applied(
+    "namespace_not_found",
+    "the namespace is deleted, and can still be undeleted. `kvp2p namespace undelete` lets the "
+    "queued writes pass, and `kvp2p namespace delete --forever` rejects them",
+)
+OTHER_EPOCH: Final = not_applied("unavailable", "the cluster has begun another epoch")
+_TEMPORARY: Final = frozenset({"unavailable", "too_many_writes", "disk_full"})
 # The options of a queued put without expiry, condition and increment.
 _SIMPLE_REST: Final = structs.astuple(Put(SYSTEM_NAMESPACE, b"", b"", is_atomic=True))[4:-1]
 
@@ -69,13 +87,17 @@ class JudgedState(NamedTuple):
     """The state after the earlier writes of a group. `write` judges a write, and changes it.
 
     `accept_puts` is faster for simple puts with one namespace and title. It accepts each as a write
-    of its own, or changes nothing and returns False.
+    of its own, or changes nothing and returns False. `could_fit` is that of `QuotaJudge`.
     """
 
     first_account: AccountId
+    epoch: EpochId
+    clock_ms: int
     system_row: Callable[[bytes], bytes | None]
-    write: Callable[[tuple[Put | Delete, ...]], Outcome]
+    write: Callable[[AtomicWrite, RecordMaker | None], Outcome]
     accept_puts: Callable[[tuple[Put, ...]], bool]
+    could_fit: Callable[[AtomicWrite], bool]
+    records: RecordJudge
 
 
 def judge_queued(state: JudgedState, head: OutboxHead, batch: tuple[Operation, ...]) -> Outcome:
@@ -83,75 +105,152 @@ def judge_queued(state: JudgedState, head: OutboxHead, batch: tuple[Operation, .
 
     The `sums` of the outcome are the progress of the session before and after them.
     """
+    if isinstance(head, OutboxHeadV3) and head.epoch != state.epoch:
+        return OTHER_EPOCH
     edge = decode_row_value(state.system_row(edge_key(head.edge)), EdgeRow)
-    if edge is None or edge.public_key != head.public_key:
+    if edge is not None and edge.public_key == head.public_key:
+        site_name, row = (
+            edge.site,
+            sessions_in(state.system_row(sessions_key(head.edge)), head.public_key),
+        )
+    elif (removed := _removed_sessions(state, head)) is not None:
+        edge, site_name, row = None, removed.site, removed
+    else:
         return _NO_EDGE
-    site = decode_row_value(state.system_row(site_key(edge.site)), SiteRow)
+    site = decode_row_value(state.system_row(site_key(site_name)), SiteRow)
     for record in filter(None, (edge, site)):
         if record.critical_fields:
             return not_applied("upgrade_required", needs_upgrade("this edge or its site", record))
-    rights = NO_RIGHTS if site is None else site.rights
-    row = sessions_in(state.system_row(sessions_key(head.edge)), head.public_key)
     before = after = 0
     if (progress := row.progress_of(head.session)) is not None:
         session = OpenSession(row, progress, head.first)
         before = session.upto
-        new_writes = queued_writes(head, batch)[before + 1 - head.first :]
-        obstacle = _judge_in_order(state, rights, session, new_writes)
+        writes = [*zip(queued_writes(head, batch), idempotency_keys(head), strict=True)]
+        rights = NO_RIGHTS if site is None else site.rights
+        obstacle = _SiteJudge(state, site_name, rights).judge_in_order(
+            session, writes[before + 1 - head.first :]
+        )
         if obstacle is not None and session.upto < head.first:
             return obstacle
         row, after = session.row(), session.upto
     # Write the row even if it is unchanged. The answer then waits as it does for any write.
-    outcome = state.write((Put(SYSTEM_NAMESPACE, sessions_key(head.edge), encode_value(row)),))
+    outcome = state.write((_sessions_put(head.edge, row),), None)
     assert outcome.ending is Ending.ACKED, "no rule refuses this row"
     return structs.replace(outcome, sums=(before, after))
 
 
-def _judge_in_order(
-    state: JudgedState, rights: Rights, session: OpenSession, writes: list[tuple[Put | Delete, ...]]
-) -> Outcome | None:
-    """Return the refusal of the first write that has to wait, if any."""
-    namespaces = {write[0].namespace for write in writes}
-    rows = {namespace: state.system_row(namespace_key(namespace)) for namespace in namespaces}
+def _sessions_put(name: str, row: SessionsRow) -> Put:
+    if not row.site:
+        return Put(SYSTEM_NAMESPACE, sessions_key(name), encode_value(row))
+    key = removed_sessions_key(name, row.public_key)
+    # A removed edge may hear its neighbours for a little longer, and count that as a contact.
+    return Put(SYSTEM_NAMESPACE, key, encode_value(row), expires_in=OUTBOX_REMOVED_S + 86_400)
 
-    def refusal_of(write: tuple[Put | Delete, ...]) -> Outcome | None:
-        refusal = site_refusal(write, rows[write[0].namespace], rights, state.first_account)
+
+def _removed_sessions(state: JudgedState, head: OutboxHead) -> SessionsRow | None:
+    """Return the sessions for the import from an edge that the cluster lacks, if it knows them."""
+    imported = head.imported if isinstance(head, OutboxHeadV3) else None
+    if imported is None:
+        return None
+    stored = state.system_row(removed_sessions_key(head.edge, head.public_key))
+    if (row := decode_row_value(stored, SessionsRow)) is not None:
+        return row
+    # A removal since the last contact would have left a row. So this log never had the edge.
+    is_recent = state.clock_ms < imported.contact_ms + 1_000 * OUTBOX_REMOVED_S
+    return SessionsRow(head.public_key, site=imported.site) if imported.site and is_recent else None
+
+
+def kept_sessions(
+    system_row: Callable[[bytes], bytes | None], operations: Iterable[Operation]
+) -> Iterator[Put]:
+    """Yield the rows that keep the sessions of the edges that a write removes or replaces."""
+    for operation in operations:
+        if not isinstance(operation, Put | Delete) or operation.namespace != SYSTEM_NAMESPACE:
+            continue
+        is_edge = operation.key.startswith(EDGE_PREFIX)
+        edge = decode_row_value(system_row(operation.key), EdgeRow) if is_edge else None
+        new = decode_value(operation.value, EdgeRow) if isinstance(operation, Put) else None
+        if edge is None or (new is not None and new.public_key == edge.public_key):
+            continue
+        name = operation.key.removeprefix(EDGE_PREFIX).decode(errors="replace")
+        row = sessions_in(system_row(sessions_key(name)), edge.public_key)
+        site = decode_row_value(system_row(site_key(edge.site)), SiteRow)
+        if row.sessions or (site is not None and site.rights.queue):
+            yield _sessions_put(name, structs.replace(row, site=edge.site))
+
+
+class _SiteJudge(NamedTuple):
+    state: JudgedState
+    site: str
+    rights: Rights
+
+    def judge_in_order(
+        self, session: OpenSession, writes: list[tuple[AtomicWrite, IdempotencyKey]]
+    ) -> Outcome | None:
+        """Return the refusal of the first write that has to wait, if any."""
+        state = self.state
+        namespaces = {write[0].namespace for write, _ in writes}
+        rows = {namespace: state.system_row(namespace_key(namespace)) for namespace in namespaces}
+        for target, (*run,) in groupby(writes, _target_of_simple_put):
+            if target:
+                puts = cast("tuple[Put, ...]", tuple(put for (put,), _ in run))
+                if self._refusal(puts, rows[target[0]]) is None and state.accept_puts(puts):
+                    session.add_applied(len(puts))
+                    continue
+            for write, key in run:
+                attempt = partial(self._attempt, write, rows[write[0].namespace])
+                if key.text:
+                    own = structs.replace(key, is_queued=True, site=self.site)
+                    outcome, has_to_wait = state.records.judge(write, own, attempt)
+                else:
+                    outcome, has_to_wait = attempt(None)
+                if outcome.ending is Ending.ACKED:
+                    session.add_applied()
+                elif has_to_wait or not session.add_refusal(outcome):
+                    return outcome
+        return None
+
+    def _refusal(self, write: AtomicWrite, namespace_row: bytes | None) -> Outcome | None:
+        refusal = site_refusal(write, namespace_row, self.rights, self.state.first_account)
         return refusal and structs.replace(refusal, code="forbidden")
 
-    for target, (*run,) in groupby(writes, _target_of_simple_put):
-        if target:
-            puts = cast("tuple[Put, ...]", tuple(put for (put,) in run))
-            if refusal_of(puts) is None and state.accept_puts(puts):
-                session.add_applied(len(puts))
-                continue
-        for write in run:
-            outcome = refusal_of(write) or state.write(write)
-            if outcome.ending is Ending.ACKED:
-                session.add_applied()
-            elif _is_temporary(outcome, write) or not session.add_refusal(outcome):
-                return outcome
-    return None
+    def _attempt(
+        self, write: AtomicWrite, namespace_row: bytes | None, record: RecordMaker | None
+    ) -> Ruling:
+        if (refusal := self._refusal(write, namespace_row)) is not None:
+            return Ruling(refusal)
+        if hides_namespace(namespace_row):
+            return Ruling(_MAY_BE_UNDELETED, has_to_wait=True)
+        return attempt_write(self.state, write, record)
 
 
-def _target_of_simple_put(write: tuple[Put | Delete, ...]) -> tuple[NamespaceId, str] | None:
-    """Return the namespace and the title of a write that is one simple put, or else None."""
-    first = write[0]
-    is_simple = len(write) == 1 and structs.astuple(first)[4:-1] == _SIMPLE_REST
-    return (first.namespace, first.by_title) if is_simple else None
-
-
-def _is_temporary(refusal: Outcome, write: tuple[Put | Delete, ...]) -> bool:
-    """Return whether the reason for a refusal ends by itself."""
-    if refusal.code == "overloaded":  # unless the flags of this write alone are too many
+def attempt_write(state: JudgedState, write: AtomicWrite, record: RecordMaker | None) -> Ruling:
+    """Judge a queued write. It has to wait if its refusal ends by itself, or with free space."""
+    outcome = state.write(write, record)
+    if outcome.code == "overloaded":  # unless the flags of this write alone are too many
         size = sum(checked_bytes(put.value) for put in write if isinstance(put, Put))
-        return size <= GROUP_FLAG_BYTES_MAX
-    return refusal.code in {"unavailable", "too_many_writes"}
+        return Ruling(outcome, size <= GROUP_FLAG_BYTES_MAX)
+    if outcome.code == "quota_exceeded":
+        return Ruling(outcome, state.could_fit(write))
+    return Ruling(outcome, outcome.code in _TEMPORARY)
+
+
+def _target_of_simple_put(
+    queued: tuple[AtomicWrite, IdempotencyKey],
+) -> tuple[NamespaceId, str] | None:
+    """Return the namespace and the title of a write that is one simple put, or else None."""
+    (first, *others), key = queued
+    is_simple = not (others or key.text) and structs.astuple(first)[4:-1] == _SIMPLE_REST
+    return (first.namespace, first.by_title) if is_simple else None
 
 
 def site_refusal(
     write: tuple[Put | Delete, ...], namespace_row: bytes | None, rights: Rights, first: AccountId
 ) -> Outcome | None:
-    """Return the edge's refusal to queue a write, or None. `first` is the first account."""
+    """Return why a site may not queue a write, or None. `first` is the first account.
+
+    A hidden namespace has the rights that it would have after an undelete.
+    """
     may_queue, holds, prefixes = _rights_to(write[0].namespace, namespace_row, rights, first)
     if not may_queue:
         return _NOT_GRANTED
@@ -165,7 +264,7 @@ def _rights_to(
     namespace: NamespaceId, row: bytes | None, rights: Rights, first: AccountId
 ) -> tuple[bool, bool, tuple[bytes, ...]]:
     """Return whether a site may queue writes for a namespace, whether it holds it, and prefixes."""
-    value = row_body(row) if shows_namespace(row) else b""
+    value = row_body(row) if row is not None and is_value(row) else b""
     stored = decode_value(value, StoredNamespace, namespace)
     if stored is None or stored.critical_fields:
         return False, False, ()

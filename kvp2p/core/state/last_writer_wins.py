@@ -43,7 +43,7 @@ from kvp2p.core.data.row import (
     row_state_hash,
     row_version,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.ids import RESERVED_NAMESPACES, SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.lost_ranges import end_lost_ranges
@@ -164,7 +164,7 @@ class RowJoiner:
         if not state.is_live:
             return
         txn = self._txn
-        is_of_client = namespace != SYSTEM_NAMESPACE
+        is_of_client = namespace not in RESERVED_NAMESPACES
         stored = txn.row(namespace, key)
         if stored is None:
             state.rows += 1
@@ -264,7 +264,7 @@ class RowJoiner:
     def purge(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove a tombstone or an expired row, and keep the history of its key."""
         self.remove(namespace, key, row)
-        if namespace == SYSTEM_NAMESPACE:
+        if namespace in RESERVED_NAMESPACES:
             return
         if self._keeps_history:
             self._txn.keep_purged(namespace + key, row)

@@ -19,7 +19,7 @@ from kvp2p.core.ids import (
     moved_version,
 )
 from kvp2p.core.limits import (
-    ATOMIC_OPERATIONS_MAX,
+    ATOMIC_ROWS_MAX,
 )
 from kvp2p.core.state.store_port import ReadTransaction
 
@@ -59,14 +59,14 @@ def written_row(
     The positions of an atomic write have consecutive stamps, and all its rows have the version of
     the last position. So the version of a row may be a little greater than its position. If the row
     of the position is missing, the result may be the row of a write that followed within
-    ATOMIC_OPERATIONS_MAX stamps.
+    ATOMIC_ROWS_MAX stamps.
     """
     if stored[ROW_VERSION] == position:
         return stored
     replaced = next(txn.replaced_rows(row_key, position), None)
     if replaced is not None and replaced[ROW_VERSION] == position:
         return replaced
-    last = moved_version(position, ATOMIC_OPERATIONS_MAX - 1)
+    last = moved_version(position, ATOMIC_ROWS_MAX - 1)
     later = takewhile(lambda row: row[ROW_VERSION] > position, txn.replaced_rows(row_key, last))
     rows = [row for row in (stored, *later) if position < row[ROW_VERSION] <= last]
     return min(rows, key=row_version, default=None)

@@ -246,6 +246,14 @@ class QuotaJudge:
         """Return whether a namespace or its account has a quota of bytes or keys."""
         return bool(self._limits(namespace))
 
+    def could_fit(self, write: Sequence[Put | Delete]) -> bool:
+        """Return whether the quotas of its namespace would admit a write if they were unused."""
+        sizes = [_counted_bytes(put) for put in write if isinstance(put, Put)]
+        return not any(
+            _Limited(limited.account, limited.quota, _NOTHING).excess(_bound(sizes), adds_row=False)
+            for limited in self._limits(write[0].namespace)
+        )
+
     def _limits(self, namespace: NamespaceId) -> tuple[_Limited, ...]:
         """Return the namespace and its account, as far as they have a quota of bytes or keys."""
         if namespace not in self._namespaces:

@@ -351,6 +351,10 @@ class ReadTransaction(Protocol):
         """Whether the format of the store has the tables of an outbox. Only an edge uses them."""
 
     @property
+    def keeps_applied(self) -> bool:
+        """Whether that format also has the table of kept writes, and idempotency keys."""
+
+    @property
     def outbox_totals(self) -> OutboxTotals: ...
 
     def outbox(self, table: OutboxTable, start: bytes = b"") -> Iterator[tuple[WriteId, bytes]]:

@@ -19,7 +19,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, NamespaceId, NodeId
+from kvp2p.core.ids import FIRST_EPOCH, RESERVED_NAMESPACES, SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
@@ -41,7 +41,7 @@ def require_cluster_version(txn: ReadTransaction, version: int, feature: str) ->
 
 def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:
     """Return whether a namespace is deleted, or does not exist yet. A hidden one is not."""
-    if namespace == SYSTEM_NAMESPACE:
+    if namespace in RESERVED_NAMESPACES:
         return False
     row = txn.row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))
     return row is None or not is_value(row)

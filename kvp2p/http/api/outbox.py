@@ -164,7 +164,8 @@ class OutboxRoutes:
         operations = tuple(
             structs.replace(operation, namespace=found.namespace) for operation in entry.operations
         )
-        return OutboxEntry(operations, token.account, token.token_id)
+        key = entry.idempotency_key and structs.replace(entry.idempotency_key, is_retry=True)
+        return OutboxEntry(operations, token.account, token.token_id, idempotency_key=key)
 
     async def drop(self, request: Request) -> Response:
         """Remove a rejected or unknown write."""

@@ -51,6 +51,7 @@ from kvp2p.version import __version__
 Handler = Callable[[Exchange], Response | None]
 
 _CHANGING: Final = frozenset({b"PUT", b"POST", b"PATCH", b"DELETE"})
+_IDEMPOTENT: Final = {(Route.KEY, b"PUT"), (Route.KEY, b"DELETE"), (Route.NAMESPACE, b"POST")}
 _WITH_CONDITIONS: Final = NATIVE_WRITES | EVALUATIONS
 _WITHOUT_CORS: Final = REST | {Route.ADMIN}
 _NO_ROUTE: Final = (
@@ -69,7 +70,7 @@ _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
     b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding, Location, "
-    b"KV-Namespace\r\n"
+    b"KV-Namespace, KV-Repeated\r\n"
 )
 # `*` is for the headers of later clients. A browser would not send their requests at all, and the
 # page could not tell that from a lost answer.
@@ -77,7 +78,8 @@ _PREFLIGHT: Final = (
     b"Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
     b"Access-Control-Allow-Headers: Authorization, Cache-Control, Content-Type, If-Match, "
     b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Consistency, KV-Expires-At, KV-Expires-In, "
-    b"KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, If-Range, *\r\n"
+    b"KV-Idempotency-Key, KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, "
+    b"If-Range, *\r\n"
     b"Access-Control-Max-Age: 600\r\n\r\n"
 )
 
@@ -188,6 +190,9 @@ class Router:
                     is_native=exchange.route in _WITH_CONDITIONS,
                     stores_headers=exchange.route is Route.KEY,
                 )
+                if exchange.fields.idempotency_key is not None:
+                    has_effect = (exchange.route, exchange.method) in _IDEMPOTENT
+                    exchange.fields.require_idempotency_key(has_effect=has_effect)
             try:
                 response = handler(exchange)
             except ValueArriving:

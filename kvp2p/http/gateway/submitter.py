@@ -17,10 +17,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION, NEEDS_FINALIZE
 from kvp2p.core.data.operations import (
+    REPETITION,
     CreateNamespace,
     Delete,
     Ending,
+    IdempotencyKey,
     Operation,
     Outcome,
     Put,
@@ -31,9 +34,11 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.http.error_statuses import failure_of
 from kvp2p.http.gateway.merged_puts import PAUSED, RequestBatch, may_merge
 from kvp2p.http.gateway.native.queued import end_queued, outbox_entry
+from kvp2p.http.gateway.native.writes import as_atomic
 from kvp2p.http.gateway.request.body import is_for_outbox
 from kvp2p.http.gateway.request.exchange import REFUSALS, REST, Exchange, Route
 from kvp2p.http.gateway.response.errors import error_response_for, outcome_response_for
@@ -69,6 +74,10 @@ class Submitter:
             if exchange.route is _KEY:
                 namespace = operation.namespace
                 exchange.name_line = name_lines.get(namespace) or checker.name_line(namespace)
+            if exchange.fields.idempotency_key is not None:
+                assert isinstance(operation, Put | Delete), "the router refuses the others"
+                self._submit_idempotent(exchange, (operation,))
+                return
             acknowledge = exchange.fields.acknowledge()
             upload = exchange.upload
             if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:
@@ -122,10 +131,12 @@ class Submitter:
             ]
             if exchange.fields.prefers_async and is_for_outbox(self.batch.view, exchange):
                 self._queue(exchange, operations)
-            else:
-                checker = self.batch.view.token_checker
-                exchange.name_line = checker.name_line(operations[0].namespace)
+                return
+            exchange.name_line = self.batch.view.token_checker.name_line(operations[0].namespace)
+            if exchange.fields.idempotency_key is None:
                 self._submit(exchange, operations)
+            else:
+                self._submit_idempotent(exchange, operations)
 
         return write
 
@@ -134,6 +145,15 @@ class Submitter:
         self.admit(exchange)
         entry = outbox_entry(exchange, operations, view.token(exchange.authorization))
         self.node.queue_nowait(entry, partial(end_queued, exchange, view.node_name))
+
+    def _submit_idempotent(self, exchange: Exchange, operations: Sequence[Put | Delete]) -> None:
+        """A member does not queue, but a copy of the write may wait at an edge."""
+        view, fields = self.batch.view, exchange.fields
+        if cluster_version_of((view.view or view.open()).transaction) < IDEMPOTENCY_CLUSTER_VERSION:
+            raise RequestError("upgrade_required", NEEDS_FINALIZE)
+        write = as_atomic(exchange, operations, "for an idempotency key", "send it without one")
+        key = IdempotencyKey(fields.idempotency_key or b"", is_queued=fields.prefers_async)
+        self._submit(exchange, (*write, key))
 
     def _submit(self, exchange: Exchange, operations: Sequence[Operation]) -> None:
         acknowledge = exchange.fields.acknowledge()
@@ -176,7 +196,10 @@ class Submitter:
     def _end(
         self, exchange: Exchange, outcome: Outcome, operation: Operation | None = None
     ) -> None:
-        if outcome.ending is Ending.ACKED:
+        if outcome.message == REPETITION:
+            exchange.is_repetition = True
+            exchange.name_line += b"KV-Repeated: true\r\n"
+        elif outcome.ending is Ending.ACKED:
             exchange.version = outcome.version
         else:
             outcome = self.batch.view.disclosed(exchange.authorization, exchange.namespace, outcome)

@@ -104,6 +104,7 @@ class EdgeDriver:
             join=config.join,
             cached=config.store.cached_namespaces,
             outbox_bytes_max=config.store.outbox_bytes_max,
+            outbox_keep_s=config.store.outbox_keep_s,
         )
 
     # --- requests of local processes. After the last one, the caller must call `handle_events`.

@@ -20,30 +20,33 @@ from typing import Final, NamedTuple
 import trio
 from msgspec import structs
 
+from kvp2p.core.data.idempotency import IdempotencyRecord, decode_record, record_key
 from kvp2p.core.data.operations import (
     Delete,
     Ending,
+    IdempotencyKey,
     Operation,
     OutboxHead,
     Outcome,
     Put,
     chunked_value_bytes,
+    idempotency_keys,
     not_applied,
     queued_writes,
     write_bytes,
 )
-from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.row import (
     ChunkId,
     decode_chunk_list,
     decode_headers,
     join_metadata,
+    row_version,
     split_metadata,
 )
 from kvp2p.core.edges.events import Submit
 from kvp2p.core.edges.outbox.publisher import receipt_for
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version, moved_version
+from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, Version, moved_version
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
     CHUNK_BYTES,
@@ -52,6 +55,7 @@ from kvp2p.core.limits import (
     UPLOADS_MAX,
 )
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
+from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.error_statuses import ERROR_STATUSES, failure_of
 from kvp2p.http.json_text import compact_metadata, require_metadata_size
 from kvp2p.http.value_headers import encode_headers
@@ -155,11 +159,12 @@ class PassedWrites:
         if request.operation is not None:
             is_acked = outcome.ending is Ending.ACKED
             status = _STATUS_DONE if is_acked else ERROR_STATUSES[failure_of(outcome).code].status
+            request.outcome = "unchanged" if outcome.is_repetition else ""
             deletion = replace(request, operation=DELETE_KEY)
             for index, operation in enumerate(keys, 1):
                 logged = deletion if isinstance(operation, Delete) else request
                 logged.namespace = operation.namespace.hex()
-                version = outcome.version if is_acked else None
+                version = outcome.version if is_acked and not outcome.is_repetition else None
                 if version is not None and not operation.is_atomic:  # they are consecutive
                     version = moved_version(version, index - len(keys))
                 self._policy.record(logged, operation.key, status, version)
@@ -205,9 +210,8 @@ class PassedWrites:
             claimed = {name: signed_in_token(txn, name) for name in set(submit.claimed_tokens)}
             if request.operation is None and not any(claimed.values()):
                 return
-            receipt = receipt_for(txn, head, outcome)
-        writes = queued_writes(head, submit.operations)
-        results = _logged_results(head, outcome, receipt)
+            writes = queued_writes(head, submit.operations)
+            results = _logged_results(txn, head, writes, outcome)
         for write, token_id, result in zip(writes, submit.claimed_tokens, results, strict=False):
             request.subject = f"edge {submit.edge}, queued; it claims the token {token_id}"
             request.token = claimed[token_id]
@@ -275,34 +279,48 @@ class _LoggedResult(NamedTuple):
     outcome: str = ""  # as in a `GuardedRequest`
 
 
+_UNCHANGED: Final = _LoggedResult(_STATUS_DONE, outcome="unchanged")
+
+
 def _logged_results(
-    head: OutboxHead, outcome: Outcome, receipt: OutboxReceipt | None
+    txn: ReadTransaction, head: OutboxHead, writes: list[tuple[Put | Delete, ...]], outcome: Outcome
 ) -> list[_LoggedResult]:
     """Return what the audit log says about the writes of a batch, up to the last settled one.
 
     A repeated write is logged, because the member that first passed it on may have crashed. But it
     is `unchanged`: the leader has not read it, so a stolen edge can put any keys there.
     """
+    receipt = receipt_for(txn, head, outcome)
     if receipt is None or outcome.version is None:
-        return [_LoggedResult(_STATUS_UNKNOWN)] * len(head.lengths)
+        return [_LoggedResult(_STATUS_UNKNOWN)] * len(writes)
     before, after = outcome.sums
-    numbered = [*zip(range(head.first, after + 1), head.lengths, strict=False)]
+    numbered = [*zip(range(head.first, after + 1), writes, idempotency_keys(head), strict=False)]
     results = []
-    rows_after = 1  # the last row has the progress of the session
-    for number, length in reversed(numbered):
+    version = moved_version(outcome.version, -1)  # the last row has the progress of the session
+    for number, write, key in reversed(numbered):
+        row = txn.ignoring_losses().row(IDEMPOTENCY_NAMESPACE, record_key(write, key.text))
+        record = (
+            decode_record(row, IdempotencyRecord) if row and row_version(row) == version else None
+        )
+        rows = int(record is not None)  # the record has a position, too
         if number <= before:
-            results.append(_LoggedResult(_STATUS_DONE, outcome="unchanged"))
+            results.append(_UNCHANGED)
         elif (failure := receipt.failure_of(number)) is not None:
             error = ERROR_STATUSES.get(failure[0], ERROR_STATUSES["unavailable"])
             results.append(_LoggedResult(error.status))
+        elif key.text and (record is None or record.version is not None):
+            results.append(_UNCHANGED)  # another copy was applied
         else:
-            results.append(_LoggedResult(_STATUS_DONE, moved_version(outcome.version, -rows_after)))
-            rows_after += length
+            results.append(_LoggedResult(_STATUS_DONE, version))
+            rows += len(write)
+        version = moved_version(version, -rows)
     return results[::-1]
 
 
 def _checked(operation: Operation) -> Operation:
     """Return an operation as a gateway would have made it. Raises RequestError."""
+    if isinstance(operation, IdempotencyKey):
+        return operation
     assert isinstance(operation, Put | Delete), "the machine permits no others"
     require_key(operation.key)
     if (

@@ -54,6 +54,7 @@ from kvp2p.core.data.row import (
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError
 from kvp2p.core.ids import (
     ID_BYTES,
+    RESERVED_NAMESPACES,
     SYSTEM_NAMESPACE,
     VERSION_BYTES,
     VERSION_ZERO,
@@ -61,7 +62,7 @@ from kvp2p.core.ids import (
     Version,
     moved_version,
 )
-from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
+from kvp2p.core.limits import ATOMIC_ROWS_MAX
 from kvp2p.core.state.chunk_rows import may_lack_chunks
 from kvp2p.core.state.last_writer_wins import state_hash_seed
 from kvp2p.core.state.lost_ranges import is_lost
@@ -539,7 +540,7 @@ class CheckedView:
         self.has_uncovered_rows = reader.uncovered != VERSION_ZERO
         self.seed = state_hash_seed(reader)
         self._is_edge = reader.enrolment is not None
-        self._deleted: dict[NamespaceId, bool] = {SYSTEM_NAMESPACE: False}
+        self._deleted: dict[NamespaceId, bool] = dict.fromkeys(RESERVED_NAMESPACES, False)
 
     def row(self, full_key: bytes) -> bytes | None:
         """Return a row, or None if it is missing or too short to be a row."""
@@ -574,7 +575,7 @@ class CheckedView:
         # An edge logs no system rows, and the parts of its snapshot bring rows without positions.
         if self._is_edge and (self.has_uncovered_rows or full_key.startswith(SYSTEM_NAMESPACE)):
             return False
-        for back in range(ATOMIC_OPERATIONS_MAX):
+        for back in range(ATOMIC_ROWS_MAX):
             position = moved_version(version, -back)
             if position <= self.log_start:
                 return False

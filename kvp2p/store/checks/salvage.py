@@ -39,7 +39,14 @@ from kvp2p.core.data.row import (
 )
 from kvp2p.core.edges.outbox.store import rebuild_outbox
 from kvp2p.core.errors import StoreBeyondRepair
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, VERSION_ZERO, DiskId, NamespaceId
+from kvp2p.core.ids import (
+    ID_BYTES,
+    IDEMPOTENCY_NAMESPACE,
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    DiskId,
+    NamespaceId,
+)
 from kvp2p.core.limits import KEY_BYTES_MAX, LOST_RANGES_MAX
 from kvp2p.core.state.batches import RecountBatch
 from kvp2p.core.state.last_writer_wins import RowJoiner
@@ -228,7 +235,8 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_to
         for key, row in writer.rows(namespace):
             writer.index_row(namespace, key, row)
     ranges = set(writer.lost_ranges)
-    for namespace in live_namespaces(writer):
+    has_records = IDEMPOTENCY_NAMESPACE in before or (has_lost_totals and writer.enrolment is None)
+    for namespace in [*live_namespaces(writer), *[IDEMPOTENCY_NAMESPACE] * has_records]:
         totals = writer.totals(namespace) or NO_TOTALS
         earlier = before.get(namespace, None if has_lost_totals else NO_TOTALS)
         lost_hash = ((earlier or totals).state_hash - totals.state_hash) & STATE_HASH_MASK

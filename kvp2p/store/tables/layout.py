@@ -25,8 +25,8 @@ length in bytes. In the file, checksums follow each value (`records.py`).
     backlog  applied entries that wait for the archive (`backlog.py`)
     deltas   position 20 before a delta that an edge keeps → 0x00 ‖ its last position 20 ‖ the
              signed delta
-    outbox, outbox_failed, outbox_applied
-             the queued writes of an edge (`core/data/outbox.py`), from format 2 on
+    outbox, outbox_failed, outbox_applied, outbox_kept
+             the queued writes of an edge (`core/data/outbox.py`), from format 2 on; the last from 3
     hashes   namespace → state hash 16 ‖ number of rows 8 ‖ number of values among them 8 ‖
              bytes of the values 8 ‖ bytes of the tombstones 8
     meta     name → value that describes the whole store (`meta.py`)

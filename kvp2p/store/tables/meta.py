@@ -22,6 +22,7 @@ from kvp2p.core.data.outbox import OutboxTotals
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.unknown_fields import Record, needs_upgrade, record_of
 from kvp2p.core.errors import RemoteProtocolError, StoreFormatError, StoreVersionError
+from kvp2p.core.formats import short_array
 from kvp2p.core.ids import VERSION_BYTES, VERSION_ZERO, DiskId, Version
 from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, TermVote
 from kvp2p.store.tables.history import HistoryTotals
@@ -129,7 +130,12 @@ HISTORY_TOTALS: Final = _record_field(b"history", HistoryTotals, HistoryTotals()
 # or the last uses of tokens change, or tokens are added, this value exists, and readers compare it
 # instead. It is a hash of the totals after the first such change.
 STEADY_GENERATION: Final[Field[bytes]] = Field(b"steady_generation", bytes, bytes, b"")
-OUTBOX_TOTALS: Final = _record_field(b"outbox", OutboxTotals, OutboxTotals())
+OUTBOX_TOTALS: Final = Field(
+    b"outbox",
+    lambda totals: msgspec.json.encode(short_array(totals, 2)),  # format 2 has two fields
+    msgspec.json.Decoder(OutboxTotals).decode,
+    OutboxTotals(),
+)
 BACKLOG_BYTES: Final = _count_field(b"backlog_bytes")
 BOOTSTRAPPED: Final[Field[bool]] = Field(
     b"bootstrapped", lambda flag: bytes([flag]), lambda raw: raw == b"\x01", False

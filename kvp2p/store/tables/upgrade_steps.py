@@ -34,8 +34,11 @@ class UpgradeStep(NamedTuple):
 
 
 UPGRADE_STEPS: Final[dict[int, UpgradeStep]] = {
-    OUTBOX_CLUSTER_VERSION: UpgradeStep(oldest_reader=1, tables=tuple(map(str, OutboxTable))),
-    ACCESS_CLUSTER_VERSION: UpgradeStep(oldest_reader=1),
+    OUTBOX_CLUSTER_VERSION: UpgradeStep(
+        oldest_reader=1,
+        tables=tuple(map(str, (OutboxTable.WAITING, OutboxTable.FAILED, OutboxTable.APPLIED))),
+    ),
+    ACCESS_CLUSTER_VERSION: UpgradeStep(oldest_reader=1, tables=(str(OutboxTable.KEPT),)),
 }
 
 

@@ -14,7 +14,7 @@ from kvp2p.core.data.messages import (
     SnapshotRequest,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Stamp, version_stamp
-from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX, ENTRY_POSITIONS_MAX
+from kvp2p.core.limits import ATOMIC_ROWS_MAX, ENTRY_POSITIONS_MAX
 from kvp2p.core.state.batches import AppendBatch, SnapshotBatch
 from kvp2p.core.state.log_positions import is_in_log, position_upto
 from kvp2p.core.state.serving.snapshots import next_snapshot_request
@@ -67,7 +67,7 @@ def test_pull_behind_the_end_of_a_log_returns_no_entry() -> None:
 
 
 def test_entry_has_each_row_once_and_a_limited_number_of_positions() -> None:
-    count = ENTRY_POSITIONS_MAX + ATOMIC_OPERATIONS_MAX
+    count = ENTRY_POSITIONS_MAX + ATOMIC_ROWS_MAX
     entry = entry_with(0, *range(1, count + 1), key=b"k", row=value_row(count))
     first, second = pull(receive(store_with_space(), entry))[0]
     assert (len(first.positions), len(first.rows)) == (ENTRY_POSITIONS_MAX, 1)

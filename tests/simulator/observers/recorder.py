@@ -20,6 +20,7 @@ from kvp2p.core.data.operations import (
     Delete,
     DeleteNamespace,
     Ending,
+    IdempotencyKey,
     Operation,
     OutboxHead,
     Outcome,
@@ -84,7 +85,7 @@ def _condition_of(operation: Put | Delete) -> str:
 
 def to_requested(operation: Operation, hidden_s: int = 0) -> Requested:
     """Return an operation as the history records it. `hidden_s` is that of `ClusterPlan`."""
-    assert not isinstance(operation, OutboxHead), "no client sends it"
+    assert not isinstance(operation, OutboxHead | IdempotencyKey), "it changes no key"
     if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
         by_id = to_requested(structs.replace(operation, by_title=""), hidden_s)
         return replace(by_id, by_title=operation.by_title)

@@ -38,6 +38,7 @@ from kvp2p.core.edges.connection import (
 )
 from kvp2p.core.edges.edge.clock import TOLERANCE_MS
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
+from kvp2p.core.edges.edge.store import RewindBatch
 from kvp2p.core.edges.events import CloseLink, Dial, LinkId, LinkOpened
 from kvp2p.core.edges.messages import (
     BEYOND_FORK,
@@ -123,7 +124,7 @@ class Links:
         state: EdgeState,
         url: str,
         join: tuple[str, ...],
-        on_rewind: Callable[[Epoch], None],
+        on_rewind: Callable[[RewindBatch], None],
         report: Callable[[EdgeLink, int, str], None],
     ) -> None:
         self.state = state
@@ -673,7 +674,11 @@ class Links:
             raise RemoteProtocolError("its certificate for this edge has an invalid signature")
         certificate = decode_signed(renewal.certificate, EdgeCertificate)
         epoch = Epoch(renewal.epoch, renewal.forks)
-        is_beyond_fork = epoch.id != state.epoch.id and not epoch.includes(state.epoch, state.head)
+        # The receipt for a queued write may have come before its delta [O5].
+        is_beyond_fork = epoch.id != state.epoch.id and not (
+            epoch.includes(state.epoch, state.head)
+            and state.kept_upto <= epoch.shared_upto(state.epoch)
+        )
         # A permission from before the two epochs parted was meant for an earlier fork.
         may_rewind = renewal.rewind is not None and not state.epoch.includes(epoch, renewal.rewind)
         if is_beyond_fork and not may_rewind:
@@ -703,7 +708,7 @@ class Links:
             if is_beyond_fork:
                 self._revoked = {}
                 self._void_before = VERSION_ZERO
-                self._on_rewind(epoch)
+                self._on_rewind(RewindBatch(epoch, renewal.resends))
             else:
                 state.epoch = epoch
         self._enrol(link, renewal)

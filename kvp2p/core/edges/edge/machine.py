@@ -12,7 +12,6 @@ from typing import Final, assert_never
 
 from msgspec import structs
 
-from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges import messages
 from kvp2p.core.edges.connection import MS, NEVER, PASSED_REPORT, UNKNOWN_MESSAGE, Allowance
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS, Tree
@@ -58,6 +57,7 @@ from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
     LOG_TRIM_MAX,
     OUTBOX_BYTES_DEFAULT,
+    OUTBOX_KEEP_S,
 )
 from kvp2p.core.member.events import Await, EndUpload, PersistFailed, StageChunk
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
@@ -92,6 +92,7 @@ class EdgeMachine:
         join: tuple[str, ...] = (),
         cached: tuple[str, ...] = (),
         outbox_bytes_max: int = OUTBOX_BYTES_DEFAULT,
+        outbox_keep_s: int = OUTBOX_KEEP_S,
     ) -> None:
         self.state = state = EdgeState(summary, secret, random, now)
         self.links = Links(state, url, join, self._rewind, self._send_report)
@@ -101,7 +102,7 @@ class EdgeMachine:
         self.values = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.state.is_recounting)
         self.callers = CallerRequests(state, self.links, self.tree.kept)
-        self.outbox = Outbox(state, self.callers, summary.outbox, outbox_bytes_max)
+        self.outbox = Outbox(state, self.callers, summary.outbox, outbox_bytes_max, outbox_keep_s)
         self.uplink = SlowUplink(state, self.links)
         self._settings = settings
         self._log_ages = StampAges(settings.log_age_ms)
@@ -213,7 +214,7 @@ class EdgeMachine:
         self.tree.advance()
         self.chunks.advance()
         self.values.advance()
-        self.outbox.sender.advance()
+        self.outbox.advance()
         self.callers.advance()
         self.uplink.advance(may_write=not self.callers.write_refusal())
         self._report()
@@ -273,9 +274,9 @@ class EdgeMachine:
             self._is_converting = True
             state.persist(CachingBatch(self._cached), on_stored)
 
-    def _rewind(self, epoch: Epoch) -> None:
+    def _rewind(self, batch: RewindBatch) -> None:
         """Drop all data, because the new epoch lacks some of it."""
-        state = self.state
+        state, epoch = self.state, batch.epoch
         state.notice("edge_rewinds", "warning", epoch=epoch.id.hex(), position=state.head.hex())
         self.tree.stop_following("the cluster has begun a new epoch")
         self.snapshots.reset()
@@ -289,7 +290,8 @@ class EdgeMachine:
             self._was_ready = False
             state.store_enrolment()
 
-        state.persist(RewindBatch(epoch), on_stored)
+        state.persist(batch, on_stored)
+        self.outbox.trim()  # its result has the writes that wait again
 
     # --- messages
 

@@ -148,6 +148,7 @@ class EdgeState:
         self.needs_member = False  # set by each part that needs a link to a member
         self.is_member_urgent = False  # the same, if it cannot wait for the turn of this edge
         self.has_queued_writes = False
+        self.kept_upto = summary.outbox.totals.kept_upto or VERSION_ZERO  # of applied queued writes
         self.store = summary.state
         self.epoch = summary.state.epoch
         self.head = summary.state.head
@@ -218,6 +219,11 @@ class EdgeState:
         self.storing_bytes += size
         self.effects.append(StoreBatch(self._tickets, batch))
 
+    @property
+    def is_rewinding(self) -> bool:
+        """Whether the store is on its way to another epoch."""
+        return any(waiting.is_rewind for waiting in self.storing)
+
     def store_enrolment(self) -> None:
         self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
         self.enrolment = structs.replace(self.enrolment, spread_ms=self.clock.spread_ms() or UNSET)
@@ -235,9 +241,7 @@ class EdgeState:
         self.storing_bytes -= done.size
         before_ms = self.store.progress.current_ms
         # The result of an earlier batch must not bring back the data that a rewind will drop.
-        awaits_rewind = not self.store.bootstrapped and any(
-            later.is_rewind for later in self.storing
-        )
+        awaits_rewind = not self.store.bootstrapped and self.is_rewinding
         self.store = result.state._replace(bootstrapped=False) if awaits_rewind else result.state
         self.counters.part_rows += result.changed_rows
         for row_key, chunk in result.damaged[: DAMAGED_CHUNKS_MAX - len(self.damaged_chunks)]:

@@ -35,6 +35,7 @@ from kvp2p.core.edges.outbox.store import (
     OutboxState,
     apply_outbox_batch,
     outbox_state,
+    take_back_lost,
 )
 from kvp2p.core.edges.patches import describe_rows, has_left_out_rows
 from kvp2p.core.edges.publisher.streams import rows_after, state_digest
@@ -128,9 +129,13 @@ class EnrolmentBatch:
 
 @dataclass(frozen=True, slots=True)
 class RewindBatch:
-    """Remove all rows and the log, a limited number at a time. Then change to an epoch."""
+    """Remove all rows and the log, a limited number at a time. Then change to an epoch.
+
+    With `resends`, the applied writes of the outbox that this epoch lacks wait again.
+    """
 
     epoch: Epoch
+    resends: bool = True
 
     may_use_reserve = True
 
@@ -231,7 +236,7 @@ def summarize_edge(txn: ReadTransaction) -> EdgeSummary:
 def apply_store_batch(
     txn: WriteTransaction, batch: EdgeBatch | OutboxBatch, *, is_full: bool = False
 ) -> EdgeResult | OutboxResult:
-    """Apply a batch to the outbox or to the rest of the store. No batch changes both [O1]."""
+    """Apply a batch to the outbox or to the rest of the store. Only a rewind changes both."""
     if isinstance(batch, OutboxBatch):
         return apply_outbox_batch(txn, batch)
     return apply_edge_batch(txn, batch, is_full=is_full)
@@ -518,6 +523,7 @@ def _end_loading(txn: WriteTransaction) -> None:
 
 
 def _rewind(txn: WriteTransaction, rows: RowJoiner, batch: RewindBatch) -> RewindBatch | None:
+    take_back_lost(txn, batch.epoch.shared_upto(txn.epoch), resends=batch.resends)
     txn.set_bootstrapped(False)
     txn.drop_deltas(VERSION_ZERO, VERSION_ZERO)
     txn.set_edge_progress(EdgeProgress(caching=txn.edge_progress.caching))

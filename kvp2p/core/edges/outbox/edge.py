@@ -12,15 +12,19 @@ In and out: `core/edges/outbox/DESIGN.md` has the whole way of a write.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.operations import Outcome, not_applied
+from kvp2p.core.data.idempotency import IDEMPOTENCY_EDGE_PROTOCOL
+from kvp2p.core.data.operations import NO_IDEMPOTENCY_KEY, Outcome, not_applied
 from kvp2p.core.data.outbox import (
     OUTBOX_EDGE_PROTOCOL,
     SESSION_RANDOM_BYTES,
+    OutboxEntry,
     OutboxReport,
+    WriteId,
     session_after,
     split_write_id,
 )
@@ -29,7 +33,7 @@ from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import DropWrite, QueueWrite, StoreBatch
-from kvp2p.core.edges.messages import BEYOND_FORK, OutboxRequest, OutboxResponse
+from kvp2p.core.edges.messages import BEYOND_FORK, LONG_WAITS, OutboxRequest, OutboxResponse
 from kvp2p.core.edges.outbox.store import (
     DropBatch,
     EnqueueBatch,
@@ -38,8 +42,12 @@ from kvp2p.core.edges.outbox.store import (
     OutboxResult,
     OutboxState,
     SettleBatch,
+    TrimBatch,
+    is_trimmed,
 )
 from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.formats import INT64_MAX
+from kvp2p.core.ids import VERSION_ZERO, EpochId
 from kvp2p.core.limits import EDGE_WRITES_MAX, OUTBOX_BATCH_BYTES_MAX
 from kvp2p.core.member.events import Reply
 
@@ -48,6 +56,8 @@ _FIRST_BATCH_BYTES: Final = 8 * 1024  # 2 s at 32 kbit/s
 _QUICK_NS: Final = 2_000 * MS  # after such an answer, the next batch may be twice as large
 _GATHER_NS: Final = 100 * MS  # between two batches that each have all waiting writes
 _RETRY_NS: Final = 1_000 * MS
+_LONG_RETRY_NS: Final = 5_000 * MS  # while an operator has to act
+_TRIM_NS: Final = 1_000 * MS
 _PATIENCE_NS: Final = 20_000 * MS  # then the edge tries another member
 _NEARLY_FULL: Final = 0.8
 _OVERLOADED: Final = not_applied(
@@ -59,7 +69,12 @@ class Outbox:
     """Stores the requests of callers. The tickets of its batches are negative."""
 
     def __init__(
-        self, state: EdgeState, callers: CallerRequests, stored: OutboxState, bytes_max: int
+        self,
+        state: EdgeState,
+        callers: CallerRequests,
+        stored: OutboxState,
+        bytes_max: int,
+        keep_s: int,
     ) -> None:
         self.state = state
         self.stored = stored
@@ -70,7 +85,25 @@ class Outbox:
         self._unstored: list[QueueWrite] = []
         self._open_requests = 0
         self._tickets = 0
-        self._storing: dict[int, list[int]] = {}  # the requests of each batch
+        self._storing: dict[int, tuple[OutboxBatch, list[int]]] = {}  # each with its requests
+        self._keep_s = keep_s
+        self._trim_at_ns = 0
+
+    def advance(self) -> None:
+        """Send the waiting writes, and remove the kept ones that are old."""
+        state, oldest = self.state, self.stored.oldest_kept
+        self.sender.advance()
+        is_old = oldest and is_trimmed(oldest, state.store.position, self._applied_by_ms())
+        if is_old and not self._storing and state.is_due(self._trim_at_ns):
+            self.trim()
+
+    def _applied_by_ms(self) -> int:
+        """The time stands still without an uplink, so a long loss of the cluster loses no write."""
+        return self.state.current_ms - 1_000 * self._keep_s if self._keep_s else INT64_MAX
+
+    def trim(self) -> None:
+        self._trim_at_ns = self.state.now_ns + _TRIM_NS
+        self.store(TrimBatch(self._applied_by_ms()), [])
 
     def report(self) -> OutboxReport:
         """Return the length and the age of the queue."""
@@ -113,7 +146,7 @@ class Outbox:
     def _enqueue(self) -> None:
         """Store the new writes. Those that arrive during a sync share the next batch."""
         state = self.state
-        if not self._unstored or any(self._storing.values()):
+        if not self._unstored or any(requests for _, requests in self._storing.values()):
             return
         clock_ms = max(0, state.clock_ms())
         if not self._session:
@@ -122,11 +155,18 @@ class Outbox:
             self._greatest_session = self._session
         events, self._unstored = self._unstored, []
         entries = tuple(
-            NewEntry(structs.replace(event.entry, queued_ms=clock_ms), event.replaces)
-            for event in events
+            NewEntry(self._stamped(event.entry, clock_ms), event.replaces) for event in events
         )
         batch = EnqueueBatch(self._session, entries, state.rights, self.bytes_max)
         self.store(batch, [event.request for event in events])
+
+    def _stamped(self, entry: OutboxEntry, clock_ms: int) -> OutboxEntry:
+        """Add the time. An idempotency key gets one that a member has signed: no clock can lie."""
+        state, key = self.state, entry.idempotency_key
+        if key is not None:
+            issued_ms = state.certificate.issued_ms if state.certificate else 0
+            key = structs.replace(key, since_ms=max(1, state.current_ms, issued_ms))
+        return structs.replace(entry, queued_ms=clock_ms, idempotency_key=key)
 
     def on_sessions_dropped(self, upto: bytes) -> None:
         """Begin a session that the leader cannot take for a dropped one."""
@@ -134,28 +174,40 @@ class Outbox:
             self._greatest_session, self._session = upto, b""
 
     def store(self, batch: OutboxBatch, requests: list[int]) -> None:
-        """Store a batch. Only those of the sender have no requests."""
+        """Store a batch, and then answer its requests."""
         self._tickets -= 1
-        self._storing[self._tickets] = requests
+        self._storing[self._tickets] = (batch, requests)
+        self._note_kept()
         self.state.effects.append(StoreBatch(self._tickets, batch))
+
+    def _note_kept(self) -> None:
+        """A receipt counts from its arrival on, because a new epoch may come before its sync."""
+        receipts = [
+            batch.receipt.version
+            for batch, _ in self._storing.values()
+            if isinstance(batch, SettleBatch) and batch.receipt is not None
+        ]
+        self.state.kept_upto = max([self.stored.totals.kept_upto or VERSION_ZERO, *receipts])
 
     def on_stored(self, ticket: int, result: OutboxResult) -> None:
         if (more := result.state.failed - self.stored.failed) > 0:
             self.state.notice("queued_writes_failed", "warning", writes=more)
         self.stored = result.state
-        requests = self._storing.pop(ticket)
+        batch, requests = self._storing.pop(ticket)
+        self._note_kept()
         for request, outcome in zip(requests, result.outcomes, strict=True):
             self._reply(request, outcome)
-        if not requests:
+        if isinstance(batch, SettleBatch):
             self.sender.on_settled(result)
         self._enqueue()
 
     def on_disk_full(self, ticket: int) -> None:
         reason = "the disk of this edge is full; free some space"
-        requests = self._storing.pop(ticket)
+        batch, requests = self._storing.pop(ticket)
+        self._note_kept()
         for request in requests:
             self._reply(request, not_applied("disk_full", reason))
-        if not requests:
+        if isinstance(batch, SettleBatch):
             self.sender.on_failure(reason)
         self._enqueue()
 
@@ -196,7 +248,9 @@ class OutboxSender:
             self._callers.links.leave_member(link, "it takes no queued writes")
         elif link.protocol < OUTBOX_EDGE_PROTOCOL:
             self.obstacle = f"the release of the member {link.name} has no outbox; upgrade it"
-        elif not (self._sent or self._is_settling) and state.is_due(self._send_at_ns):
+        elif self._sent or self._is_settling or state.is_rewinding:
+            return
+        elif state.is_due(self._send_at_ns):
             self._settle(None)
 
     def _use(self, link: EdgeLink | None) -> None:
@@ -214,14 +268,18 @@ class OutboxSender:
         self._is_settling = False
         if link is None or link.protocol < OUTBOX_EDGE_PROTOCOL or link.number not in state.links:
             return
-        if writes and state.is_due(self._send_at_ns):
-            session, first = split_write_id(writes[0][0])
-            sent = tuple((entry.token_id, entry.operations) for _, entry in writes)
-            self._sent, self._sent_ns = OutboxRequest(session, first, sent), state.now_ns
-            state.send(link, self._sent)
-            link.sent_pieces.add(operations for _, operations in sent)
-            if len(writes) == result.state.waiting:
-                self._send_at_ns = state.now_ns + _GATHER_NS
+        # A rewind may put earlier writes before these [O5].
+        if not writes or state.is_rewinding or not state.is_due(self._send_at_ns):
+            return
+        request = _request_for(writes, state.epoch.id)
+        if request.keys and link.protocol < IDEMPOTENCY_EDGE_PROTOCOL:
+            self.on_failure(f"the member {link.name} knows no idempotency keys; upgrade it")
+            return
+        self._sent, self._sent_ns = request, state.now_ns
+        state.send(link, request)
+        link.sent_pieces.add(operations for _, operations in request.writes)
+        if len(writes) == result.state.waiting:
+            self._send_at_ns = state.now_ns + _GATHER_NS
 
     def on_response(self, link: EdgeLink, response: OutboxResponse) -> None:
         now_ns, sent, receipt = self.state.now_ns, self._sent, response.receipt
@@ -229,9 +287,11 @@ class OutboxSender:
             raise RemoteProtocolError("it answers queued writes that were not sent")
         self._sent = None
         if receipt is None:
-            if response.code == "overloaded":  # more handshakes would only add to the load
+            is_long = response.code in LONG_WAITS  # each other member would say the same
+            if is_long or response.code == "overloaded":  # handshakes would only add to the load
                 self._served_ns = now_ns
-            self.on_failure(f"the member {link.name} says: {response.message}")
+            reason = f"the member {link.name} says: {response.message}"
+            self.on_failure(reason, _LONG_RETRY_NS if is_long else _RETRY_NS)
             return
         self.obstacle = ""
         self._served_ns = now_ns
@@ -244,9 +304,21 @@ class OutboxSender:
             self._outbox.on_sessions_dropped(receipt.dropped_upto)
         self._settle(receipt)
 
-    def on_failure(self, reason: str) -> None:
+    def on_failure(self, reason: str, pause_ns: int = _RETRY_NS) -> None:
         """Try again after a pause, with one write: the obstacle may last."""
         self.obstacle = reason
         self._is_settling = False
         self._batch_bytes = 0
-        self._send_at_ns = self.state.now_ns + self.state.jitter(_RETRY_NS)
+        self._send_at_ns = self.state.now_ns + self.state.jitter(pause_ns)
+
+
+def _request_for(writes: Sequence[tuple[WriteId, OutboxEntry]], epoch: EpochId) -> OutboxRequest:
+    session, first = split_write_id(writes[0][0])
+    keys = tuple(entry.idempotency_key or NO_IDEMPOTENCY_KEY for _, entry in writes)
+    return OutboxRequest(
+        session=session,
+        first=first,
+        writes=tuple((entry.token_id, entry.operations) for _, entry in writes),
+        epoch=epoch,
+        keys=keys if any(key.text for key in keys) else (),
+    )

@@ -14,11 +14,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.edges import sessions_key
+from msgspec import structs
+
+from kvp2p.core.data.edges import removed_sessions_key, sessions_key
+from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.operations import (
     Ending,
     Operation,
     OutboxHead,
+    OutboxHeadV3,
     Outcome,
     check_write,
     not_applied,
@@ -29,12 +33,14 @@ from kvp2p.core.data.outbox_sessions import OutboxReceipt, sessions_in
 from kvp2p.core.data.row import row_version
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.events import PublisherEffect, Submit, Transmit
-from kvp2p.core.edges.messages import OutboxRequest, OutboxResponse
+from kvp2p.core.edges.messages import LONG_WAITS, OutboxRequest, OutboxResponse
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import LinkWrites
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import PUBLISHER_QUEUED_BYTES_MAX, WRITE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Reply
+from kvp2p.core.state import judge_idempotent
+from kvp2p.core.state.judge_queued import OTHER_EPOCH
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import cluster_version_of
 
@@ -54,6 +60,7 @@ class _PassedBatch(NamedTuple):
     operations: tuple[Operation, ...]
     token_ids: tuple[str, ...]
     size: int
+    is_of_0_2: bool
 
 
 def receipt_for(txn: ReadTransaction, head: OutboxHead, outcome: Outcome) -> OutboxReceipt | None:
@@ -61,7 +68,8 @@ def receipt_for(txn: ReadTransaction, head: OutboxHead, outcome: Outcome) -> Out
 
     The row of an earlier attempt will do. A member that stays behind never shows the newest one.
     """
-    row = txn.row(SYSTEM_NAMESPACE, sessions_key(head.edge))
+    removed = txn.row(SYSTEM_NAMESPACE, removed_sessions_key(head.edge, head.public_key))
+    row = removed or txn.row(SYSTEM_NAMESPACE, sessions_key(head.edge))
     if outcome.ending is not Ending.ACKED or not row:
         return None
     receipt = sessions_in(row, head.public_key).receipt(head.session, row_version(row))
@@ -90,16 +98,26 @@ class QueuedWrites:
         """Take a batch. Raises RemoteProtocolError if no honest edge would send it."""
         token_ids, writes = zip(*request.writes, strict=True)
         lengths = tuple(map(len, writes))
-        head = OutboxHead(writer.name, edge.row.public_key, request.session, request.first, lengths)
+        version = cluster_version_of(txn)
+        fields = (writer.name, edge.row.public_key, request.session, request.first, lengths)
+        head = OutboxHead(*fields)
+        if version >= IDEMPOTENCY_CLUSTER_VERSION:
+            head = OutboxHeadV3(*fields, txn.epoch.id, request.keys)
         operations = (head, *(operation for write in writes for operation in write))
         check_write(operations)
         size = write_bytes(operations)
-        if cluster_version_of(txn) < OUTBOX_CLUSTER_VERSION:
+        if version < OUTBOX_CLUSTER_VERSION:
             self._refuse(writer, _NOT_FINALIZED)
+        elif version < IDEMPOTENCY_CLUSTER_VERSION and request.keys:
+            self._refuse(writer, judge_idempotent.NOT_FINALIZED)
+        elif request.epoch not in (None, txn.epoch.id):
+            self._refuse(writer, OTHER_EPOCH)
         elif writer.name in self._waiting or self._waiting_bytes > PUBLISHER_QUEUED_BYTES_MAX:
             self._refuse(writer, _OVERLOADED)
         else:
-            self._waiting[writer.name] = _PassedBatch(writer, head, operations, token_ids, size)
+            self._waiting[writer.name] = _PassedBatch(
+                writer, head, operations, token_ids, size, is_of_0_2=request.epoch is None
+            )
             self._waiting_bytes += size
             if not edge.rights.queue:
                 self._held.add(writer.name)
@@ -137,6 +155,9 @@ class QueuedWrites:
             return
         if (receipt := receipt_for(txn, batch.head, reply.outcome)) is not None:
             self._respond(batch.writer, OutboxResponse(receipt))
+        elif batch.is_of_0_2 and reply.outcome.code in LONG_WAITS:
+            # With any other code, that release would leave one member after the other.
+            self._refuse(batch.writer, structs.replace(reply.outcome, code="overloaded"))
         else:
             self._refuse(batch.writer, reply.outcome if reply.outcome.code else _BEHIND)
         self._submit_next(now_ns)

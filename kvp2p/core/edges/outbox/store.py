@@ -4,15 +4,17 @@ Decides: whether a write is queued, its id, and which writes are sent together.
 Keeps true
 * O1: a write leaves the waiting ones only by a receipt, and the failed ones only on request. The
   transaction that takes it from one table adds it to the next.
-* I9: waiting and failed writes share one limit. The oldest runs of applied writes are forgotten.
+* O5: an applied write is kept until it is old and readers see it, or a new one needs its room. If
+  a new epoch lacks it, it waits again under its old id.
+* I9: waiting, failed and kept writes share one limit. The oldest applied runs are forgotten.
 In and out: an `OutboxBatch` in, an `OutboxResult` out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, NamedTuple, assert_never
 
 from msgspec import structs
@@ -20,6 +22,7 @@ from msgspec import structs
 from kvp2p.core.data.operations import Ending, Outcome, not_applied
 from kvp2p.core.data.outbox import (
     UNKNOWN_CODE,
+    WRITE_ID_BYTES,
     AppliedRun,
     OutboxEntry,
     OutboxTable,
@@ -33,19 +36,29 @@ from kvp2p.core.data.outbox import (
 )
 from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.sites import Rights, write_only_key
-from kvp2p.core.data.system_rows import namespace_key
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Version, version_epoch
+from kvp2p.core.data.system_rows import namespace_key, shows_namespace
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NamespaceId,
+    Version,
+    version_epoch,
+    version_ms,
+)
 from kvp2p.core.limits import (
     OUTBOX_APPLIED_RUNS_MAX,
     OUTBOX_BATCH_BYTES_MAX,
     OUTBOX_BATCH_WRITES_MAX,
 )
+from kvp2p.core.state import judge_idempotent
 from kvp2p.core.state.judge_queued import site_refusal
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
 
 WAITING: Final = OutboxTable.WAITING
 FAILED: Final = OutboxTable.FAILED
 APPLIED: Final = OutboxTable.APPLIED
+KEPT: Final = OutboxTable.KEPT
+_SLICE_WRITES: Final = 5_000  # that one step removes or moves; guess
 NOT_FINALIZED: Final = not_applied(
     "upgrade_required",
     "queued writes need cluster version 2, which this edge has not received. Upgrade all members, "
@@ -93,16 +106,28 @@ class DropBatch:
     may_use_reserve = True
 
 
-OutboxBatch = EnqueueBatch | SettleBatch | DropBatch
+@dataclass(frozen=True, slots=True)
+class TrimBatch:
+    """Remove some kept writes that readers see, and that were applied by a time."""
+
+    applied_by_ms: int
+    may_use_reserve = True
+
+
+OutboxBatch = EnqueueBatch | SettleBatch | DropBatch | TrimBatch
 
 
 class OutboxState(NamedTuple):
-    """What the machine knows of its outbox. The first waiting write was queued at `oldest_ms`."""
+    """What the machine knows of its outbox. The first waiting write was queued at `oldest_ms`.
+
+    `oldest_kept` is the version of the first kept write.
+    """
 
     waiting: int = 0
     failed: int = 0
     oldest_ms: int = 0
     totals: OutboxTotals = OutboxTotals()
+    oldest_kept: Version | None = None
 
 
 class OutboxResult(NamedTuple):
@@ -123,13 +148,42 @@ def outbox_state(txn: ReadTransaction) -> OutboxState:
         return OutboxState()
     first = next(txn.outbox(WAITING), None)
     oldest_ms = 0 if first is None else decode_entry(first[1]).queued_ms
+    totals = txn.outbox_totals
+    oldest_kept = next(_entries(txn, KEPT))[1].applied if totals.kept_size else None
     return OutboxState(
-        txn.outbox_count(WAITING), txn.outbox_count(FAILED), oldest_ms, txn.outbox_totals
+        txn.outbox_count(WAITING), txn.outbox_count(FAILED), oldest_ms, totals, oldest_kept
     )
 
 
+def outbox_tables(txn: ReadTransaction) -> list[OutboxTable]:
+    """Return the tables of the outbox that the format of a store has."""
+    tables = [WAITING, FAILED, APPLIED] if txn.has_outbox else []
+    return [*tables, KEPT] if txn.keeps_applied else tables
+
+
+def _entries(
+    txn: ReadTransaction, table: OutboxTable, start: bytes = b""
+) -> Iterator[tuple[WriteId, OutboxEntry]]:
+    return ((write, decode_entry(stored)) for write, stored in txn.outbox(table, start))
+
+
+def first_kept_after(txn: ReadTransaction, version: Version) -> WriteId | None:
+    """Return the first kept write with a later version. All that follow it are later, too."""
+    if (txn.outbox_totals.kept_upto or VERSION_ZERO) <= version:
+        return None
+    found, low, high = None, 0, 1 << 8 * WRITE_ID_BYTES
+    while low < high:
+        middle = (low + high) // 2
+        following = next(_entries(txn, KEPT, middle.to_bytes(WRITE_ID_BYTES, "big")), None)
+        if following is not None and (following[1].applied or VERSION_ZERO) <= version:
+            low = int.from_bytes(following[0], "big") + 1
+        else:
+            found, high = following[0] if following else found, middle
+    return found
+
+
 def find_entry(txn: ReadTransaction, table: OutboxTable, write: WriteId) -> OutboxEntry | None:
-    """Return a waiting or a failed write, or None."""
+    """Return a waiting, a failed or a kept write, or None."""
     found = next(txn.outbox(table, write), None)
     return decode_entry(found[1]) if found and found[0] == write else None
 
@@ -155,6 +209,9 @@ def apply_outbox_batch(txn: WriteTransaction, batch: OutboxBatch) -> OutboxResul
             if batch.receipt is not None:
                 _settle(txn, batch.receipt)
             return OutboxResult(outbox_state(txn), next_writes=_next_writes(txn, batch.bytes_max))
+        case TrimBatch():
+            _trim(txn, batch.applied_by_ms)
+            return OutboxResult(outbox_state(txn))
         case _:
             assert_never(batch)
 
@@ -173,15 +230,21 @@ def _enqueue(txn: WriteTransaction, batch: EnqueueBatch) -> tuple[Outcome, ...]:
             totals = txn.outbox_totals
             session, number = split_write_id(totals.last)
             write = write_id(batch.session, number + 1 if session == batch.session else 1)
-            txn.set_outbox_totals(OutboxTotals(totals.size + new.entry.size, write))
+            txn.set_outbox_totals(
+                structs.replace(totals, size=totals.size + new.entry.size, last=write)
+            )
             added.append((write, encode_stored(new.entry)))
             outcomes.append(Outcome(Ending.ACKED, message=write.hex()))
     txn.put_in_outbox(WAITING, added)
+    totals = txn.outbox_totals
+    free_kept(txn, totals.size + totals.kept_size - batch.bytes_max)
     return tuple(outcomes)
 
 
 def _refusal(txn: ReadTransaction, batch: EnqueueBatch, new: NewEntry) -> Outcome | None:
     write = new.entry.operations
+    if new.entry.idempotency_key is not None and not txn.keeps_applied:
+        return judge_idempotent.NOT_FINALIZED
     row = _namespace_row(txn, write[0].namespace)
     if (refusal := site_refusal(write, row, batch.rights, txn.identity.account)) is not None:
         return refusal
@@ -198,7 +261,8 @@ def _refusal(txn: ReadTransaction, batch: EnqueueBatch, new: NewEntry) -> Outcom
 
 def _namespace_row(txn: ReadTransaction, namespace: NamespaceId) -> bytes | None:
     key = namespace_key(namespace)
-    return txn.row(SYSTEM_NAMESPACE, key) or txn.row(SYSTEM_NAMESPACE, write_only_key(key))
+    row = txn.row(SYSTEM_NAMESPACE, key) or txn.row(SYSTEM_NAMESPACE, write_only_key(key))
+    return row if shows_namespace(row) else None
 
 
 def _drop(txn: WriteTransaction, write: WriteId) -> bool:
@@ -211,14 +275,14 @@ def _drop(txn: WriteTransaction, write: WriteId) -> bool:
 
 def _release(txn: WriteTransaction, size: int) -> None:
     totals = txn.outbox_totals
-    txn.set_outbox_totals(OutboxTotals(totals.size - size, totals.last))
+    txn.set_outbox_totals(structs.replace(totals, size=totals.size - size))
 
 
 def _settle(txn: WriteTransaction, receipt: OutboxReceipt) -> None:
     settled: list[WriteId] = []
     failed: list[tuple[WriteId, bytes]] = []
+    applied: list[tuple[WriteId, OutboxEntry]] = []
     firsts: dict[int, int] = {}  # of the runs of applied writes, by their last numbers
-    applied_bytes = 0
     for write, entry in _next_writes(txn, OUTBOX_BATCH_BYTES_MAX):
         session, number = split_write_id(write)
         if session != receipt.progress.session or not receipt.settles(number):
@@ -226,7 +290,7 @@ def _settle(txn: WriteTransaction, receipt: OutboxReceipt) -> None:
         settled.append(write)
         if (failure := receipt.failure_of(number)) is None:
             firsts[number] = firsts.pop(number - 1, number)
-            applied_bytes += entry.size
+            applied.append((write, entry))
         else:
             code, message = failure
             failed.append(
@@ -234,9 +298,93 @@ def _settle(txn: WriteTransaction, receipt: OutboxReceipt) -> None:
             )
     txn.remove_from_outbox(WAITING, settled)
     txn.put_in_outbox(FAILED, failed)
-    _release(txn, applied_bytes)
+    _keep(txn, applied, receipt.version)
     for last, first in firsts.items():
         _add_run(txn, write_id(receipt.progress.session, last), first, receipt.version)
+
+
+def _keep(
+    txn: WriteTransaction, applied: list[tuple[WriteId, OutboxEntry]], version: Version
+) -> None:
+    """Keep writes that have left the waiting ones, if the store has a table for them."""
+    size = sum([entry.size for _, entry in applied])
+    _release(txn, size)
+    if applied and txn.keeps_applied:
+        totals = txn.outbox_totals
+        version = max(version, totals.kept_upto or VERSION_ZERO)
+        kept = [(write, structs.replace(entry, applied=version)) for write, entry in applied]
+        txn.put_in_outbox(KEPT, [(write, encode_stored(entry)) for write, entry in kept])
+        txn.set_outbox_totals(
+            structs.replace(totals, kept_size=totals.kept_size + size, kept_upto=version)
+        )
+
+
+def _forget(txn: WriteTransaction, kept: list[tuple[WriteId, OutboxEntry]]) -> int:
+    """Remove kept writes, and return their size."""
+    totals = txn.outbox_totals
+    size = sum([entry.size for _, entry in kept])
+    txn.remove_from_outbox(KEPT, [write for write, _ in kept])
+    left = totals.kept_size - size
+    txn.set_outbox_totals(
+        structs.replace(totals, kept_size=left, kept_upto=totals.kept_upto if left else None)
+    )
+    return size
+
+
+def free_kept(txn: WriteTransaction, size: int) -> None:
+    """Remove the oldest kept writes, until they have freed this size or none is left."""
+    if size <= 0 or not txn.outbox_totals.kept_size:
+        return
+    oldest = []
+    for write, entry in _entries(txn, KEPT):
+        oldest.append((write, entry))
+        size -= entry.size
+        if size <= 0:
+            break
+    _forget(txn, oldest)
+
+
+def is_trimmed(applied: Version, position: Version, applied_by_ms: int) -> bool:
+    """Return whether a TrimBatch removes a kept write from a store at this position."""
+    return applied <= position and version_ms(applied) <= applied_by_ms
+
+
+def _trim(txn: WriteTransaction, applied_by_ms: int) -> None:
+    if txn.outbox_totals.kept_size:
+        position = txn.position
+        due = takewhile(
+            lambda kept: is_trimmed(kept[1].applied or VERSION_ZERO, position, applied_by_ms),
+            _entries(txn, KEPT),
+        )
+        _forget(txn, list(islice(due, _SLICE_WRITES)))
+
+
+def take_back_lost(txn: WriteTransaction, fork: Version, *, resends: bool) -> None:
+    """Let the kept writes from after a fork wait again, or without `resends` remove them."""
+    first = first_kept_after(txn, fork)
+    if first is not None and resends:
+        _cut_runs(txn, first)
+    while first is not None and (lost := list(islice(_entries(txn, KEPT, first), _SLICE_WRITES))):
+        size = _forget(txn, lost)
+        if resends:
+            again = [(write, structs.replace(entry, applied=None)) for write, entry in lost]
+            txn.put_in_outbox(WAITING, [(write, encode_stored(entry)) for write, entry in again])
+            _release(txn, -size)
+    totals = txn.outbox_totals
+    if totals.kept_upto is not None:
+        txn.set_outbox_totals(structs.replace(totals, kept_upto=min(totals.kept_upto, fork)))
+
+
+def _cut_runs(txn: WriteTransaction, first: WriteId) -> None:
+    """Forget that the writes from this one on were applied."""
+    session, number = split_write_id(first)
+    previous = write_id(session, number - 1)
+    run = find_run(txn, previous)
+    txn.remove_from_outbox(APPLIED, [last for last, _ in txn.outbox(APPLIED, first)])
+    if run is not None:
+        kept = find_entry(txn, KEPT, previous)
+        version = kept.applied if kept and kept.applied else run.version
+        txn.put_in_outbox(APPLIED, [(previous, encode_stored(AppliedRun(run.first, version)))])
 
 
 def _add_run(txn: WriteTransaction, last: WriteId, first: int, version: Version) -> None:
@@ -272,9 +420,14 @@ def rebuild_outbox(txn: WriteTransaction, destroyed: Iterable[WriteId]) -> None:
     """After a salvage, keep an unknown entry for each destroyed write, and count the rest again."""
     entry = OutboxEntry((), txn.identity.account, "", code=UNKNOWN_CODE, message=_DAMAGED)
     txn.put_in_outbox(FAILED, [(write, encode_stored(entry)) for write in destroyed])
-    size, last = 0, txn.outbox_totals.last
-    for table in OutboxTable:
+    sizes = dict.fromkeys(OutboxTable, 0)
+    last, kept_upto = txn.outbox_totals.last, None
+    for table in outbox_tables(txn):
         for write, stored in txn.outbox(table):
-            size += 0 if table is APPLIED else decode_entry(stored).size
             last = max(last, write)
-    txn.set_outbox_totals(OutboxTotals(size, last))
+            if table is not APPLIED:
+                entry = decode_entry(stored)
+                sizes[table] += entry.size
+                kept_upto = entry.applied or kept_upto
+    size = sizes[WAITING] + sizes[FAILED]
+    txn.set_outbox_totals(OutboxTotals(size, last, sizes[KEPT], kept_upto))

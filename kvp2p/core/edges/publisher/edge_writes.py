@@ -22,9 +22,11 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
 
+from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION, NEEDS_FINALIZE
 from kvp2p.core.data.operations import (
     Acknowledge,
     Delete,
+    IdempotencyKey,
     Operation,
     Outcome,
     Put,
@@ -61,6 +63,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
 from kvp2p.version import __version__
@@ -125,6 +128,7 @@ class EdgeWrites:
         writer: LinkWrites,
         message: WriteRequest | UploadChunk | UploadEnd,
         *,
+        site: str,
         rights: Rights,
         rows: Iterable[Record],
         txn: ReadTransaction,
@@ -155,11 +159,12 @@ class EdgeWrites:
                 for row in rows:
                     require_supported(row, "this edge or its site")
                 token = _token_of(txn, message.token, clock_ms)
+                operations, named = _split_key(txn, operations, site)
                 is_write_only = _check(txn, operations, token, rights, writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
                 effect = Submit(
                     request=next(self.numbers),
-                    operations=operations,
+                    operations=(*operations, *named),
                     deadline_ns=deadline_ns,
                     acknowledge=Acknowledge(message.acknowledge),
                     token=token,
@@ -239,6 +244,18 @@ def _operations_in(request: WriteRequest) -> tuple[Operation, ...]:
             f"the member has kvp2p {__version__}, and cannot read this write ({error}); if the "
             "edge has a later release, upgrade the members",
         ) from error
+
+
+def _split_key(
+    txn: ReadTransaction, operations: tuple[Operation, ...], site: str
+) -> tuple[tuple[Operation, ...], tuple[IdempotencyKey, ...]]:
+    """Return a write without its idempotency key, and that key if it has one, for this site."""
+    last = operations[-1]
+    if not isinstance(last, IdempotencyKey):
+        return operations, ()
+    if cluster_version_of(txn) < IDEMPOTENCY_CLUSTER_VERSION:
+        raise RequestError("upgrade_required", NEEDS_FINALIZE)
+    return operations[:-1], (IdempotencyKey(last.text, site=site),)
 
 
 def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:

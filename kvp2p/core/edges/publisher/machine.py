@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, assert_never
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import REWIND_KEY, Address, SigningRow, edge_put
+from kvp2p.core.data.edges import NO_RESEND_KEY, REWIND_KEY, Address, SigningRow, edge_put
 from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.edges import messages
@@ -500,6 +500,7 @@ class PublisherMachine:
         neighbours = self.directory.neighbours_of(session.name, self._random)
         rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
         is_for_this_epoch = row_body(rewind) == txn.epoch.id.hex().encode()
+        no_resend = txn.row(SYSTEM_NAMESPACE, NO_RESEND_KEY)
         renewal = messages.Renewal(
             certificate=self._sign(context(Purpose.CERTIFICATE, self._cluster), certificate),
             members=members,
@@ -511,6 +512,7 @@ class PublisherMachine:
             mono_ns=self._now_ns,
             forget_after_s=row.forget_after_s,
             lacks_address=session.url != row.url,
+            resends=no_resend is None or row_version(no_resend) != row_version(rewind),
         )
         self._send(session, renewal)
 
@@ -548,6 +550,7 @@ class PublisherMachine:
                 operations = self._writes.on_request(
                     session.writer,
                     message,
+                    site=known.row.site,
                     rights=known.rights,
                     rows=self.directory.rows_of(known),
                     txn=self._txn,

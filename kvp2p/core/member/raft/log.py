@@ -29,7 +29,7 @@ from kvp2p.core.data.messages import Digest
 from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks
 from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.data.voters import Voters
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
+from kvp2p.core.ids import RESERVED_NAMESPACES, SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
 from kvp2p.core.member.large_values.staging import ChunkReferences
 from kvp2p.core.member.shared_state import SharedState, Timer
@@ -248,4 +248,4 @@ def stores_no_value(entry: LogEntry) -> bool:
 
     It may if it has only deletes, a Purge or system rows, such as the first entry of a term.
     """
-    return all(is_tombstone(row) or owner == SYSTEM_NAMESPACE for owner, _, row in entry.rows)
+    return all(is_tombstone(row) or owner in RESERVED_NAMESPACES for owner, _, row in entry.rows)

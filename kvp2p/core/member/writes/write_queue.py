@@ -366,8 +366,11 @@ class WriteQueue:
 
 
 def _has_rows(write: SubmittedWrite, outcome: Outcome, before: Version) -> bool:
-    """Return whether a write may have added rows to a log that ended at `before`."""
+    """Return whether a write may have added rows to a log that ended at `before`.
+
+    A repetition counts, because the rows of its first copy may still be in the tail.
+    """
     version = outcome.version
     return outcome.ending is Ending.ACKED and bool(
-        write.operations and version and version > before
+        write.operations and version and (version > before or outcome.is_repetition)
     )

@@ -35,7 +35,7 @@ from kvp2p.core.ids import (
     version_stamp,
 )
 from kvp2p.core.limits import (
-    ATOMIC_OPERATIONS_MAX,
+    ATOMIC_ROWS_MAX,
     ENTRY_BYTES_MAX,
     ENTRY_POSITIONS_MAX,
 )
@@ -86,7 +86,7 @@ class _EntryBuilder:
         moved_bytes = sum(_POSITION_BYTES + sent_bytes(row) for row in (*moved, next_row) if row)
         # Many positions can point to one newest row. If they exceed the limits of an atomic write,
         # they are not one, so the entry may end among them.
-        if not end or moved_bytes > ENTRY_BYTES_MAX or len(moved) >= ATOMIC_OPERATIONS_MAX:
+        if not end or moved_bytes > ENTRY_BYTES_MAX or len(moved) >= ATOMIC_ROWS_MAX:
             end = len(placed)
         index_of = {
             row: at for at, row in enumerate(dict.fromkeys([row for _, row in placed[:end]]))
@@ -111,7 +111,7 @@ def _whole_writes(placed: Sequence[tuple[Version, KeyedRow]]) -> int:
         version = row_version(row)
         # The rows of an atomic write have the version of its last position. If the version is too
         # far ahead for that, a later write has replaced the row.
-        if position < version <= moved_version(position, ATOMIC_OPERATIONS_MAX - 1):
+        if position < version <= moved_version(position, ATOMIC_ROWS_MAX - 1):
             write_end = max(write_end, version)
         if write_end <= position:
             whole = count

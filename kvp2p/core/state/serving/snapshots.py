@@ -32,6 +32,7 @@ from kvp2p.core.data.row import (
 from kvp2p.core.data.system_rows import NAMESPACE_PREFIX, namespace_key, namespace_of_key
 from kvp2p.core.errors import RowsLost
 from kvp2p.core.ids import (
+    IDEMPOTENCY_NAMESPACE,
     SYSTEM_NAMESPACE,
     NamespaceId,
 )
@@ -201,11 +202,17 @@ def rows_of_snapshot(
 
     if first == SYSTEM_NAMESPACE:
         yield from rows_of(first)
+    owes_records = first <= IDEMPOTENCY_NAMESPACE  # no system row names their namespace
     for key, row in txn.rows(SYSTEM_NAMESPACE, start=namespace_key(first)):
         if not key.startswith(NAMESPACE_PREFIX):
-            return
+            break
         namespace = namespace_of_key(key)
+        if owes_records and namespace is not None and namespace > IDEMPOTENCY_NAMESPACE:
+            owes_records = False
+            yield from rows_of(IDEMPOTENCY_NAMESPACE)
         if namespace is not None and is_value(row):
             yield from rows_of(namespace)
         elif namespace is not None and last_key_of(namespace) != after:
             yield last_key_of(namespace), (SYSTEM_NAMESPACE, key, row)
+    if owes_records:
+        yield from rows_of(IDEMPOTENCY_NAMESPACE)

@@ -429,7 +429,7 @@ class AdminEdges:
     async def rewind(self, request: Request) -> Response:
         """Let the edges that are beyond the fork of an epoch drop their data."""
         epoch = await self._named_epoch(request)
-        return empty_response(await self._write(request, [edge_rewind(epoch)]))
+        return empty_response(await self._write(request, edge_rewind(epoch)))
 
     async def adopt(self, request: Request) -> Response:
         """Let the edges of the original cluster follow this restored cluster."""

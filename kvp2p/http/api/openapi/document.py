@@ -61,7 +61,7 @@ _MEDIA: Final[Fields] = {
 }
 _READ: Final = "KV-Consistency KV-Min-Version"
 _WRITE: Final[Fields] = {"parameters": "KV-Acknowledge", "headers": "KV-Version KV-Visible"}
-_KEY_WRITE: Final[Fields] = _WRITE | {"headers": "KV-Version KV-Visible KV-Namespace"}
+_KEY_WRITE: Final[Fields] = _WRITE | {"headers": "KV-Version KV-Visible KV-Namespace KV-Repeated"}
 _VALUE: Final = RequestForm(
     "Get value",
     f"{_ANY_BYTES} application/json",
@@ -93,10 +93,10 @@ _NATIVE: Final = {
     f"HEAD {_KEY}": _VALUE._replace(summary="Check value", returns=None),
     f"PUT {_KEY}": RequestForm("Put value", schemas.WRITTEN, _ANY_BYTES, **_KEY_WRITE)._replace(
         parameters="KV-Metadata KV-Expires-In KV-Expires-At If-Match If-None-Match.put "
-        "KV-Acknowledge Content-Encoding Cache-Control Prefer"
+        "KV-Acknowledge Content-Encoding Cache-Control Prefer KV-Idempotency-Key"
     ),
     f"DELETE {_KEY}": RequestForm("Delete key", **_KEY_WRITE)._replace(
-        parameters="If-Match KV-Acknowledge Prefer"
+        parameters="If-Match KV-Acknowledge Prefer KV-Idempotency-Key"
     ),
     "GET /v1/{namespace}": RequestForm(
         "List keys",
@@ -122,7 +122,7 @@ _NATIVE: Final = {
     ),
     "POST /v1/{namespace}": RequestForm(
         "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_KEY_WRITE
-    )._replace(parameters="KV-Acknowledge Prefer"),
+    )._replace(parameters="KV-Acknowledge Prefer KV-Idempotency-Key"),
     "POST /v1/{namespace}?batch": RequestForm(
         "Put and delete keys, each with its own outcome. 207 means that some have an error",
         schemas.POSTED,

@@ -129,6 +129,11 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "KV-Min-Version": (VERSION, "Wait until the node has this version."),
     "KV-Wait": (_number(1, limits.KEY_WAIT_SECONDS_MAX), "Seconds to wait for a change."),
     "KV-Acknowledge": (_Acknowledge, "Which voters must have the write."),
+    "KV-Idempotency-Key": (
+        _with(str, pattern=f"^[!-~]{{1,{limits.IDEMPOTENCY_KEY_BYTES_MAX}}}$"),
+        "A unique name for the write, such as a UUID. A repetition changes nothing.",
+    ),
+    "KV-Repeated": (Literal["true"], "An earlier write with this idempotency key was applied."),
     "Prefer": (
         str,
         (

@@ -116,6 +116,8 @@ class Forwarding:
 
     def begin(self) -> None:
         """Start to send the request. All earlier responses must be in the sender."""
+        if self._exchange.fields.idempotency_key is not None:
+            self._exchange.fields.require_idempotency_key(has_effect=False)
         if outage := self._api.outage():
             raise RequestError("unavailable", f"{outage}; nothing was changed")
         places = self._api.places[self._exchange.route]

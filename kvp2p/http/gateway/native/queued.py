@@ -9,19 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import structs
-
-from kvp2p.core.data.operations import Delete, Ending, Outcome, Put
+from kvp2p.core.data.operations import Delete, Ending, IdempotencyKey, Outcome, Put
 from kvp2p.core.data.outbox import OutboxEntry
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import ATOMIC_BYTES_MAX
 from kvp2p.http.error_statuses import failure_of
-from kvp2p.http.gateway.native.writes import stored_bytes
+from kvp2p.http.gateway.native.writes import as_atomic
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import json_response
-from kvp2p.runtime.url_paths import title_in
 
 _LINES: Final = b"Location: /outbox/%b\r\nPreference-Applied: respond-async\r\n"
 _QUEUED: Final = b'{"id":"%b","edge":"%b"}'  # the name of an edge needs no escapes
@@ -31,21 +27,16 @@ def outbox_entry(
     exchange: Exchange, operations: Sequence[Put | Delete], token: Token
 ) -> OutboxEntry:
     """Return the entry for a request whose token was checked. Raises RequestError."""
-    if exchange.upload is not None or sum(map(stored_bytes, operations)) > ATOMIC_BYTES_MAX:
-        raise RequestError(
-            "value_too_large",
-            f"the write is too large to be queued; the limit is {ATOMIC_BYTES_MAX} bytes for its "
-            "key, value and metadata. Split the value, or do not queue it",
-            ATOMIC_BYTES_MAX,
-        )
+    write = as_atomic(exchange, operations, "to be queued", "do not queue it")
     if exchange.fields.acknowledge():
         raise RequestError(
             "bad_request",
             "a queued write is answered before any voter has it; send KV-Acknowledge or "
             "Prefer: respond-async, not both",
         )
-    first = structs.replace(operations[0], is_atomic=True, by_title=title_in(exchange.namespace))
-    return OutboxEntry((first, *operations[1:]), token.account, token.token_id)
+    text = exchange.fields.idempotency_key
+    key = None if text is None else IdempotencyKey(text)
+    return OutboxEntry(write, token.account, token.token_id, idempotency_key=key)
 
 
 def end_queued(exchange: Exchange, edge: str, outcome: Outcome) -> None:
@@ -59,5 +50,7 @@ def end_queued(exchange: Exchange, edge: str, outcome: Outcome) -> None:
         advice = (
             "The write may be queued. Look for it with `kvp2p outbox list`, and then at its key"
         )
+        if exchange.fields.idempotency_key is not None:
+            advice = "The write may be queued. Repeat it with the same KV-Idempotency-Key"
         error = RequestError(error.code, f"{outcome.message}. {advice}")
     exchange.end(error_response_for(exchange, error))

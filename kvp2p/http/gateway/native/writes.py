@@ -7,8 +7,11 @@ StoreError.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
+
+from msgspec import structs
 
 from kvp2p.core.data.operations import (
     Condition,
@@ -53,7 +56,7 @@ from kvp2p.http.json_text import (
 from kvp2p.http.value_headers import encode_headers
 from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, member_required
-from kvp2p.runtime.url_paths import decode_title
+from kvp2p.runtime.url_paths import decode_title, title_in
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")
@@ -269,6 +272,21 @@ def _too_large(what: str) -> RequestError:
         "under new keys, and then refer to them in an atomic write",
         ATOMIC_BYTES_MAX,
     )
+
+
+def as_atomic(
+    exchange: Exchange, operations: Sequence[Put | Delete], purpose: str, advice: str
+) -> tuple[Put | Delete, ...]:
+    """Return a write as an atomic one, with its title. The texts are for the RequestError."""
+    if exchange.upload is not None or sum(map(stored_bytes, operations)) > ATOMIC_BYTES_MAX:
+        raise RequestError(
+            "value_too_large",
+            f"the write is too large {purpose}; the limit is {ATOMIC_BYTES_MAX} bytes for its "
+            f"key, value and metadata. Split the value, or {advice}",
+            ATOMIC_BYTES_MAX,
+        )
+    first = structs.replace(operations[0], is_atomic=True, by_title=title_in(exchange.namespace))
+    return first, *operations[1:]
 
 
 def stored_bytes(operation: Put | Delete) -> int:

@@ -172,7 +172,7 @@ class Exchange:
     arrived_at = 0.0  # when the end of the request reached this machine, in monotonic seconds
     is_write = is_key_write = False
     is_received = True  # whether the whole request has arrived. The response waits for that
-    is_abandoned = has_url_token = False
+    is_abandoned = has_url_token = is_repetition = False
     closes = False  # whether the connection ends after the response
     body: bytes | None = b""  # the value, if the body is a form. None: it was dropped
     body_bytes = value_bytes = 0  # they differ if the body is a form

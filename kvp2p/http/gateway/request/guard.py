@@ -78,6 +78,8 @@ class DataPortGuard:
         if request.operation is audit_log.CREATE_NAMESPACE and status < 400:
             request.namespace = json.loads(exchange.response.partition(b"\r\n\r\n")[2])["id"]
             request.outcome = "" if status == 201 else "unchanged"  # it existed already
+        if exchange.is_repetition:
+            request.outcome = "unchanged"
         if exchange.has_url_token:
             request.subject = "URL token"  # the line names the parent token
         if exchange.key_outcomes:

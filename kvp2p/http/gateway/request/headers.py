@@ -25,6 +25,7 @@ from kvp2p.core.ids import Version, parse_version
 from kvp2p.core.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
+    IDEMPOTENCY_KEY_BYTES_MAX,
     KEY_WAIT_SECONDS_MAX,
     TTL_SECONDS_MIN,
 )
@@ -37,7 +38,7 @@ _CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})
 _RANGES: Final = frozenset({b"range", b"if-range"})
 _OPTIONS: Final = frozenset(
     b"kv-metadata kv-min-version kv-expires-in kv-expires-at kv-acknowledge kv-consistency"
-    b" kv-wait".split()
+    b" kv-wait kv-idempotency-key".split()
 )
 _USUAL: Final = frozenset(
     b"host authorization content-length content-type connection x-kv-namespace cf-kv-metadata"
@@ -79,7 +80,7 @@ _KNOWN: Final = (
 # Any other header that begins with `KV-` is rejected: in a later release it may restrict a request.
 # Clients that pass a response on may send these, which only responses or gateways have.
 _IGNORED: Final = frozenset(
-    b"kv-version kv-headers kv-lag kv-visible kv-namespace kv-client-address".split()
+    b"kv-version kv-headers kv-lag kv-visible kv-namespace kv-repeated kv-client-address".split()
 )
 # The first four bytes of the names that must be read, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
@@ -97,6 +98,7 @@ _LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", b"pref
 
 # Numbers with more digits are rejected. They are out of range, unless they have many leading zeros.
 _SECONDS_DIGITS_MAX: Final = 32
+_IDEMPOTENCY_KEY: Final = re.compile(rb"[!-~]{1,%d}" % IDEMPOTENCY_KEY_BYTES_MAX)
 _QUOTED: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?')
 _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 
@@ -130,6 +132,7 @@ class HeaderFields:
     """The known headers of one request. Raises RequestError if they are ambiguous."""
 
     origin: bytes | None = None
+    idempotency_key: bytes | None = None
     prefers_async = False
     is_chunked = expects_continue = has_conditions = has_options = has_range = False
 
@@ -171,6 +174,7 @@ class HeaderFields:
         self.has_options = not _OPTIONS.isdisjoint(values)
         self.has_range = b"range" in values
         self.prefers_async = b"prefer" in values and _prefers_async(values[b"prefer"])
+        self.idempotency_key = values.get(b"kv-idempotency-key")
         self.keeps_alive &= b"close" not in values.get(b"connection", b"").lower()
         if self.is_chunked and values[b"transfer-encoding"].lower() != b"chunked":
             raise RequestError("not_implemented", "the only supported transfer coding is chunked")
@@ -193,9 +197,26 @@ class HeaderFields:
         if not is_native:
             self.reject_conditions(_NATIVE_ONLY, "has no effect here; it is for keys under /v1")
 
+    def require_idempotency_key(self, *, has_effect: bool) -> None:
+        """Raise RequestError if KV-Idempotency-Key is invalid, or would be ignored."""
+        if not has_effect:
+            raise RequestError(
+                "bad_request",
+                "KV-Idempotency-Key has no effect here; it is for the PUT and the DELETE of a key "
+                "under /v1, and for an atomic write",
+            )
+        if not _IDEMPOTENCY_KEY.fullmatch(self.idempotency_key or b""):
+            raise RequestError(
+                "bad_request",
+                f"KV-Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII "
+                "characters, and no space; use a UUID",
+                IDEMPOTENCY_KEY_BYTES_MAX,
+            )
+
     def unsupported_lines(self) -> list[bytes]:
-        """Return the header lines that `require_understood` checks in all protocols."""
-        return [b"%b:%b" % header for header in self.values.items() if header[0] in _UNSUPPORTED]
+        """Return the header lines for which a Workers binding must refuse a write."""
+        names = (*_UNSUPPORTED, b"kv-idempotency-key")
+        return [b"%b:%b" % header for header in self.values.items() if header[0] in names]
 
     def min_version(self) -> Version | None:
         """Return KV-Min-Version, or None. Raises RequestError `bad_version`."""

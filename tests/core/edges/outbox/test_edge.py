@@ -208,7 +208,7 @@ def test_edge_beyond_a_fork_queues_and_its_rewind_keeps_the_writes(till: EdgeNod
         txn.set_epoch(Epoch(EpochId(b"next"), (fork,)))
     world.run_until(lambda: till.machine.state.enrolment.refusal, 60)
     queue(till)
-    world.write(edge_rewind(EpochId(b"next")))
+    world.write(*edge_rewind(EpochId(b"next")))
     assert drain(till) == b"1"
     assert till.noticed("edge_rewinds")
 

@@ -56,4 +56,5 @@ def test_run_of_puts_has_the_rows_and_refusals_of_single_writes(
         together = judge(txn, group)
         monkeypatch.setattr(judge_queued, "_target_of_simple_put", lambda _write: None)
         assert together == judge(txn, group)
-    assert together.outcomes[0].sums == (0, 1 if interval_ms else len(WRITES))
+    settled = {"key interval": 1, "own quota": 5}.get(rule, len(WRITES))  # the next one waits
+    assert together.outcomes[0].sums == (0, settled)

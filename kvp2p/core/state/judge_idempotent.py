@@ -1,0 +1,221 @@
+"""Judges a write with an idempotency key at the leader.
+
+Decides: whether a write repeats an earlier one, which outcomes get a record, and whether the share
+of its account or site has room for that.
+Keeps true
+* O4: a write and its record are one atomic write. So every state that has one has the other, also
+  after a restore. A record counts for as long as it is stored.
+* O4: a queued write is applied only if the record of an earlier copy cannot have expired.
+* I9: an owner can add its share of records at once, and as many again within their lifetime. No
+  record is dropped early.
+In and out: a write and its `IdempotencyKey` in, a `Ruling` out. `judge.py` judges the write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
+from kvp2p.core.data.idempotency import (
+    IDEMPOTENCY_CLUSTER_VERSION,
+    IDEMPOTENCY_SETTINGS_KEY,
+    NEEDS_FINALIZE,
+    IdempotencyRecord,
+    IdempotencySettings,
+    ShareUse,
+    decode_record,
+    encode_record,
+    fingerprint_of,
+    record_key,
+    settings_in,
+    share_key,
+)
+from kvp2p.core.data.operations import (
+    REPETITION,
+    Delete,
+    Ending,
+    IdempotencyKey,
+    Outcome,
+    Put,
+    not_applied,
+    unknown,
+)
+from kvp2p.core.data.row import row_version
+from kvp2p.core.data.system_rows import namespace_key
+from kvp2p.core.ids import ID_BYTES, IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
+from kvp2p.core.state.quotas import owner_in
+
+_SUMS_PER_RECORD: Final = 16  # so many take as much room as a record, and count as one
+_NO_ACCOUNT: Final = AccountId(bytes(ID_BYTES))  # of a namespace that was just deleted
+NOT_FINALIZED: Final = not_applied("upgrade_required", NEEDS_FINALIZE)
+_REUSED: Final = not_applied(
+    "idempotency_key_reused",
+    "an earlier write of these keys has the same idempotency key, but other values or options. "
+    "Give each write its own, such as a UUID",
+)
+_RECORD_LOST: Final = not_applied(
+    "unavailable", "the leader's records of idempotency keys are damaged, and not repaired yet"
+)
+_REFUSED_BEFORE: Final = (
+    "a queued write with this idempotency key was rejected for this reason. Only `kvp2p outbox "
+    "retry` at its edge sends it again"
+)
+_AWAY_TOO_LONG: Final = unknown(
+    "the edge was away for longer than the cluster keeps idempotency keys, so a copy of this write "
+    "may have been applied. Check its keys, and then retry or drop it"
+)
+
+AtomicWrite = tuple[Put | Delete, ...]
+# Returns the record of a write, from the sums of its increments.
+RecordMaker = Callable[[tuple[int, ...]], Put]
+
+
+class Ruling(NamedTuple):
+    """An outcome. With `has_to_wait`, it is a refusal that does not end a queued write."""
+
+    outcome: Outcome
+    has_to_wait: bool = False
+
+
+class RecordJudge:
+    """Judges the idempotency keys of one group.
+
+    `row` reads the state after the earlier writes, and `add` changes it without any check.
+    `is_lost` says whether damage may have destroyed a record.
+    """
+
+    def __init__(
+        self,
+        row: Callable[[NamespaceId, bytes], bytes | None],
+        add: Callable[[Put], None],
+        is_lost: Callable[[bytes], bool],
+        clock_ms: int,
+    ) -> None:
+        self._row = row
+        self._add = add
+        self._is_lost = is_lost
+        self._clock_ms = clock_ms
+        self._accounts: dict[NamespaceId, AccountId] = {}
+        self._used: dict[bytes, float] = {}  # by the key of a share
+        self._lifetimes_s: dict[bytes, int] = {}  # of the shares that this group has changed
+
+    @cached_property
+    def is_finalized(self) -> bool:
+        """Whether the cluster has the version that adds idempotency keys [I13]."""
+        row = self._row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
+        return decode_cluster_version(row) >= IDEMPOTENCY_CLUSTER_VERSION
+
+    @cached_property
+    def _settings(self) -> IdempotencySettings:
+        return settings_in(self._row(SYSTEM_NAMESPACE, IDEMPOTENCY_SETTINGS_KEY))
+
+    def judge(
+        self,
+        write: AtomicWrite,
+        key: IdempotencyKey,
+        attempt: Callable[[RecordMaker], Ruling],
+    ) -> Ruling:
+        """Return the outcome of an earlier copy of a write, or else that of `attempt`."""
+        if not self.is_finalized:
+            return Ruling(NOT_FINALIZED, has_to_wait=True)
+        name, fingerprint = record_key(write, key.text), fingerprint_of(write)
+        if self._is_lost(name):
+            return Ruling(_RECORD_LOST, has_to_wait=True)
+        row = self._row(IDEMPOTENCY_NAMESPACE, name)
+        first = decode_record(row, IdempotencyRecord)
+        # A site without the right to write these keys must not block the writes of another one.
+        if row is None or first is None or first.site not in ("", key.site):
+            first = None
+        elif first.fingerprint != fingerprint:
+            return Ruling(_REUSED)
+        elif not first.code:
+            first = structs.replace(first, version=first.version or row_version(row))
+            return self._repeated(write, key, name, first)
+        elif not key.is_retry:
+            return Ruling(not_applied(first.code, _REFUSED_BEFORE))
+        if key.since_ms and self._clock_ms > key.since_ms + self._kept_ms(key):
+            return Ruling(_AWAY_TOO_LONG)
+        share = self._share_of(write, key)
+        if (refusal := self._share_refusal(share, key)) is not None:
+            return Ruling(refusal, has_to_wait=True)
+
+        def make_record(sums: tuple[int, ...]) -> Put:
+            return self._put(share, name, IdempotencyRecord(fingerprint, key.is_queued, sums))
+
+        ruling = attempt(make_record)
+        code = ruling.outcome.code
+        if code and key.is_queued and not ruling.has_to_wait and first is None:
+            site = key.site if code == "forbidden" else ""
+            refused = IdempotencyRecord(fingerprint, is_queued=True, code=code, site=site)
+            self._add(self._put(share, name, refused))
+        return ruling
+
+    def _kept_ms(self, key: IdempotencyKey) -> int:
+        return 1_000 * self._settings.kept_s(key.since_ms)
+
+    def _repeated(
+        self, write: AtomicWrite, key: IdempotencyKey, name: bytes, first: IdempotencyRecord
+    ) -> Ruling:
+        """Return the first outcome. A further queued copy needs the record for longer."""
+        if key.is_queued and not first.is_queued:
+            share = self._share_of(write, key)
+            if (refusal := self._share_refusal(share, key)) is not None:
+                return Ruling(refusal, has_to_wait=True)
+            self._add(self._put(share, name, structs.replace(first, is_queued=True)))
+        return Ruling(Outcome(Ending.ACKED, "", REPETITION, first.version, sums=first.sums))
+
+    def _put(self, share: bytes, name: bytes, record: IdempotencyRecord) -> Put:
+        """Return the write of a record, which the caller must accept. It counts for the share."""
+        _, lifetime_s = self._terms(is_queued=record.is_queued)
+        self._used[share] += 1 + len(record.sums) // _SUMS_PER_RECORD
+        self._lifetimes_s[share] = lifetime_s
+        # A client may queue a copy some minutes after the first one was applied.
+        lifetime_s += IDEMPOTENCY_DIRECT_S if record.is_queued else 0
+        value = encode_record(record)
+        return Put(IDEMPOTENCY_NAMESPACE, name, value, expires_in=lifetime_s, is_atomic=True)
+
+    # --- shares
+
+    def _terms(self, *, is_queued: bool) -> tuple[int, int]:
+        """Return the size of a share, and the lifetime of its records in seconds."""
+        settings = self._settings
+        if is_queued:
+            return settings.queued_max, settings.keep_s
+        return settings.direct_max, IDEMPOTENCY_DIRECT_S
+
+    def _share_of(self, write: AtomicWrite, key: IdempotencyKey) -> bytes:
+        namespace = write[0].namespace
+        if namespace not in self._accounts:
+            row = self._row(SYSTEM_NAMESPACE, namespace_key(namespace))
+            self._accounts[namespace] = owner_in(row) or _NO_ACCOUNT
+        return share_key(key, self._accounts[namespace])
+
+    def _share_refusal(self, share: bytes, key: IdempotencyKey) -> Outcome | None:
+        limit, lifetime_s = self._terms(is_queued=key.is_queued)
+        if share not in self._used:
+            use = decode_record(self._row(IDEMPOTENCY_NAMESPACE, share), ShareUse) or ShareUse(0, 0)
+            # After the correction of a clock that was ahead, the owner must not wait for that time.
+            freed = abs(self._clock_ms - use.at_ms) * limit / (1_000 * lifetime_s)
+            self._used[share] = max(0.0, min(use.records, limit) - freed)
+        if self._used[share] + 1 <= limit:
+            return None
+        owner = f"the site {key.site}" if key.site else "the account"
+        kind = "queued" if key.is_queued else "direct"
+        return not_applied(
+            "too_many_idempotency_keys",
+            f"{owner} has used its share of {limit} idempotency keys of {kind} writes in "
+            f"{lifetime_s} s. Wait, or ask an admin of the cluster to raise {kind}_max",
+        )
+
+    def share_puts(self) -> Iterator[Put]:
+        """Yield the writes of the shares that this group has changed."""
+        for share, lifetime_s in self._lifetimes_s.items():
+            # The expiry seldom changes, which spares its index.
+            expires_at = (self._clock_ms // 1_000 // lifetime_s + 2) * lifetime_s
+            value = encode_record(ShareUse(self._used[share], self._clock_ms))
+            yield Put(IDEMPOTENCY_NAMESPACE, share, value, expires_at=expires_at)
