@@ -77,7 +77,8 @@ class OutboxReceipt(ArrayStruct, frozen=True, forbid_unknown_fields=False):
             return UNKNOWN_CODE, _SESSION_DROPPED
         for run in self.refusals:
             if run.first <= number <= run.last:
-                return run.code, run.message.decode(errors="ignore") or _MESSAGE_FORGOTTEN
+                forgotten = _OUTCOME_FORGOTTEN if run.code == UNKNOWN_CODE else _MESSAGE_FORGOTTEN
+                return run.code, run.message.decode(errors="ignore") or forgotten
         return (UNKNOWN_CODE, _OUTCOME_FORGOTTEN) if number <= self.progress.unknown_upto else None
 
 
@@ -121,8 +122,6 @@ class OpenSession:
     """
 
     def __init__(self, row: SessionsRow, progress: SessionProgress, first: int) -> None:
-        if first > progress.upto + 1:  # damage or a new epoch has taken the writes between
-            progress = SessionProgress(progress.session, first - 1, unknown_upto=first - 1)
         self.upto = progress.upto
         self._row = row
         self._session = progress.session
@@ -135,6 +134,8 @@ class OpenSession:
             else structs.replace(run, message=b"")
             for run in row.refusals
         ]
+        if first > self.upto + 1:  # damage or a new epoch has taken the writes between
+            self._add_run(RefusedRun(self._session, self.upto + 1, first - 1, UNKNOWN_CODE, b""))
 
     def _is_awaited(self, run: RefusedRun) -> bool:
         return run.session == self._session and run.last >= self._first
@@ -147,15 +148,17 @@ class OpenSession:
         """Note that the next write was refused. Return False if the row has no room for that."""
         number = self.upto + 1
         message = refusal.message.encode()[:_MESSAGE_BYTES_MAX]
-        new = RefusedRun(self._session, number, number, refusal.code, message)
+        return self._add_run(RefusedRun(self._session, number, number, refusal.code, message))
+
+    def _add_run(self, new: RefusedRun) -> bool:
         runs = self._refusals
         if runs and runs[-1] == structs.replace(new, first=runs[-1].first, last=self.upto):
-            runs[-1] = structs.replace(runs[-1], last=number)
+            runs[-1] = structs.replace(runs[-1], last=new.last)
         elif len(runs) < OUTBOX_REFUSALS_MAX or self._forget_a_refusal():
             runs.append(new)
         else:
             return False
-        self.upto = number
+        self.upto = new.last
         return True
 
     def _forget_a_refusal(self) -> bool:

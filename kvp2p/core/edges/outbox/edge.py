@@ -86,7 +86,7 @@ class Outbox:
         self._open_requests = 0
         self._tickets = 0
         self._storing: dict[int, tuple[OutboxBatch, list[int]]] = {}  # each with its requests
-        self._keep_s = keep_s
+        self.keep_s = keep_s
         self._trim_at_ns = 0
 
     def advance(self) -> None:
@@ -99,7 +99,7 @@ class Outbox:
 
     def _applied_by_ms(self) -> int:
         """The time stands still without an uplink, so a long loss of the cluster loses no write."""
-        return self.state.current_ms - 1_000 * self._keep_s if self._keep_s else INT64_MAX
+        return self.state.current_ms - 1_000 * self.keep_s if self.keep_s else INT64_MAX
 
     def trim(self) -> None:
         self._trim_at_ns = self.state.now_ns + _TRIM_NS
