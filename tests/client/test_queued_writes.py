@@ -11,6 +11,7 @@ import pytest
 from kvp2p import AsyncClient, Client
 from kvp2p.client import (
     KeyIncrement,
+    KeyPut,
     Queued,
     RequestFailed,
     Unavailable,
@@ -153,11 +154,11 @@ def test_older_edge_gets_writes_without_the_keys_of_the_client(
     cluster: EdgeCluster, release: str
 ) -> None:
     checkout = checkout_of(release) if has_history() else None
-    edge = cluster.join_edge(f"of-{release.replace('.', '-')}", site="shop", checkout=checkout)
+    edge = cluster.join_edge(f"edge-{release.replace('.', '-')}", site="shop", checkout=checkout)
     with edge.client() as kv, javascript([edge.url], edge.token) as evaluate:
         assert kv.increment("menu", release) == 1
         assert evaluate(f"kv.increment('menu', '{release}')") == 2
-        kv.queue("menu", [KeyIncrement(release)])
+        kv.queue("menu", [KeyIncrement(release), KeyPut("large", bytes(190_000))])
         wait_until(lambda: kv.get("menu", release) == b"3")
         with pytest.raises(RequestFailed, match="upgrade") if checkout else nullcontext():
             kv.increment("menu", release, idempotency_key="mine")

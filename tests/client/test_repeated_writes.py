@@ -165,6 +165,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         nodes, address = self.server, self.path[1]
         document: dict[str, object] = {"node_id": "1", "is_edge": address != "m"}
+        document["release"] = "0.2.1" if address == "o" else "0.3.0"
         if "/v1/" in self.path:
             nodes.awaited = self.headers["KV-Min-Version"]
             return self._send(ANSWERS["ok"])
@@ -305,6 +306,16 @@ def test_node_that_has_refused_a_key_gets_only_needed_ones(
     for name in ("increment", "increment", "named put", "queue"):
         caller.call(name)
     assert " ".join(nodes.attempts) == attempts
+
+
+def test_page_sends_no_key_to_a_node_whose_refusal_it_could_not_read(nodes: ScriptedNodes) -> None:
+    setup = _SETUP + "globalThis.location = { origin: 'https://page.example' };"
+    nodes.expect("o-ok a+ok")
+    with javascript(["http://unused"], "token", setup) as evaluate:
+        page = InJavaScript(evaluate)
+        page.connect(nodes.urls("oa"))
+        assert [page.call("increment"), page.call("named put")] == [["ok"], ["ok"]]
+    assert nodes.attempts == ["o-ok", "a+ok"]
 
 
 def test_write_is_not_repeated_after_half_the_life_of_its_record(

@@ -199,12 +199,6 @@ class KeyedWrite {
     return this.#isCallers || this.isUnknown;
   }
 
-  // Return the request of the present attempt.
-  addTo(request) {
-    const headers = { ...request.headers, "KV-Idempotency-Key": this.isSentWithKey && this.key };
-    return { ...request, headers };
-  }
-
   beginAttempt(node, nodeRefusesKeys) {
     this.node = node;
     const now = [performance.now(), Date.now()]; // the first may stand still while a machine sleeps
@@ -258,6 +252,7 @@ export class Client {
   #queuing = 0; // the index of the node for queued writes; failover.py has the reason
   #written = new OwnWrites();
   #withoutKeyUntil = new Map(); // by node and `isQueued`
+  #newer = new Set(); // in a page: the nodes that have shown a release with idempotency keys
 
   constructor({ url, token, tokenFile, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
     this.#urls = [url].flat().map(baseUrl);
@@ -422,19 +417,19 @@ export class Client {
     for (const node of this.#addresses.nodes) {
       // Without the key, the leader would apply each copy.
       if (node === keyed.node || edges.size >= copies || !keyed.isSentWithKey) continue;
-      edges.add((await this.#queueCopy(node, keyed.addTo(request), signal)) ?? queued.edge);
+      edges.add((await this.#queueCopy(node, keyed, request, signal)) ?? queued.edge);
     }
     return { ...queued, copies: edges.size };
   }
 
   // Return the name of the edge that has stored the copy, or null. A member gets none.
-  async #queueCopy(node, request, signal) {
+  async #queueCopy(node, keyed, request, signal) {
     if (this.#addresses.isMember(node)) return null;
     await this.#addresses.choose([node], { signal });
     if (!this.#addresses.isAnsweringEdge(node)) return null;
     try {
       const timeoutMs = Math.min(this.#timeoutMs, COPY_TIMEOUT_MS);
-      const response = await this.#sendTo(node, { ...request, timeoutMs }, signal);
+      const response = await this.#sendKeyed(node, keyed, { ...request, timeoutMs }, signal);
       return response.status === 202 ? documentOf(response).edge : null;
     } catch {
       signal?.throwIfAborted();
@@ -832,7 +827,7 @@ export class Client {
       const place = `${node} ${keyed.isQueued}`;
       keyed.beginAttempt(node, performance.now() < this.#withoutKeyUntil.get(place));
       try {
-        return await this.#sendTo(node, keyed.addTo(request), signal);
+        return await this.#sendKeyed(node, keyed, request, signal);
       } catch (error) {
         if (!(error instanceof KvError)) throw error;
         if (error.applied === "unknown") {
@@ -849,6 +844,23 @@ export class Client {
       signal?.throwIfAborted();
       throw keyed.errorAfter(error);
     });
+  }
+
+  // A node before 0.3.0 refuses the key without the headers of CORS. To a page of another origin,
+  // that would look like a lost answer. So such a page first asks for the release.
+  async #sendKeyed(node, keyed, request, signal) {
+    if (!keyed.isSentWithKey) return this.#sendTo(node, request, signal);
+    const url = this.#urls[node];
+    if (globalThis.location && location.origin !== new URL(url).origin && !this.#newer.has(node)) {
+      const release = (await healthAt(url))?.release;
+      if (/^0\.[12]\./.test(release)) {
+        const message = `${url} runs kvp2p ${release}; an idempotency key needs 0.3.0`;
+        throw new KvError("upgrade_required", message, { status: 421 });
+      }
+      if (release) this.#newer.add(node);
+    }
+    const headers = { ...request.headers, "KV-Idempotency-Key": keyed.key };
+    return this.#sendTo(node, { ...request, headers }, signal);
   }
 
   async #json(request, signal) {
@@ -1202,8 +1214,8 @@ async function healthAt(url) {
     timer.start(PROBE_TIMEOUT_MS);
     const init = { cache: "no-store", redirect: "manual", signal: timer.signal };
     const response = await fetch(`${url}/healthz`, init);
-    const { node_id: nodeId, is_edge: isEdge = false } = await response.json();
-    return nodeId ? { isEdge, lagSeconds: lagOf(response.headers) } : null;
+    const { node_id: nodeId, is_edge: isEdge = false, release } = await response.json();
+    return nodeId ? { isEdge, release, lagSeconds: lagOf(response.headers) } : null;
   } catch {
     return null;
   } finally {
