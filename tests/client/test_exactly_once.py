@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +12,7 @@ from threading import Semaphore
 
 import pytest
 
+from tests.client.conftest import DEADLINE_S
 from tests.client.rig import KINDS, client_of_kind, javascript
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
@@ -59,6 +61,7 @@ def test_increments_count_once_through_kills_of_the_leader(increments: int, kill
         share = increments // kills
         try:
             for number in range(kills):
+                signal.alarm(DEADLINE_S)  # each kill has the time of a test
                 leader = cluster.leader()
                 permits.release(share)
                 while not has_counted(number * share + share // 4):
