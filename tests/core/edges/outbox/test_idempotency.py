@@ -346,7 +346,7 @@ def test_batch_for_another_epoch_is_not_judged(leader: Leader) -> None:
     assert (leader.queue("till", epoch=EpochId(b"past")), leader.sold()) == (WAITS, 0)
 
 
-# --- imports
+# --- the import of an outbox
 
 
 @pytest.mark.parametrize("is_replaced", [True, False])
