@@ -344,6 +344,13 @@ class Transfer(Struct, kw_only=True):
         return min(99, 100 * self.done // max(1, self.total))
 
 
+class QueueReason(Struct, kw_only=True):
+    """Why a queued write waits, or has failed. `code` is an error code, or empty."""
+
+    code: str
+    message: str
+
+
 class EdgeInfo(EdgeSettings, kw_only=True):
     """An edge, with its last report, which is `silent_ms` old.
 
@@ -352,6 +359,10 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     reaches no leader. Otherwise it is `behind` or `silent`. `unknown` replaces `silent` while a
     member does not answer or has just started. `upstream` and `lag_ms` are None if they are
     unknown. A stolen edge can lie.
+
+    An edge that `may_queue` has an unknown outbox unless its report is recent. `outbox` is then
+    None, unless that report has writes. The leader has judged all writes that the edge has queued
+    before `arrived_until_ms`.
     """
 
     url: str = ""  # where it claims that its neighbours can dial it
@@ -367,6 +378,11 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     beyond_fork: bool = False  # it claims to have writes that the epoch of the cluster lacks
     awaits_adoption: bool = False  # it is from before the restore of the cluster
     outbox: OutboxSummary | None = None  # at the time of its report
+    may_queue: bool = False  # its site has that right
+    is_outbox_unknown: bool = False
+    arrived_until_ms: int | None = None
+    obstacle: QueueReason | None = None  # why its first queued write waits
+    failure: QueueReason | None = None  # of its last write that is rejected or unknown
     why_behind: str = ""
     stays_behind: bool = False  # all its reports of the last minute say that it is behind
     transfer: Transfer | None = None
@@ -385,6 +401,8 @@ class SiteInfo(Struct, kw_only=True):
     why_behind: str = ""  # of the edge that is furthest behind
     stays_behind: bool = False  # one of its edges does
     transfer: Transfer | None = None  # likewise
+    silent_ms: int | None = None  # the age of the newest report of its edges
+    unknown_outboxes: int = 0
 
 
 class EdgeTotals(Struct, kw_only=True):
@@ -407,7 +425,13 @@ class EdgeTotals(Struct, kw_only=True):
     unseen_in_epoch_names: list[str] = []
     staying_behind: int = 0
     staying_behind_names: list[str] = []
-    outbox: OutboxSummary | None = None  # the sums of the last reports, and the greatest age
+    # The sums of the last reports, and the greatest age. None if only unknown ones may have writes.
+    outbox: OutboxSummary | None = None
+    unknown_outboxes: int = 0
+    unknown_outbox_names: list[str] = []
+    blocked: dict[str, int] = {}  # edges whose queues wait for an administrator, by error code
+    blocked_names: list[str] = []
+    failed_names: list[str] = []  # edges with writes that are rejected or unknown
     unanswered: list[str] = []  # members whose reports are missing
 
 

@@ -380,6 +380,7 @@ class SiteAccess(Struct, kw_only=True):
     holds: bool
     may_write: bool
     write_prefixes: list[str]
+    may_queue: bool = False
 
 
 class NamespaceSites(Struct, kw_only=True):

@@ -11,6 +11,7 @@
     │       └── ValueArriving    the node still receives the first value of the key
     ├── ConfigError              a setting, flag or file is wrong
     │   ├── JoinRefused          the cluster does not admit this machine, or cannot be reached
+    │   │   └── JoinUnconfirmed  it would replace an edge that may have queued writes
     │   └── JoinIncomplete       the cluster may have admitted this machine, and used up its token
     ├── StoreError               the data directory cannot be used
     │   ├── StoreLocked          another node uses the data directory
@@ -163,6 +164,10 @@ class ConfigError(KvError):
 
 class JoinRefused(ConfigError):
     """The cluster does not admit this machine, or has never got its request."""
+
+
+class JoinUnconfirmed(JoinRefused):
+    """The edge that this machine would replace may have queued writes. Nothing was changed."""
 
 
 class JoinIncomplete(ConfigError):

@@ -32,12 +32,16 @@ _Reason = Annotated[str, length(0, REASON_CHARS_MAX)]
 
 
 class AskAuthority(ArrayStruct, frozen=True, tag=5, forbid_unknown_fields=False):
-    """The first message of a new machine, with its edge protocols or its cluster versions."""
+    """The first message of a new machine, with its edge protocols or its cluster versions.
+
+    With `asks_first`, it understands a `JoinQuestion`. Releases before 0.3.0 ignore that.
+    """
 
     protocol: WordField
     is_edge: bool
     oldest_version: VersionNumber
     newest_version: VersionNumber
+    asks_first: bool = False
 
 
 class AuthorityAnswer(ArrayStruct, frozen=True, tag=6, forbid_unknown_fields=False):
@@ -97,6 +101,12 @@ class JoinLater(ArrayStruct, frozen=True, tag=11, forbid_unknown_fields=False):
     is_token_unused: bool = False  # by this request; False if its write may be stored
 
 
+class JoinQuestion(ArrayStruct, frozen=True, tag=13, forbid_unknown_fields=False):
+    """The edge that would be replaced may have queued writes. The token was not used."""
+
+    warning: _Reason
+
+
 JoinMessage = (
     AskAuthority
     | AuthorityAnswer
@@ -106,5 +116,6 @@ JoinMessage = (
     | EdgeWelcome
     | JoinRefusal
     | JoinLater
+    | JoinQuestion
 )
 JOIN_CODEC: Final = ArrayCodec[JoinMessage](JoinMessage, "a join message")

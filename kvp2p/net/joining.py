@@ -10,6 +10,7 @@
                                             <---       welcome: cluster, account, key, authority
     or: secret, name, site, public key       --->      the cluster admits the edge
                                             <---       welcome: cluster, account, enrolment
+                                                       or a question: the old edge may have writes
 
 Decides: the text of a join token, and the order of these messages (`join_messages.py`).
 Keeps true:
@@ -46,6 +47,7 @@ from kvp2p.core.errors import (
     HandshakeRefused,
     JoinIncomplete,
     JoinRefused,
+    JoinUnconfirmed,
     LinkClosed,
     RemoteProtocolError,
     RequestError,
@@ -65,6 +67,7 @@ from kvp2p.net.join_messages import (
     JoinAsMember,
     JoinLater,
     JoinMessage,
+    JoinQuestion,
     JoinRefusal,
     Welcome,
 )
@@ -132,6 +135,7 @@ class JoinWait:
     timeout_s: float | None = None
     report: Callable[[str], None] = lambda _line: None
     may_be_admitted: bool = False
+    asks_first: bool = False  # raise JoinUnconfirmed before an outbox may be left behind
 
 
 class _LaterError(LinkClosed):
@@ -278,7 +282,7 @@ async def _connect(nursery: trio.Nursery, token: JoinToken, via: str | None = No
 
 async def _converse(transport: Transport, token: JoinToken, wait: JoinWait, ask: _Ask[_T]) -> _T:
     """Check the other end. Then let `ask` send the request with the secret."""
-    await _check_authority(transport, token)
+    await _check_authority(transport, token, asks_first=wait.asks_first)
     wait.may_be_admitted = True
     return await ask(transport)
 
@@ -299,12 +303,14 @@ async def _ask_as_edge(token: JoinToken, edge: EdgeRequest, transport: Transport
     return JoinedEdge(welcome.cluster, welcome.account, enrolment, welcome.replaced_outbox)
 
 
-async def _check_authority(transport: Transport, token: JoinToken) -> None:
+async def _check_authority(
+    transport: Transport, token: JoinToken, *, asks_first: bool = False
+) -> None:
     """Raise JoinRefused unless the other end has a certificate from the token's authority."""
     from kvp2p.net.tls.authority import is_issued_by
 
     versions = EDGE_PROTOCOLS if token.is_for_edges else CLUSTER_VERSIONS
-    await _send(transport, AskAuthority(PROTOCOL, token.is_for_edges, *versions))
+    await _send(transport, AskAuthority(PROTOCOL, token.is_for_edges, *versions, asks_first))
     authority = _answer(await transport.receive(), AuthorityAnswer)
     # Decode the text only once. Two decoders could find two different certificates in it, and an
     # attacker could let each check see the certificate that it expects.
@@ -348,6 +354,8 @@ def _answer(data: bytes, expected: type[_T]) -> _T:
         if isinstance(answer, JoinLater):
             raise (_UnusedError if answer.is_token_unused else _LaterError)(printable)
         raise JoinRefused(f"the cluster refuses: {printable}")
+    if isinstance(answer, JoinQuestion) and expected is EdgeWelcome:
+        raise JoinUnconfirmed("".join(filter(str.isprintable, answer.warning)))
     if not isinstance(answer, expected):
         raise RemoteProtocolError("the answer has an unknown form; use the same release of kvp2p")
     return answer
@@ -372,10 +380,12 @@ async def serve_joining(
         if problem := _version_problem(ask, security.cluster_version):
             await _send(transport, JoinRefusal(problem))
             raise HandshakeRefused(Refusal.OTHER_VERSION, problem)
-        admit = _admission(request, security)
+        admit = _admission(request, security, ask)
         time_limit.deadline = trio.current_time() + JOIN_SECONDS
         try:
             welcome = await admit(remote)
+        except JoinUnconfirmed as error:
+            await _send(transport, JoinQuestion(str(error)[:REASON_CHARS_MAX]))
         except RequestError as error:
             reason = error.message[:REASON_CHARS_MAX]
             if error.code in {"unavailable", "outcome_unknown"}:
@@ -405,13 +415,16 @@ def _version_problem(ask: AskAuthority, cluster_version: int) -> str:
     )
 
 
-def _admission(data: bytes, security: LinkSecurity) -> Callable[[str], Awaitable[JoinMessage]]:
+def _admission(
+    data: bytes, security: LinkSecurity, ask: AskAuthority
+) -> Callable[[str], Awaitable[JoinMessage]]:
     """Check the request of a new member or edge. Return the call that admits it."""
     match _request(data):
         case JoinAsMember(secret, node, public_key):
             return partial(security.admit, secret, node, public_key)
         case JoinAsEdge(secret, name, public_key, replaces):
-            return partial(security.admit_edge, secret, EdgeRequest(name, public_key, replaces))
+            edge = EdgeRequest(name, public_key, replaces, ask.asks_first)
+            return partial(security.admit_edge, secret, edge)
         case _:
             raise RemoteProtocolError(_ONLY_JOIN)
 

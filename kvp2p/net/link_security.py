@@ -39,12 +39,14 @@ _HANDOVER_BYTES: Final = 1024 * 1024  # a waiting connection takes 768; Linux ma
 class EdgeRequest(NamedTuple):
     """What a new edge says about itself. `public_key` is its Ed25519 key.
 
-    With `replaces`, it may take the name of an edge of the same site.
+    With `replaces`, it may take the name of an edge of the same site. A member sets `asks_first`
+    from the first message. It then raises JoinUnconfirmed if that edge may have queued writes.
     """
 
     name: str
     public_key: bytes
     replaces: bool = False
+    asks_first: bool = False
 
 
 class LinkSecurity(Protocol):

@@ -109,12 +109,13 @@ def test_removal_and_replacement_warn_of_writes_that_another_member_knows_of(
         unconfirmed = cli(*command).err
         assert (warning in unconfirmed, unconfirmed.count("Warning")) == (True, 1)
     token = cli("join-token", "create", "--site", "riga", "--uses", "2", "--json").document
-    for name in ("busy", "idle"):
-        done = cli(
-            "init", "--dir", f"{tmp_path}/{name}", "--join", token["join_token"], "--replace"
-        )
-        assert done.status == 0, done.err
-        assert warning in done.err if name == "busy" else "Warning" not in done.err
+    replace = ("init", "--join", token["join_token"], "--replace", "--dir")
+    unasked = cli(*replace, f"{tmp_path}/busy")
+    assert (unasked.status, warning in unasked.err, "use --yes" in unasked.err) == (2, True, True)
+    done = cli(*replace, f"{tmp_path}/busy", "--yes")
+    assert (done.status, done.err.count(warning)) == (0, 1), done.err
+    done = cli(*replace, f"{tmp_path}/idle")
+    assert (done.status, "Warning" in done.err) == (0, False), done.err
 
 
 def test_status_names_a_copy_that_reports_to_another_member(cli: Cli) -> None:

@@ -136,6 +136,24 @@ def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
     expect(page.get_by_role("dialog")).to_contain_text(f"reported queued writes: {writes}")
 
 
+def test_silent_till_has_an_unknown_outbox_and_the_delete_of_its_namespace_warns(
+    page: Page, node: Node, kv: Client, add_edges: AddEdges
+) -> None:
+    add_edges([SampleEdge("dead", "tartu", "n1", "n1", age_ms=3_600_000)])
+    kv.create_namespace("receipts")
+    kv.set_site("tartu", queue=["receipts"])
+    sign_in(page, node.url, node.token, "edges")
+    page.get_by_role("searchbox").fill("tartu")
+    expect(row_with(page, "dead").locator("[data-title=Outbox]")).to_have_text("unknown")
+    expect(page.get_by_role("columnheader", name="Arrived until")).to_be_visible()
+    button(page, "Remove dead").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Its outbox is unknown")
+    confirm(page, "Cancel")
+    link(page, "Namespaces").first.click()
+    button(page, "Delete receipts").click()
+    expect(page.get_by_role("dialog")).to_contain_text("Edges of 1 site may queue writes here")
+
+
 def test_edges_that_lie_are_drawn_once_and_their_texts_stay_texts(
     page: Page, node: Node, add_edges: AddEdges
 ) -> None:

@@ -233,7 +233,11 @@ def create_join_token(
         Option("--site", metavar="SITE", help="Admit edges to this site, and not members."),
     ] = None,
     forget_after: Annotated[
-        int, Option(metavar="SECONDS", help="Remove an edge that is silent for so long.")
+        int,
+        Option(
+            metavar="SECONDS",
+            help="Remove an edge that is silent for so long, unless it may queue.",
+        ),
     ] = 0,
     uses: Annotated[int, Option(help="How many machines can join with the token.")] = 1,
     expires_in: Annotated[int, Option(metavar="SECONDS", help="How long the token works.")] = 3_600,

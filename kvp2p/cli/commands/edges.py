@@ -17,6 +17,7 @@ from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import EdgeInfo
 from kvp2p.client.status.edges import (
     LIST_COLUMNS,
+    SAVE_OUTBOX,
     describe_edges,
     edge_row,
     outbox_warning,
@@ -47,7 +48,10 @@ def list_edges(
     UPSTREAM      the member or the edge from which it gets new writes
     LAG           how far it was behind at its last report, or ? if that report is too old
     LAST CONTACT  the age of its last report. Members keep reports only in memory
-    OUTBOX        its queued writes at that report, with the age of the first, or ? if unknown
+    OUTBOX        its queued writes at that report, with the age of the first. It is unknown
+                  if the edge may queue, and has no recent report
+    ARRIVED UNTIL all writes that it has queued before this time are applied or have failed
+    PROBLEM       also why its queue waits, and why its last write has failed
 
     Each edge reports these itself. An edge with an old or unknown signing key is never current.
 
@@ -79,7 +83,7 @@ def remove(
 
     They get no further writes, neither from members nor from other edges. They keep the data
     that they have, and go on answering reads. If a machine was stolen, also revoke the tokens
-    that its clients have used. The command warns if an edge has reported queued writes.
+    that its clients have used. The command warns if an edge may have queued writes.
 
     Example:
       kvp2p edge remove till-1 till-2
@@ -104,9 +108,11 @@ def remove(
 
 def warn_of_outboxes(edges: Iterable[EdgeInfo]) -> None:
     """Name the queued writes that the removal of these edges would leave behind."""
-    for edge in edges:
-        if warning := outbox_warning(edge.name, edge.outbox):
-            say(warning)
+    warnings = [*filter(None, map(outbox_warning, edges))]
+    for warning in warnings:
+        say(f"Warning: {warning}")
+    if warnings:
+        say(SAVE_OUTBOX)
 
 
 @with_session
@@ -126,6 +132,8 @@ def change(
     A moved edge gets the rights and the neighbours of its new site. It fetches the new namespaces,
     and deletes the others. An edge that is away does this when it returns.
 
+    An edge is never forgotten while its site may queue writes.
+
     Example:
       kvp2p edge set till-1 --site paris
     """
@@ -133,13 +141,13 @@ def change(
         usage("nothing to change; use --site or --forget-after. For rights, see `kvp2p site grant`")
     with session.client() as client:
         edge = client.set_edge(name, site=site, forget_after_s=forget_after)
-    silence = shown_duration(1_000 * edge.forget_after_s)
-    report(
-        session,
-        to_builtins(edge),
-        f"{name} is in the site {edge.site}, and is "
-        + (f"forgotten after {silence} of silence." if edge.forget_after_s else "never forgotten."),
-    )
+        if not edge.forget_after_s:
+            fate = "never forgotten"
+        elif any(known.name == edge.site and known.queue for known in client.sites()):
+            fate = "never forgotten while that site may queue writes"
+        else:
+            fate = f"forgotten after {shown_duration(1_000 * edge.forget_after_s)} of silence"
+    report(session, to_builtins(edge), f"{name} is in the site {edge.site}, and is {fate}.")
 
 
 @with_session

@@ -13,6 +13,8 @@ import shlex
 import shutil
 import socket
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -26,11 +28,14 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client import OutboxSummary
-from kvp2p.client.status.edges import outbox_warning
+from kvp2p.client.status.edges import SAVE_OUTBOX, shown_outbox
 from kvp2p.client.status.wording import shown_size
+from kvp2p.core.errors import JoinUnconfirmed
 from kvp2p.net.tls.names import advice_on_missing
 
 if TYPE_CHECKING:
+    from kvp2p.net.joining import JoinWait
+    from kvp2p.server.offline.data_directory import Created
     from kvp2p.server.offline.encrypt_node import Encrypted
 
 _HELLO_SECONDS: Final = 2.0  # a node sends its first message at once; guess
@@ -81,6 +86,26 @@ ExaminedKey = Annotated[
         "if the node runs, or has run on this machine since the last boot.",
     ),
 ]
+
+
+def _create_after_question(
+    create: Callable[..., Created], wait: JoinWait, name: str, *, is_confirmed: bool
+) -> Created:
+    """Create an edge. If it replaces one that may have queued writes, warn and ask first."""
+    try:
+        created = create(wait=wait)
+    except JoinUnconfirmed as warning:
+        wait.asks_first = wait.may_be_admitted = False
+        say(f"Warning: {warning}")
+        say(SAVE_OUTBOX)
+    else:
+        left = created.replaced_outbox  # a member of 0.2 does not ask first
+        if left and (writes := shown_outbox(OutboxSummary(**structs.asdict(left)))):
+            say(f"Warning: the old {name} has reported queued writes: {writes}. {SAVE_OUTBOX}")
+        return created
+    if not is_confirmed:
+        confirm(f"Replace {name} for good?", "nothing was replaced")
+    return create(wait=wait)
 
 
 def init(
@@ -135,6 +160,7 @@ def init(
     advertise_mesh_port: AdvertiseMeshPort = None,
     gateways: Gateways = None,
     master_key: MasterKey = None,
+    yes: Yes = False,
     as_json: Json = False,
 ) -> None:
     """Create the data directory of a node.
@@ -145,8 +171,8 @@ def init(
     changes. The join token decides whether the node is a member or an edge, and an edge's site.
 
     The name of an edge must be unique in its cluster. With --replace, the edge that has the name
-    is removed in the same write, and gets no further data. If it has reported queued writes, the
-    command says so afterwards. `kvp2p edge list` shows them before.
+    is removed in the same write, and gets no further data. If it may have queued writes, the
+    command warns and asks first.
 
     Examples:
       kvp2p init --dir ./n1 --host 10.0.0.1
@@ -173,15 +199,16 @@ def init(
     if not is_edge and (replace or via is not None or cached_namespace):
         flags = "--cached-namespace needs" if cached_namespace else "--replace and --via need"
         usage(f"{flags} a token from `kvp2p join-token create --site SITE`")
-    wait = JoinWait(timeout, say)
+    wait = JoinWait(timeout, say, asks_first=replace)
     try:
         with exiting_on_signals():
             if join is None:
                 created = create_cluster(directory, name, settings)
             elif is_edge:
-                created = create_edge(
-                    directory, name, join, settings, replaces=replace, via=via, wait=wait
+                create = partial(
+                    create_edge, directory, name, join, settings, replaces=replace, via=via
                 )
+                created = _create_after_question(create, wait, name, is_confirmed=yes)
             else:
                 created = create_member(directory, name, join, settings, wait=wait)
     except (KeyboardInterrupt, BaseExceptionGroup) as error:  # trio may raise it in a group
@@ -192,9 +219,6 @@ def init(
         message = "interrupted; the cluster may have admitted this machine"
         advice = f"{next_step(is_edge=is_edge)}."
         raise Failure(UNKNOWN, "outcome_unknown", message, advice) from None
-    left = created.replaced_outbox
-    if left and (left.waiting or left.failed):
-        say(outbox_warning(f"the old {name}", OutboxSummary(**structs.asdict(left))))
     document: dict[str, Any] = {
         "cluster_id": created.cluster_id.hex(),
         "account_id": created.account_id.hex(),

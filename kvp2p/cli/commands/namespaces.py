@@ -41,6 +41,7 @@ from kvp2p.client.admin_requests import (
 )
 from kvp2p.client.documents import Namespace
 from kvp2p.client.status.bucket import shown_storage
+from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.quotas import used_of_quota
 from kvp2p.client.status.wording import counted, shown_duration, shown_size
 from kvp2p.core.ids import LOOKS_LIKE_ID
@@ -322,6 +323,9 @@ def delete(
     Its title is free at once. `kvp2p namespace undelete` can bring it back, by default for seven
     days, and for that time it takes space on the disks. With --forever, this cannot be undone.
 
+    A queued write to a deleted namespace waits for the undelete, and holds up all later writes
+    of its edge. --forever ends the wait: such writes are then rejected.
+
     Examples:
       kvp2p namespace delete settings --yes
       kvp2p namespace delete settings --forever
@@ -329,6 +333,12 @@ def delete(
     if forever:
         _delete_forever(session, namespace, is_confirmed=yes)
         return
+    if sites := _queuing_sites(session, namespace):
+        say(
+            f"Warning: edges of {sites} may queue writes there. Such a write then waits, and holds "
+            "up all later writes of its edge, until you undelete the namespace or delete it with "
+            "--forever."
+        )
     if not yes:
         say("If deleted namespaces exceed the quota of their account, the oldest go forever.")
         confirm(f"Delete {namespace!r} with all its keys?", "nothing was deleted")
@@ -346,11 +356,23 @@ def delete(
     report(session, {"version": version}, text)
 
 
+def _queuing_sites(session: Session, namespace: str) -> str:
+    """Return the sites that may queue writes to a namespace, or "" if this token cannot know."""
+    with suppress(Failure), session.client() as client:
+        names = [site.name for site in client.namespace_sites(namespace) if site.may_queue]
+        return some_of(names, len(names)) if names else ""
+    return ""
+
+
 def _delete_forever(session: Session, name: str, *, is_confirmed: bool) -> None:
     with session.client() as client:
         known: list[Namespace | DeletedNamespace] = [*client.namespaces(linearizable=True)]
     known += _deleted(session)
     found = _choose(name, known, "namespace")
+    if sites := _queuing_sites(session, found.id):
+        say(f"Warning: edges of {sites} may queue writes there. These will be rejected.")
+    elif isinstance(found, DeletedNamespace):
+        say("If queued writes wait for its undelete, they will be rejected.")
     if not is_confirmed:
         question = f"Delete {found.title!r} ({_state(found)}) forever? This cannot be undone."
         confirm(question, "nothing was deleted")

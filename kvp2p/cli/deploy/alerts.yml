@@ -1,16 +1,18 @@
 # Alert rules for kvp2p. They expect one job of Prometheus for each cluster, with a name that begins
 # with kvp2p. `critical` needs a person now. `warning` can wait for the next working day.
+# A job may also have only edges, as in a shop.
 # The thresholds and waiting times are guesses: change them to fit your cluster.
 
 groups:
   - name: kvp2p-cluster
     rules:
-      # This also fires if no node answers. It does not fire if Prometheus cannot reach the leader,
-      # but the other nodes can. It asks `takes_writes`, because a leader that has lost its majority
-      # still reports `leads`. An election usually takes 2 to 4 s.
+      # This also fires if no member answers any more. It does not fire in a job without members,
+      # or if only Prometheus cannot reach the leader. It asks `takes_writes`, because a leader that
+      # has lost its majority still reports `leads`. An election usually takes 2 to 4 s.
       - alert: Kvp2pNoLeader
         expr: |
           count by (job) (up{job=~"kvp2p.*"})
+          and on (job) last_over_time(kvp2p_node_takes_writes[7d])
           unless on (job) kvp2p_node_takes_writes == 1
         for: 30s
         labels: {severity: critical}
@@ -113,6 +115,20 @@ groups:
             They are on one disk only. `kvp2p edge list` shows the edges that have reported some,
             and `kvp2p status` at an edge says why they wait.
 
+      # The gauges are 0 for a moment whenever one write passes.
+      - alert: Kvp2pQueueWaits
+        expr: |
+          max by (job, reason) (max_over_time(kvp2p_cluster_blocked_outboxes[1m])) > 0
+          or max_over_time(kvp2p_edge_outbox_blocked[1m]) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Queued writes of {{ $labels.job }} wait because of {{ $labels.reason }}"
+          description: >-
+            All later writes of these edges wait, too. `kvp2p edge list` names the edges and the
+            cause. At a member, raise the quota or the share, or undelete the namespace. The queues
+            then go on by themselves. `kvp2p namespace delete --forever` rejects the writes instead.
+
       - alert: Kvp2pQueuedWritesFailed
         expr: |
           max by (job) (kvp2p_cluster_outbox_failed_writes) > 0
@@ -122,8 +138,8 @@ groups:
         annotations:
           summary: "Queued writes of {{ $labels.job }} are rejected or unknown"
           description: >-
-            `kvp2p edge list` shows the edges. There, `kvp2p outbox list` says why. Retry or drop
-            the writes.
+            `kvp2p edge list` shows the edges, each with its last reason. There, `kvp2p outbox list`
+            shows the writes. Retry or drop them.
 
       - alert: Kvp2pOutboxAlmostFull
         expr: kvp2p_edge_outbox_bytes > 0.8 * kvp2p_edge_outbox_limit_bytes
@@ -188,14 +204,14 @@ groups:
             not removed, or values do not reach their new place.
 
       - alert: Kvp2pNotScraped
-        expr: absent(up{job=~"kvp2p.*"})
+        expr: absent(up{job=~"kvp2p.*"}) or max by (job) (up{job=~"kvp2p.*"}) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Prometheus knows no node of kvp2p
+          summary: Prometheus knows or reaches no node of kvp2p
           description: >-
-            No other alert can fire. Check that the name of the job begins with kvp2p, and that
-            the job finds its targets.
+            Most other alerts cannot fire. Check that the name of the job begins with kvp2p, that
+            the job finds its targets, and its token and certificate.
 
   - name: kvp2p-node
     rules:
@@ -259,17 +275,18 @@ groups:
             Most often, the node cannot reach the leader. `kvp2p status` gives the reason. Send
             writes to another node meanwhile.
 
+      # Without a leader, all nodes lag. A job with only edges cannot know of a leader.
       - alert: Kvp2pNodeLags
         expr: |
           kvp2p_node_lag_seconds >= 10
-          and on (job) kvp2p_node_leads == 1
+          unless on (job) max by (job) (kvp2p_node_leads) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has been behind the leader for 10 s or more"
           description: >-
-            The node answers reads with old data. Check its disk, and its link to the leader.
-            `kvp2p status` shows missing links.
+            The node answers reads with old data. Check its disk, and its link to the leader, or
+            the uplink of an edge. `kvp2p status` shows missing links.
 
       - alert: Kvp2pLinksMissing
         expr: max by (job) (kvp2p_node_missing_links) > 0

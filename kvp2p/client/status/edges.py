@@ -7,6 +7,7 @@ answers, but stays behind, is a problem.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -17,7 +18,22 @@ from kvp2p.core.data.sites import Rights
 
 LIST_COLUMNS: Final = (
     *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "RELEASE"),
-    *("OUTBOX", "PROBLEM"),
+    *("OUTBOX", "ARRIVED UNTIL", "PROBLEM"),
+)
+# The refusals that hold up a queue until an administrator acts, each with the remedy.
+BLOCKING: Final = {
+    "quota_exceeded": "A quota is full: raise it, or delete keys.",
+    "namespace_not_found": (
+        "A namespace is deleted: undelete it, or reject its writes with "
+        "`kvp2p namespace delete --forever`."
+    ),
+    "too_many_idempotency_keys": (
+        "A site has used its share of idempotency keys: raise it, or wait while it refills."
+    ),
+}
+SAVE_OUTBOX: Final = (
+    "A removed edge cannot send its queued writes. If its disk can be read, save them with "
+    "`kvp2p outbox export --dir DIR` on its machine, and send them with `kvp2p outbox import`."
 )
 _NAMED_MAX: Final = 5
 
@@ -32,9 +48,23 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
         "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
         edge.release or "-",
-        "?" if edge.outbox is None else shown_outbox(edge.outbox) or "-",
+        _outbox_cell(edge),
+        _arrival(edge) or ("?" if edge.may_queue else "-"),
         "; ".join(filter(None, dict.fromkeys([edge.why_behind, *edge.problems]))) or "-",
     )
+
+
+def _outbox_cell(edge: EdgeInfo) -> str:
+    writes = shown_outbox(edge.outbox)
+    if edge.is_outbox_unknown:
+        return f"unknown; was {writes}" if writes else "unknown"
+    return "?" if edge.outbox is None else writes or "-"
+
+
+def _arrival(edge: EdgeInfo) -> str:
+    if edge.arrived_until_ms is None:
+        return ""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(edge.arrived_until_ms // 1_000))
 
 
 def shown_outbox(outbox: OutboxSummary | None) -> str:
@@ -46,13 +76,21 @@ def shown_outbox(outbox: OutboxSummary | None) -> str:
     return ", ".join(text for count, text in parts if count)
 
 
-def outbox_warning(edge: str, outbox: OutboxSummary | None) -> str:
-    """Return the warning for an edge that is removed or replaced, or "" for an empty outbox."""
-    writes = shown_outbox(outbox)
-    return writes and (
-        f"Warning: {edge} has reported queued writes: {writes}. A removed edge cannot send them. "
-        "To save them, run `kvp2p outbox export --dir DIR` on its machine."
-    )
+def outbox_warning(edge: EdgeInfo) -> str:
+    """Return what the removal of an edge may leave behind, or "" if it cannot have queued writes.
+
+    Even a recent report proves nothing about the seconds after it.
+    """
+    if writes := shown_outbox(edge.outbox):
+        more = " It may have more by now." if edge.is_outbox_unknown else ""
+        return f"{edge.name} has reported queued writes: {writes}.{more}"
+    if not edge.may_queue:
+        return ""
+    if edge.silent_ms is None:
+        return f"the outbox of {edge.name} is unknown: no member has a report of it."
+    since = f"it may have queued writes since its last report, {shown_duration(edge.silent_ms)} ago"
+    state = "is unknown:" if edge.is_outbox_unknown else "was empty, but"
+    return f"the outbox of {edge.name} {state} {since}."
 
 
 def patterns_by_right(rights: Rights) -> dict[str, tuple[str, ...]]:
@@ -89,8 +127,7 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
     if releases := sorted(summary.releases.items()):
         parts = (f"{release} on {counted(count, 'edge')}" for release, count in releases)
         yield f"Their {'releases are' if releases[1:] else 'release is'} {', '.join(parts)}.", False
-    if writes := shown_outbox(summary.outbox):
-        yield f"Their queued writes: {writes}. `kvp2p outbox list` at an edge shows them.", False
+    yield from _describe_outboxes(summary)
     if summary.unanswered:
         lacking = f"The reports that reach {listed(summary.unanswered)} are missing."
         yield f"{lacking} No edge is forgotten until all members answer.", False
@@ -129,3 +166,18 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
         waiting = f"Waiting for adoption: {counted(summary.awaiting_adoption, 'edge')}."
         advice = "This restored cluster feeds no edge of the original until `kvp2p edge adopt`."
         yield f"{waiting} {advice}", True
+
+
+def _describe_outboxes(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
+    if writes := shown_outbox(summary.outbox):
+        yield f"Their queued writes: {writes}. `kvp2p outbox list` at an edge shows them.", False
+    if names := summary.failed_names:
+        first = some_of(names[:_NAMED_MAX], len(names[:_NAMED_MAX]))
+        among = "among others at" if names[_NAMED_MAX:] else "at"
+        yield f"Writes have failed {among} {first}. `kvp2p edge list` says why.", False
+    if summary.unknown_outboxes:
+        unknown = some_of(summary.unknown_outbox_names, summary.unknown_outboxes)
+        yield f"Unknown outboxes: {unknown}. These edges may queue, but do not report.", False
+    if blocked := sum(summary.blocked.values()):
+        advice = " ".join(text for code, text in BLOCKING.items() if summary.blocked.get(code))
+        yield f"Edges whose queues wait: {some_of(summary.blocked_names, blocked)}. {advice}", True

@@ -9,7 +9,7 @@ import { problemArea } from "../problems.js";
 import { admin } from "../session.js";
 import { empty, heading, input, note, rowButton, table, toast, withCode } from "../widgets.js";
 import {
-  lagOf, meshPicture, outboxOf, problemsOf, siteLink, stateOf, treePicture,
+  arrivalOf, lagOf, meshPicture, outboxOf, outboxOfEdge, problemsOf, siteLink, stateOf, treePicture,
 } from "./mesh.js";
 
 const POLL_MS = 5_000; // an edge reports every 30 s, and when something changes
@@ -103,6 +103,9 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
     waiting > 0 && `Waiting for \`kvp2p edge adopt\`: ${count(waiting, "edge")}.`,
     totals.outbox?.failed > 0 &&
       `Queued writes: ${outboxOf(totals)}. \`kvp2p outbox list\` at an edge shows them.`,
+    ...Object.entries(totals.blocked ?? {}).map(
+      ([code, blocked]) => `Queues wait at ${count(blocked, "edge")}: \`${code}\`.`,
+    ),
     unanswered.length > 0 && `The reports that reach ${unanswered.join(", ")} are missing.`,
   ].filter(Boolean);
   const counts = Object.entries(states)
@@ -115,6 +118,8 @@ function stateSummary({ edges, sites, states, copied, unanswered, ...totals }) {
     el("h2", {}, title),
     counts,
     el("span.note", {}, "by their own reports"),
+    totals.unknown_outboxes > 0 &&
+      note(`The outbox is unknown at ${count(totals.unknown_outboxes, "edge")}.`),
     remarks.map((text) => el("p.warning", {}, withCode(text))),
   );
 }
@@ -128,21 +133,27 @@ function edgeTable(edges, refresh) {
     "Last contact": ({ silent_ms: ms }) => (ms === null ? "-" : `${duration(ms)} ago`),
     Upstream: ({ upstream }) => upstream ?? "-",
     Release: ({ release }) => release || "-",
-    Outbox: (edge) => (edge.outbox ? outboxOf(edge) || "-" : "?"),
+    Outbox: (edge) => outboxOfEdge(edge) || (edge.outbox ? "-" : "?"),
+    "Arrived until": edges.some(arrivalOf) && ((edge) => arrivalOf(edge) || "-"),
     "": (edge) => removeButton(edge, refresh),
   });
 }
 
 function removeButton(edge, refresh) {
   const { name } = edge;
+  const risks = [
+    outboxOf(edge) && `It has reported queued writes: ${outboxOf(edge)}.`,
+    edge.is_outbox_unknown && "Its outbox is unknown.",
+    edge.may_queue && "It may have queued writes since its last report.",
+  ].filter(Boolean);
   const warning =
-    `It has reported queued writes: ${outboxOf(edge)}. A removed edge cannot send them. To save ` +
-    "them, run `kvp2p outbox export --dir DIR` on its machine.";
+    `${risks.join(" ")} A removed edge cannot send them. Save them with ` +
+    "`kvp2p outbox export --dir DIR` on its machine, and send them with `kvp2p outbox import`.";
   return rowButton("Remove", name, async () => {
     const isRemoved = await ask({
       title: `Remove ${name} from the cluster for good?`,
       body: [
-        outboxOf(edge) && el("p.warning", {}, withCode(warning)),
+        risks.length > 0 && el("p.warning", {}, withCode(warning)),
         el("p", {}, "It gets no further writes. It keeps its data, and goes on answering reads."),
         el("p", {}, "If the machine was stolen, also revoke the tokens of its clients."),
       ],

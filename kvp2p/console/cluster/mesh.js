@@ -2,7 +2,7 @@
 // lists whose lines are drawn by CSS, so they also work on a phone and with a screen reader.
 
 import { el } from "../dom.js";
-import { count, duration, number, sentence } from "../format.js";
+import { count, dateTime, duration, number, sentence } from "../format.js";
 import { withCode } from "../widgets.js";
 
 const NAMED_MAX = 6; // the further sites of a member are dots
@@ -23,6 +23,18 @@ export function outboxOf({ outbox }) {
     outbox?.waiting > 0 && `${number(outbox.waiting)} waiting for ${duration(outbox.age_ms)}`,
     outbox?.failed > 0 && `${number(outbox.failed)} failed`,
   ].filter(Boolean).join(", ");
+}
+
+// The same for one edge. An outbox that the members cannot know never looks empty.
+export function outboxOfEdge(edge) {
+  const writes = outboxOf(edge);
+  return edge.is_outbox_unknown ? `unknown${writes && `; was ${writes}`}` : writes;
+}
+
+// All writes that the edge has queued before this time are applied or have failed.
+export function arrivalOf({ arrived_until_ms: ms, may_queue: mayQueue }) {
+  if (!mayQueue) return "";
+  return ms === null ? "?" : dateTime(ms);
 }
 
 export function siteLink(site, attributes, ...content) {
@@ -145,7 +157,12 @@ export function treePicture(edges, members, actionsOf) {
 
 function edgeCard(edge, actions) {
   const contact = edge.silent_ms === null ? "no report" : `seen ${duration(edge.silent_ms)} ago`;
-  const facts = [contact, edge.release, outboxOf(edge) && `outbox: ${outboxOf(edge)}`];
+  const facts = [
+    contact,
+    edge.release,
+    outboxOfEdge(edge) && `outbox: ${outboxOfEdge(edge)}`,
+    arrivalOf(edge) && `arrived until ${arrivalOf(edge)}`,
+  ];
   return el(
     "div.card",
     {},

@@ -5,7 +5,7 @@ import { el, fill, patch } from "../dom.js";
 import { count, dateTime, number, shown, size } from "../format.js";
 import { poll } from "../live.js";
 import { problemArea } from "../problems.js";
-import { admin, session } from "../session.js";
+import { admin, request, session } from "../session.js";
 import {
   badge, button, clamped, empty, field, heading, input, note, rowButton, table, toast,
 } from "../widgets.js";
@@ -89,26 +89,41 @@ export function namespacesPage(root, signal) {
     if (created) location.hash = hrefOf(created.title);
   }
 
-  function remove(namespace) {
+  async function remove(namespace) {
     const question = `Delete ${shown(namespace.title)} with all its keys?`;
     const text =
       "By default, it can be undeleted for seven days. If deleted namespaces exceed the quota of " +
       "their account, the oldest go forever.";
     const send = () => client.deleteNamespace(namespace.id);
-    return confirmDelete(namespace, question, text, "Delete", send);
+    const warning = await queueWarning(namespace);
+    return confirmDelete(namespace, question, text, "Delete", send, warning);
+  }
+
+  async function queueWarning({ id }) {
+    const asked = request("GET", `/sites?namespace=${id}`, { secret: session.secret, signal });
+    const { sites } = await asked.catch(() => ({ sites: [] })); // the token may lack the right
+    const queuing = sites.filter((site) => site.may_queue).length;
+    return (
+      queuing > 0 &&
+      `Edges of ${count(queuing, "site")} may queue writes here. Such a write then waits, and ` +
+        "holds up all later writes of its edge, until you undelete the namespace or delete it " +
+        "forever."
+    );
   }
 
   function removeForever(namespace) {
     const question = `Delete ${shown(namespace.title)} forever?`;
     const send = () => admin("DELETE", `namespaces/${namespace.id}`);
-    return confirmDelete(namespace, question, "This cannot be undone.", "Delete forever", send);
+    const text = "This cannot be undone. If queued writes wait for it, they are rejected.";
+    return confirmDelete(namespace, question, text, "Delete forever", send);
   }
 
-  async function confirmDelete({ title, keys }, question, text, action, send) {
+  async function confirmDelete({ title, keys }, question, text, action, send, warning) {
     const isDeleted = await ask({
       title: question,
       body: [
         el("p", {}, `It has ${count(keys, "key")}. ${text}`),
+        warning && el("p.warning", {}, warning),
         field("Type the title to confirm", input({ name: "title", required: true })),
       ],
       action,

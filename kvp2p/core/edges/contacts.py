@@ -23,6 +23,7 @@ from kvp2p.core.data.messages import Member
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.connection import MS, REPORT_NS, SILENT_MS
 from kvp2p.core.edges.events import Awaited
+from kvp2p.core.edges.messages import OutboxReason
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.reports import Contact
 from kvp2p.core.edges.shown import Fetching, Shown
@@ -63,6 +64,8 @@ class LastReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     edge_protocol: int = 1
     outbox: OutboxReport = OutboxReport()
     is_shut_down: bool = False
+    obstacle: OutboxReason | None = None
+    failure: OutboxReason | None = None
 
     def silent_ms(self, clock_ms: int) -> int:
         """Return its age. A relay can delay a report, and the edge can sign a future time."""
@@ -103,7 +106,8 @@ class ContactPage(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     """Contacts of one member, up to the number `upto`. It has collected them for `listened_ms`.
 
     `key` is its signing key, which the asking member may not know yet. `shown` is what its own
-    readers see. `started_ns` is 0 while it runs no publisher.
+    readers see. `started_ns` is 0 while it runs no publisher. `obstacles` says why it has lately
+    refused the batches of edges that report no reason themselves. Each page has all of them.
 
     A later release may append fields with defaults, here and in `LastReport`.
     """
@@ -115,6 +119,7 @@ class ContactPage(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     shown: Shown = Shown()
     started_ns: int = 0
     upto: int = 0
+    obstacles: tuple[tuple[str, OutboxReason], ...] = ()
 
 
 def page_of(
@@ -126,6 +131,7 @@ def page_of(
     now_ns: int,
     key: KeyId | None,
     shown: Shown,
+    obstacles: tuple[tuple[str, OutboxReason], ...] = (),
 ) -> ContactPage:
     """Return up to `count` contacts for a query."""
     after = query.after if query.started_ns == started_ns else 0
@@ -139,6 +145,7 @@ def page_of(
         shown=shown,
         started_ns=started_ns,
         upto=chosen[-1].number if chosen else after,
+        obstacles=obstacles,
     )
 
 
@@ -167,6 +174,8 @@ def _last_report(contact: Contact, now_ns: int) -> LastReport:
         edge_protocol=report.edge_protocol,
         outbox=report.outbox,
         is_shut_down=report.is_shut_down,
+        obstacle=report.obstacle,
+        failure=report.failure,
     )
 
 

@@ -60,6 +60,7 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     CHUNK_BYTES,
+    CODE_CHARS_MAX,
     EDGE_ANSWER_BYTES_MAX,
     EDGE_ANSWER_PARTS_MAX,
     EDGE_HOPS_MAX,
@@ -69,6 +70,7 @@ from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
     LEADER_CLOCK_MS_MAX,
     OUTBOX_BATCH_WRITES_MAX,
+    OUTBOX_REASON_CHARS_MAX,
     ROSTER_ROWS_MAX,
     RUN_DIGEST_BYTES,
     RUNS_MAX,
@@ -91,13 +93,17 @@ _RowKey = tuple[NamespaceField, KeyField]
 _Digest = Annotated[bytes, exact_length(RUN_DIGEST_BYTES)]
 _Text = Annotated[str, Meta(max_length=EXPLANATION_CHARS_MAX, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
 _Label = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")]
+_ReasonCode = Annotated[str, Meta(max_length=CODE_CHARS_MAX, pattern=r"^[a-z0-9_]*\Z")]
+_ShortText = Annotated[
+    str, Meta(max_length=OUTBOX_REASON_CHARS_MAX, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")
+]
 _Release = Annotated[str, Meta(max_length=32, pattern=r"^[0-9A-Za-z.+!-]*\Z")]
 _ClusterVersion = Annotated[int, between(1, UINT32_MAX)]
 _Protocol = Annotated[int, between(1, 255)]
 _Protocols = tuple[_Protocol, _Protocol]  # the oldest and the newest
 _QueuedWrite = Annotated[tuple[Put | Delete, ...], length(1, ATOMIC_OPERATIONS_MAX)]
 _Token = Annotated[bytes, length(0, 4_096)]
-# The longest report of this release has 5.3 KiB. Relays must also pass those of later ones.
+# The longest report of this release has 7.3 KiB. Relays must also pass those of later ones.
 _SignedReport = Annotated[bytes, length(0, 8_192)]
 
 
@@ -197,6 +203,19 @@ class EdgeCertificate(Record, frozen=True):
     rights: Rights = field(name="rights", default=NO_RIGHTS)
 
 
+class OutboxReason(ArrayStruct, frozen=True):
+    """Why a queued write waits, or has failed. An obstacle at the edge itself has no code."""
+
+    code: _ReasonCode
+    message: _ShortText
+
+    @staticmethod
+    def of(code: str, message: str) -> OutboxReason:
+        """Return a reason that is valid in a report, whatever a member has answered."""
+        printable = "".join(filter(str.isprintable, message[:OUTBOX_REASON_CHARS_MAX]))
+        return OutboxReason(re.sub("[^a-z0-9_]", "", code)[:CODE_CHARS_MAX], printable)
+
+
 class EdgeReport(_Growing, frozen=True):
     """What an edge says about itself. `instance` is random for each start of its process.
 
@@ -222,6 +241,8 @@ class EdgeReport(_Growing, frozen=True):
     edge_protocol: _Protocol = 1
     outbox: OutboxReport = OutboxReport()
     is_shut_down: bool = False  # its process ends on request
+    obstacle: OutboxReason | None = None  # why the first queued write waits
+    failure: OutboxReason | None = None  # of the last write that is rejected or unknown
 
 
 SignedDocument = Delta | RangeDelta | EdgeCertificate | EdgeReport

@@ -149,6 +149,7 @@ METRIC_HELP: Final = {
     "kvp2p_edge_outbox_waiting_writes": "Queued writes that wait for the leader.",
     "kvp2p_edge_outbox_failed_writes": "Queued writes that are rejected or unknown.",
     "kvp2p_edge_outbox_age_seconds": "For how long the first waiting write has waited.",
+    "kvp2p_edge_outbox_blocked": "1 while the queue waits for this `reason`, such as a full quota.",
     "kvp2p_edge_outbox_bytes": "The size of the waiting and failed writes.",
     "kvp2p_edge_outbox_limit_bytes": "The setting outbox_bytes_max.",
     "kvp2p_edge_neighbours": "Other edges to which this edge has links.",
@@ -361,13 +362,27 @@ METRIC_HELP: Final = {
         "On the leader: edges that report an unknown signing key, or still run with an old one."
     ),
     "kvp2p_cluster_outbox_waiting_writes": (
-        "On the leader: the waiting writes in the last reports of all edges."
+        "On the leader: the waiting writes in the last reports of all edges. This and the next two"
+        " are NaN instead of 0 while an outbox is unknown."
     ),
     "kvp2p_cluster_outbox_failed_writes": (
         "On the leader: the rejected and unknown writes in the last reports of all edges."
     ),
     "kvp2p_cluster_outbox_age_seconds": (
         "On the leader: the longest wait of a queued write in the last reports of all edges."
+    ),
+    "kvp2p_cluster_unknown_outboxes": "On the leader: edges that may queue, but do not report.",
+    "kvp2p_cluster_blocked_outboxes": (
+        "On the leader: edges whose queues wait, by `reason`: quota_exceeded, namespace_not_found"
+        " or too_many_idempotency_keys."
+    ),
+    "kvp2p_site_contact_timestamp_seconds": (
+        "On the leader: the newest report of any edge of a `site`. NaN if the members have none"
+        " since their start."
+    ),
+    "kvp2p_site_arrived_timestamp_seconds": (
+        "On the leader: all writes that the edges of a `site` have queued before this time have"
+        " arrived. NaN if that is unknown for one of them."
     ),
     "kvp2p_cluster_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
     # --- the archive

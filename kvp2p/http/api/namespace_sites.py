@@ -71,6 +71,12 @@ class SitesRoute:
             if holds or may_write:
                 prefixes = [prefix.decode() for prefix in rights.prefixes_in(namespace, first)]
                 sites.append(
-                    SiteAccess(name=site, holds=holds, may_write=may_write, write_prefixes=prefixes)
+                    SiteAccess(
+                        name=site,
+                        holds=holds,
+                        may_write=may_write,
+                        write_prefixes=prefixes,
+                        may_queue=rights.may_queue(namespace, first),
+                    )
                 )
         return NamespaceSites(sites=sites)

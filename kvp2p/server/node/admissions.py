@@ -9,6 +9,7 @@ Keeps true:
   A member may not: the token is the only secret in its request, and may have leaked since.
 * A new edge replaces an old one only if it asks for that, with a join token of the same site. The
   same write revokes the old key. So a token gives no name in another site, and an edge's key none.
+* If the old edge may have queued writes, a new one that `asks_first` gets a warning instead.
 In and out: requests from the mesh port in; writes to the leader, and the fields of a welcome out.
 """
 
@@ -20,7 +21,11 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec import structs
 
+from kvp2p.client.admin_documents import EdgeInfo
+from kvp2p.client.outbox_documents import OutboxSummary
+from kvp2p.client.status.edges import outbox_warning
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
     JoinTerms,
@@ -49,9 +54,10 @@ from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import SiteRow, site_key
 from kvp2p.core.data.system_rows import decode_token, encode_value, token_key
 from kvp2p.core.data.unknown_fields import require_supported
+from kvp2p.core.edges.connection import SILENT_MS
 from kvp2p.core.edges.contacts import ContactPage, ContactQuery, LastReport, newest_reports
 from kvp2p.core.edges.publisher.reports import signer_of
-from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.errors import JoinUnconfirmed, RemoteProtocolError, RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
@@ -137,7 +143,10 @@ class Admissions:
 
         async def find_outbox() -> None:  # the members drop the report at the write
             nonlocal left
-            left = await self._reported_outbox(edge.name)
+            report = await self._last_report(edge.name)
+            left = left if report is None else report.outbox
+            if edge.asks_first and (warning := self._outbox_warning(edge.name, report)):
+                raise JoinUnconfirmed(warning)
 
         def row(txn: ReadTransaction, terms: JoinTerms, provenance: Provenance) -> _Writes:
             if terms.edge is None:
@@ -154,13 +163,28 @@ class Admissions:
         with self._store.read() as txn:
             return encode_value(_enrolment(txn)), left
 
-    async def _reported_outbox(self, name: str) -> OutboxReport:
-        """Return the outbox in the last report of an edge. Any member may have that report."""
+    def _outbox_warning(self, name: str, report: LastReport | None) -> str:
+        """Return what the replacement of an edge may leave behind, or ""."""
+        with self._store.read() as txn:
+            known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(name)), EdgeRow)
+            if known is None:
+                return ""
+            site = decode_row_value(txn.row(SYSTEM_NAMESPACE, site_key(known.site)), SiteRow)
+        edge = EdgeInfo(name=name, site=known.site, forget_after_s=0, state="")
+        edge.may_queue = edge.is_outbox_unknown = bool(site and site.rights.queue)
+        if report is not None:
+            edge.silent_ms = report.silent_ms(self._clock.now_ms())
+            edge.is_outbox_unknown &= edge.silent_ms > SILENT_MS
+            edge.outbox = OutboxSummary(**structs.asdict(report.outbox))
+        return outbox_warning(edge)
+
+    async def _last_report(self, name: str) -> LastReport | None:
+        """Return the last report of an edge. Any member may have it."""
         with self._store.read() as txn:
             known = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(name)), EdgeRow)
             members = txn.members
         if known is None:
-            return OutboxReport()
+            return None
         node, signer = NodeClient(SOCKET_FILE, "admissions"), signer_of(known.public_key)
         reports: list[LastReport] = []
 
@@ -179,8 +203,7 @@ class Admissions:
                 for member in members:
                     asking.start_soon(ask, member.node)
             connected.cancel_scope.cancel()
-        newest = newest_reports(reports).get(name)
-        return OutboxReport() if newest is None else newest.outbox
+        return newest_reports(reports).get(name)
 
     async def _admit(
         self,

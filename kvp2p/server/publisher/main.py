@@ -71,7 +71,7 @@ _GOODBYE_SECONDS: Final = 1.25
 _LAST_GOODBYE_SECONDS: Final = 0.25
 _CLOCK_WAIT_SECONDS: Final = 1.0  # for the first report of the node process
 # The first page delays deltas by about 10 ms. The last one fits even with the longest texts.
-_PAGE_SIZES: Final = (2_500, 500, 100, 20)
+_PAGE_SIZES: Final = (2_500, 500, 100, 10)
 _log = log_output.get_logger("kvp2p.publisher")
 
 

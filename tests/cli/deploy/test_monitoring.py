@@ -7,6 +7,7 @@ import re
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,10 +19,13 @@ from kvp2p.cli.deploy import FOLDER
 from kvp2p.http.api.metrics import METRIC_HELP
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
+from scripts.programs.cluster.node import Node
+from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
 from tests.cli.deploy.rig import prometheus_program, replaced
 from tests.documents.tables.metrics_table import alert_rules, metrics_in, unit_of
 from tests.programs import output_of, running_program
 from tests.system.cluster.rig import SECONDS_MAX, kvp2p_at, running_cluster
+from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
 RULES = alert_rules()
@@ -49,12 +53,20 @@ SOUND: dict[str, float | str] = {
 }
 SLOW_WRITES = 'kvp2p_gateway_write_duration_seconds_bucket{le="1"}'
 NO_WRITES = {"kvp2p_node_leads": 0, "kvp2p_node_takes_writes": 0, "kvp2p_node_lag_seconds": "0+60"}
+# The metrics that the rules use, and that an edge lacks. A test compares this with a real edge.
+OF_MEMBERS = re.compile(
+    r"kvp2p_(archive_|bucket_|cluster_token|node_(takes_writes|leads|leader_|term|voters|spare_"
+    r"|diverged|copied_|other_epoch|journal|missing_links|pulled_))"
+)
+EDGE = {name: None for name in SOUND if OF_MEMBERS.match(name)}
+GONE = dict.fromkeys(SOUND) | {"up": "1 0+0", "kvp2p_node_takes_writes": "1 stale _"}
 
 
 class Case(NamedTuple):
     """A cluster whose leader is n1, in which `nodes` have other samples than a sound node.
 
-    After `minutes`, exactly the `alerts` fire. A node with `up` 0 has no other samples.
+    After `minutes`, exactly the `alerts` fire. A node with `up` 0 has no other samples. A
+    sample that is None is missing.
     """
 
     alerts: str
@@ -71,7 +83,16 @@ CASES = {
         "NoLeader", {"kvp2p_node_takes_writes": 0, "kvp2p_node_spare_voters": -1}, NODES
     ),
     "election": Case("", {"kvp2p_node_takes_writes": "1 0 1+0"}, NODES, 1),
-    "all down": Case("NoLeader NodeDown", {"up": 0}, NODES),
+    "all down": Case("NoLeader NodeDown NotScraped", GONE, NODES),
+    "never reached": Case("NodeDown NotScraped", {"up": 0}, NODES),
+    "shop": Case("", EDGE, NODES),
+    "shop cut off": Case("NodeLags", EDGE | {"kvp2p_node_lag_seconds": "0+60"}, NODES),
+    "tills off": Case("NodeDown NotScraped", GONE | EDGE, NODES),
+    "queue waits in a shop": Case("QueueWaits", EDGE | {"kvp2p_edge_outbox_blocked": 1}, NODES),
+    "queue waits": Case("QueueWaits", {"kvp2p_cluster_blocked_outboxes": 1}, ("n1",)),
+    "unknown outboxes": Case(
+        "", {"kvp2p_cluster_outbox_failed_writes": "NaN " * 21 + "_"}, ("n1",)
+    ),
     "leader not scraped": Case("NodeDown", {"up": 0}, ("n1",)),
     "no targets": Case("NotScraped", {"up": None}, NODES),
     "voter lost": Case("NoSpareVoter", {"kvp2p_node_spare_voters": 0}, ("n1",)),
@@ -154,6 +175,8 @@ def input_series(case: Case) -> Iterator[dict[str, str]]:
         if not samples["up"]:
             samples = {} if samples["up"] is None else {"up": 0}
         for sample, values in samples.items():
+            if values is None:
+                continue
             name, _, labels = sample.removesuffix("}").partition("{")
             yield {
                 "series": f'{name}{{job="kvp2p-eu",instance="{node}",{labels}}}',
@@ -229,18 +252,23 @@ def test_each_fault_fires_exactly_its_alerts(tmp_path: Path) -> None:
 
 
 @contextmanager
-def scraping(cluster: Cluster, folder: Path) -> Iterator[httpx.Client]:
-    """Run Prometheus as prometheus.yml says, with the cluster's addresses and shorter times."""
+def scraping(cluster: Cluster, folder: Path, edge: Node | None = None) -> Iterator[httpx.Client]:
+    """Run Prometheus as prometheus.yml says, with the cluster's addresses and shorter times.
+
+    With an `edge`, it scrapes only that, as in a shop.
+    """
     rules = kvp2p_at(cluster.node("n1"), "deploy", "alerts.yml").stdout
     (folder / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", rules))
     token = kvp2p_at(
         cluster.node("n1"), "token", "create", "prometheus", "--permission", "metrics"
     ).stdout
     (folder / "kvp2p.token").write_text(token)
-    (folder / "kvp2p-ca.pem").write_text(kvp2p_at(cluster.node("n1"), "cluster", "ca").stdout)
+    authority = kvp2p_at(cluster.node("n1"), "cluster", "ca").stdout
+    own = "" if edge is None else (edge.directory / "ca.pem").read_text()
+    (folder / "kvp2p-ca.pem").write_text(own or authority)
     targets = {
         f"10.0.0.{number}:8787": f"127.0.0.1:{node.data_port}"
-        for number, node in enumerate(cluster.members, 1)
+        for number, node in enumerate(cluster.members if edge is None else [edge] * 3, 1)
     }
     settings = replaced((FOLDER / "prometheus.yml").read_text(), {"15s": "1s", **targets})
     (folder / "prometheus.yml").write_text(settings)
@@ -272,13 +300,15 @@ def query(prometheus: httpx.Client, text: str) -> list[Any]:
     return list(answer.json()["data"]["result"])
 
 
+def firing_at(prometheus: httpx.Client) -> set[str]:
+    alerts = query(prometheus, 'ALERTS{alertstate="firing"}')
+    return {alert["metric"]["alertname"] for alert in alerts}
+
+
 @pytest.mark.long
 def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_path: Path) -> None:
     with running_cluster() as cluster, scraping(cluster, tmp_path) as prometheus:
-
-        def firing() -> set[str]:
-            alerts = query(prometheus, 'ALERTS{alertstate="firing"}')
-            return {alert["metric"]["alertname"] for alert in alerts}
+        firing = partial(firing_at, prometheus)
 
         def have_numbers(texts: list[str]) -> bool:
             for method in ("PUT", "GET"):  # without requests, their durations are NaN
@@ -288,6 +318,10 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
 
         wait_until(lambda: query(prometheus, "sum(kvp2p_node_spare_voters) == 3"))
         kvp2p_at(cluster.node("n1"), "namespace", "create", "flags")
+        till = [SampleEdge("till", "berlin", "n1", "n1")]
+        admit(cluster.node("n1"), till)
+        kvp2p_at(cluster.node("n1"), "site", "grant", "berlin", "--queue", "menu-*")
+        report(cluster.members, till)
         wait_until(lambda: have_numbers(QUERIES))
         # The disk of this machine may really be almost full.
         wait_until(lambda: firing() <= {"Kvp2pDiskAlmostFull"})
@@ -298,3 +332,34 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
 
         cluster.kill(cluster.leader())
         wait_until(lambda: query(prometheus, "sum(up) == 1") and "Kvp2pNoLeader" in firing())
+
+
+@pytest.mark.long
+def test_prometheus_of_a_shop_is_quiet_until_its_queue_waits_or_its_uplink_fails(
+    tmp_path: Path,
+) -> None:
+    with edge_cluster() as cluster:
+        cluster.admin.set_site("till", queue=["menu"])
+        till = cluster.join_edge("till")
+        with scraping(cluster, tmp_path, till) as prometheus:
+
+            def firing() -> set[str]:
+                return firing_at(prometheus) - {"Kvp2pDiskAlmostFull"}
+
+            # Each rule has then seen the edge for longer than it waits.
+            wait_until(lambda: query(prometheus, "sum_over_time(up[1m]) > 4"))
+            wait_until(lambda: not firing())
+            names = {found["metric"]["__name__"] for found in query(prometheus, '{job="kvp2p"}')}
+            assert {name for name in SOUND if "{" not in name} - names == EDGE.keys()
+
+            cluster.admin.put("menu", "tea", b"1")
+            kvp2p_at(cluster.member, "namespace", "quota", "menu", "--keys", "1")
+            assert till.ask("PUT", "/v1/menu/cake", b"2", Prefer="respond-async").status == 202
+            wait_until(lambda: firing() == {"Kvp2pQueueWaits"})
+            assert query(prometheus, 'ALERTS{reason="quota_exceeded"}')
+            (waiting,) = (text for text in QUERIES if "outbox_waiting_writes" in text)
+            assert query(prometheus, waiting)[0]["value"][1] == "1"
+
+            assert cluster.member.stop() == 0
+            wait_until(lambda: "Kvp2pNodeLags" in firing())
+            assert firing() <= {"Kvp2pNodeLags", "Kvp2pQueueWaits"}

@@ -57,6 +57,7 @@ def markdown() -> str:
         texts = rule["annotations"]
         when = texts["summary"].replace("{{ $labels.job }}", "*cluster*")
         when = when.replace("{{ $labels.instance }}", "*node*")
+        when = when.replace("{{ $labels.reason }}", "*reason*")
         severity = rule["labels"]["severity"]
         lines.append(table_row(rule["alert"], severity, when, rule["for"], texts["description"]))
     return "\n".join([*lines, "", ""])

@@ -1,5 +1,6 @@
 """The routes of edges, and forgetting. The store is real, and the contacts are made up."""
 
+import math
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
@@ -31,7 +32,7 @@ from kvp2p.core.data.sites import Rights, SiteRow, site_creation
 from kvp2p.core.data.system_rows import LEADER_KEY, encode_leader, encode_value, hash_token
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.contacts import ROUND_MS, ContactPage, ContactQuery, LastReport, page_of
-from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.edges.messages import BEYOND_FORK, OutboxReason
 from kvp2p.core.edges.publisher.reports import signer_of
 from kvp2p.core.edges.publisher.streams import state_digest
 from kvp2p.core.edges.shown import Fetching, Shown, shown_by_member
@@ -504,6 +505,75 @@ async def test_silent_edges_with_queued_writes_are_counted_and_not_forgotten(
         samples = await mesh.rest.api.edges.samples()
         names = ("waiting_writes", "failed_writes", "age_seconds")
         assert [samples[f"kvp2p_cluster_outbox_{name}"] for name in names] == [5, 3, 9]
+
+
+def add_tills(mesh: Mesh, *names: str) -> None:
+    mesh.rest.writer.write(site_creation("shop", SiteRow(Rights(queue=(TITLE,)))))
+    for name in names:
+        mesh.add(name, "shop", forget_after_s=60)
+    mesh.lead(mesh.n1)
+
+
+async def test_outbox_of_a_silent_till_is_unknown_and_the_till_is_never_forgotten(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        add_tills(mesh, "dead", "healthy")
+        mesh.add("reader")
+        mesh.report(N2, "dead", HOUR_MS)
+        mesh.report(N2, "healthy")
+        with closing(AuditLog(AuditSettings(), short_tmp_path, "n1")) as audit:
+            for number in range(5):
+                await mesh.rest.api.edges.forget_silent(audit, number * ROUND_MS)
+        found = await mesh.listed()
+        dead, healthy, reader = found["edges"]
+        assert [edge["is_outbox_unknown"] for edge in found["edges"]] == [True, False, False]
+        assert (dead["outbox"], found["summary"]["outbox"]) == (None, None)
+        assert (healthy["outbox"]["waiting"], reader["arrived_until_ms"]) == (0, None)
+        dead_ms, healthy_ms = (report.clock_ms for report in mesh.reports[N2])
+        assert dead["arrived_until_ms"] == dead_ms
+        samples = await mesh.rest.api.edges.samples()
+        assert samples["kvp2p_cluster_unknown_outboxes"] == 1
+        assert math.isnan(samples["kvp2p_cluster_outbox_waiting_writes"])
+        assert math.isnan(samples['kvp2p_site_contact_timestamp_seconds{site="alone"}'])
+        assert samples['kvp2p_site_contact_timestamp_seconds{site="shop"}'] >= healthy_ms / 1_000
+        assert samples['kvp2p_site_arrived_timestamp_seconds{site="shop"}'] == dead_ms / 1_000
+
+        mesh.add("unseen", "shop")
+        samples = await mesh.rest.api.edges.samples()
+        assert math.isnan(samples['kvp2p_site_arrived_timestamp_seconds{site="shop"}'])
+
+
+async def test_writes_have_arrived_until_the_first_waiting_one_and_only_within_the_epoch(
+    short_tmp_path: Path,
+) -> None:
+    async with two_members(short_tmp_path) as mesh:
+        add_tills(mesh, "busy", "earlier")
+        mesh.report(N2, "busy", outbox=OutboxReport(2, 0, 9_000))
+        mesh.report(N2, "earlier", shown=Shown(EpochId(b"else")))
+        arrivals = [edge["arrived_until_ms"] for edge in (await mesh.listed())["edges"]]
+        assert arrivals == [mesh.reports[N2][0].clock_ms - 9_000, None]
+
+
+async def test_reasons_are_quoted_and_only_recent_known_ones_are_counted(
+    short_tmp_path: Path,
+) -> None:
+    quota, false = OutboxReason("quota_exceeded", "full"), OutboxReason("made_up", "\u202erun")
+    stuck = OutboxReport(1, 1, 9_000)
+    async with two_members(short_tmp_path) as mesh:
+        add_tills(mesh, "closed", "full", "liar")
+        mesh.report(N2, "closed", HOUR_MS, outbox=stuck, obstacle=quota)
+        mesh.report(N2, "full", outbox=stuck, obstacle=quota)
+        mesh.report(N2, "liar", outbox=stuck, obstacle=false, failure=false)
+        found = await mesh.listed()
+        assert found["edges"][2]["problems"] == [
+            r"its queue waits: made_up '\u202erun'",
+            r"its last failed write: made_up '\u202erun'",
+        ]
+        assert found["summary"]["blocked"] == {"quota_exceeded": 1}
+        (warning,) = await mesh.warnings()
+        assert warning.startswith("Edges whose queues wait: full. A quota is full")
+        assert "made_up" not in str(await mesh.rest.api.edges.samples())
 
 
 async def test_only_the_leader_asks_the_members_for_metrics(short_tmp_path: Path) -> None:

@@ -138,7 +138,8 @@ def test_status_describes_each_node(cluster: Cluster) -> None:
 
 
 def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster) -> None:
-    of_members = {name for name in METRIC_HELP if not name.startswith("kvp2p_edge_")}
+    need_edges = ("kvp2p_edge_", "kvp2p_site_")
+    of_members = {name for name in METRIC_HELP if not name.startswith(need_edges)}
 
     def all_metrics() -> str | None:  # each process reports its counters once a second
         text = cluster.node("n1").ask("GET", "/metrics").body.decode()

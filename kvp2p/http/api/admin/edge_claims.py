@@ -12,17 +12,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from msgspec import structs
-
 from kvp2p.client.admin_documents import EdgeInfo, Transfer
-from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.client.status.arrival import describe_transfer
 from kvp2p.core.data.edges import KeyId, SigningRow
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.connection import SILENT_MS
 from kvp2p.core.edges.contacts import ContactPage, LastReport
-from kvp2p.core.edges.messages import BEYOND_FORK, DISK_FULL
+from kvp2p.core.edges.messages import BEYOND_FORK, DISK_FULL, OutboxReason
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.streams import Holding
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
@@ -55,6 +52,7 @@ class ClusterFacts(NamedTuple):
     txn: ReadTransaction
     judge: ArrivalJudge
     position: Version | None
+    obstacles: Mapping[str, OutboxReason]  # of edges that report none
 
 
 def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict[KeyId | None, str]:
@@ -70,7 +68,6 @@ def add_claims(edge: EdgeInfo, report: LastReport, facts: ClusterFacts) -> None:
     edge.silent_ms = report.silent_ms(facts.clock_ms)
     is_recent = edge.silent_ms <= SILENT_MS
     edge.release = report.version
-    edge.outbox = OutboxSummary(**structs.asdict(report.outbox))
     edge.newest_cluster_version = report.newest_cluster_version
     edge.edge_protocol = report.edge_protocol
     edge.signing_key = facts.keys.get(report.key, "unknown")

@@ -6,7 +6,7 @@ Keeps true:
 * E11: no edge is current unless the leader confirms that this node has all writes that have ended.
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
   Requests that arrive together share the answers. Without edges, no member is asked.
-* An edge is not forgotten while its last report has waiting or failed writes.
+* An edge is not forgotten while its site may queue, or its last report has queued writes.
 * A change of an edge fails if its row has changed since it was read.
 In and out: the rows of the store, and the contacts of each member's publisher, in; documents and
 writes out. `core/edges/contacts.py` joins the contacts, and decides which edges to forget.
@@ -29,7 +29,6 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
 from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
-from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
@@ -56,7 +55,6 @@ from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
-    COUNTER_MAX,
     EDGE_FORGET_SECONDS_MIN,
     WRITE_DEADLINE_MS,
 )
@@ -64,6 +62,12 @@ from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
+from kvp2p.http.api.admin.edge_outboxes import (
+    add_outbox,
+    add_outbox_totals,
+    outbox_samples,
+    site_samples,
+)
 from kvp2p.http.api.admin.join_tokens import site_not_found
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.contacts import LEADER_MS, ContactCollector
@@ -166,6 +170,7 @@ class EdgeSurvey:
                 txn=txn,
                 judge=self._judge,
                 position=position,
+                obstacles=dict(pair for page in pages for pair in page.obstacles),
             )
             edges = [
                 _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
@@ -184,8 +189,15 @@ class EdgeSurvey:
     async def samples(self) -> dict[str, float]:
         """Return the metrics of the edges. Only the leader asks the members for them."""
         edges, summary = await self.survey(waits=False) if self._leads() else ([], _summary([], []))
-        outbox = _all_outboxes(edges)
+        clock_ms = int(self._replica.now() * 1e3)
+        by_site = {
+            name: value
+            for site, some in _by_site(edges)
+            for name, value in site_samples(site, some, clock_ms).items()
+        }
         return {
+            **by_site,
+            **outbox_samples(summary),
             **{
                 f'kvp2p_cluster_edges{{state="{state}"}}': summary.states[state] for state in STATES
             },
@@ -195,9 +207,6 @@ class EdgeSurvey:
             "kvp2p_cluster_edges_beyond_fork": summary.beyond_fork,
             "kvp2p_cluster_edges_with_wrong_key": summary.unknown_key + summary.old_key,
             "kvp2p_cluster_edge_lag_seconds": (_greatest_lag_ms(edges) or 0) / 1_000,
-            "kvp2p_cluster_outbox_waiting_writes": outbox.waiting,
-            "kvp2p_cluster_outbox_failed_writes": outbox.failed,
-            "kvp2p_cluster_outbox_age_seconds": outbox.age_ms / 1_000,
             "kvp2p_cluster_forgotten_edges_total": self._forgotten,
         }
 
@@ -214,7 +223,12 @@ class EdgeSurvey:
         """Run one round. Every member follows the rows, so a new leader can go on at once."""
         # An edge that waits for its adoption cannot report, so its silence means nothing.
         is_waiting = self._directory.awaits_adoption
-        rows = {name: edge for name, edge in self.rows().items() if not is_waiting(name)}
+        # One that may queue can have writes that are on no other disk.
+        rows = {
+            name: edge
+            for name, edge in self.rows().items()
+            if not (is_waiting(name) or edge.rights.queue)
+        }
         if not (self._forgetting.is_due(rows, now_ms) and self._leads()):
             return
         # A node that has been replaced as the leader may not know all members.
@@ -254,12 +268,12 @@ def _describe(
         url=row.url,
         state="silent" if listened_ms > SILENT_MS else "unknown",
     )
-    if report is None:
-        if edge.state == "silent":
-            since = shown_duration(listened_ms)
-            edge.problems.append(f"never seen, or not since a member started {since} ago")
-        return edge
-    add_claims(edge, report, facts)
+    if report is not None:
+        add_claims(edge, report, facts)
+    elif edge.state == "silent":
+        since = shown_duration(listened_ms)
+        edge.problems.append(f"never seen, or not since a member started {since} ago")
+    add_outbox(edge, report, facts)
     return edge
 
 
@@ -270,16 +284,6 @@ def _states(edges: Iterable[EdgeInfo]) -> dict[str, int]:
 
 def _greatest_lag_ms(edges: Iterable[EdgeInfo]) -> int | None:
     return max((edge.lag_ms for edge in edges if edge.lag_ms is not None), default=None)
-
-
-def _all_outboxes(edges: Iterable[EdgeInfo]) -> OutboxSummary:
-    outboxes = [edge.outbox for edge in edges if edge.outbox is not None]
-    # An edge may claim any number, and clients read the sums as 64 bits.
-    return OutboxSummary(
-        waiting=min(sum(outbox.waiting for outbox in outboxes), COUNTER_MAX),
-        failed=min(sum(outbox.failed for outbox in outboxes), COUNTER_MAX),
-        age_ms=max((outbox.age_ms for outbox in outboxes), default=0),
-    )
 
 
 def _runs_with_old_key(edge: EdgeInfo) -> bool:
@@ -297,7 +301,7 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
     old_key = [edge.name for edge in edges if _runs_with_old_key(edge)]
     staying_behind = [edge.name for edge in edges if edge.stays_behind]
     releases = Counter(edge.release for edge in edges if edge.release)
-    return EdgeTotals(
+    totals = EdgeTotals(
         edges=len(edges),
         sites=len({edge.site for edge in edges}),
         states=_states(edges),
@@ -313,17 +317,18 @@ def _summary(edges: Sequence[EdgeInfo], unanswered: list[str]) -> EdgeTotals:
         awaiting_adoption=sum(edge.awaits_adoption for edge in edges),
         staying_behind=len(staying_behind),
         staying_behind_names=staying_behind[:_NAMES_MAX],
-        outbox=_all_outboxes(edges),
         unanswered=unanswered,
     )
+    add_outbox_totals(totals, edges, _NAMES_MAX)
+    return totals
 
 
-def _sites(edges: Sequence[EdgeInfo], members: set[str]) -> list[SiteInfo]:
+def _by_site(edges: Sequence[EdgeInfo]) -> list[tuple[str, list[EdgeInfo]]]:
     """Return the sites that have edges, ordered by name."""
     by_site: defaultdict[str, list[EdgeInfo]] = defaultdict(list)
     for edge in edges:
         by_site[edge.site].append(edge)
-    return [_site(name, some, members) for name, some in sorted(by_site.items())]
+    return sorted(by_site.items())
 
 
 def _site(name: str, edges: Sequence[EdgeInfo], members: set[str]) -> SiteInfo:
@@ -339,6 +344,10 @@ def _site(name: str, edges: Sequence[EdgeInfo], members: set[str]) -> SiteInfo:
         why_behind=worst.why_behind and f"{worst.name}: {worst.why_behind}",
         stays_behind=any(edge.stays_behind for edge in edges),
         transfer=worst.transfer,
+        silent_ms=min(
+            (edge.silent_ms for edge in edges if edge.silent_ms is not None), default=None
+        ),
+        unknown_outboxes=sum(edge.is_outbox_unknown for edge in edges),
     )
 
 
@@ -352,8 +361,8 @@ def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
 
 def _urgency(edge: EdgeInfo) -> tuple[bool, bool, bool, int]:
     has_wrong_key = edge.signing_key == "unknown" or _runs_with_old_key(edge)
-    has_failed_writes = edge.outbox is not None and edge.outbox.failed > 0
-    is_stuck = edge.copied or edge.beyond_fork or has_wrong_key or has_failed_writes
+    has_stuck_writes = bool(edge.obstacle or (edge.outbox and edge.outbox.failed))
+    is_stuck = edge.copied or edge.beyond_fork or has_wrong_key or has_stuck_writes
     return not is_stuck, edge.state != "behind", edge.state == "current", -(edge.lag_ms or 0)
 
 
@@ -383,7 +392,7 @@ class AdminEdges:
         document = EdgeList(
             edges=chosen if limit is None else sorted(chosen, key=_urgency)[: int(limit)],
             matches=len(chosen),
-            sites=_sites(edges, set(members)),
+            sites=[_site(name, some, set(members)) for name, some in _by_site(edges)],
             members=members,
             summary=summary,
             epoch=epoch,
