@@ -15,7 +15,13 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable, OutboxTotals, WriteId
+from kvp2p.core.data.outbox import (
+    OUTBOX_CLUSTER_VERSION,
+    WRITE_ID_BYTES,
+    OutboxTable,
+    OutboxTotals,
+    WriteId,
+)
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.ids import (
@@ -275,6 +281,10 @@ class StoreReadTransaction:
     def outbox(self, table: OutboxTable, start: bytes = b"") -> Iterator[tuple[WriteId, bytes]]:
         for write, stored in self.tables.scan(table.value, start):
             yield WriteId(bytes(write)), stored
+
+    def last_in_outbox(self, table: OutboxTable) -> WriteId | None:
+        found = self.tables.last_before(table.value, b"\xff" * (WRITE_ID_BYTES + 1))
+        return None if found is None else WriteId(found[0])
 
     def outbox_count(self, table: OutboxTable) -> int:
         return self.tables.count(table.value)

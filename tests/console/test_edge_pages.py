@@ -149,7 +149,7 @@ def test_silent_till_has_an_unknown_outbox_and_the_delete_of_its_namespace_warns
     button(page, "Remove dead").click()
     expect(page.get_by_role("dialog")).to_contain_text("Its outbox is unknown")
     confirm(page, "Cancel")
-    link(page, "Namespaces").first.click()
+    link(page, "Keys").first.click()
     button(page, "Delete receipts").click()
     expect(page.get_by_role("dialog")).to_contain_text("Edges of 1 site may queue writes here")
 

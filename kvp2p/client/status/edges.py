@@ -20,8 +20,8 @@ LIST_COLUMNS: Final = (
     *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "RELEASE"),
     *("OUTBOX", "ARRIVED UNTIL", "PROBLEM"),
 )
-# The refusals that hold up a queue until an administrator acts, each with the remedy.
-BLOCKING: Final = {
+# For each code that holds up a queue until an administrator acts.
+_REMEDIES: Final = {
     "quota_exceeded": "A quota is full: raise it, or delete keys.",
     "namespace_not_found": (
         "A namespace is deleted: undelete it, or reject its writes with "
@@ -179,5 +179,5 @@ def _describe_outboxes(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
         unknown = some_of(summary.unknown_outbox_names, summary.unknown_outboxes)
         yield f"Unknown outboxes: {unknown}. These edges may queue, but do not report.", False
     if blocked := sum(summary.blocked.values()):
-        advice = " ".join(text for code, text in BLOCKING.items() if summary.blocked.get(code))
+        advice = " ".join(text for code, text in _REMEDIES.items() if summary.blocked.get(code))
         yield f"Edges whose queues wait: {some_of(summary.blocked_names, blocked)}. {advice}", True

@@ -360,6 +360,8 @@ class ReadTransaction(Protocol):
     def outbox(self, table: OutboxTable, start: bytes = b"") -> Iterator[tuple[WriteId, bytes]]:
         """Iterate over a table of the outbox in the order of the ids, from `start` on."""
 
+    def last_in_outbox(self, table: OutboxTable) -> WriteId | None: ...
+
     def outbox_count(self, table: OutboxTable) -> int: ...
 
     def tombstones_by_version(self) -> Iterator[tuple[Version, RowKey]]:

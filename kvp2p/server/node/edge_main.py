@@ -25,6 +25,7 @@ from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.data.sites import NO_RIGHTS, prefix_lists
 from kvp2p.core.edges.events import Resync, Wake
+from kvp2p.core.edges.messages import LONG_WAITS
 from kvp2p.core.ids import VERSION_ZERO, version_ms
 from kvp2p.core.limits import LAG_REPORT_MS_MIN
 from kvp2p.core.state.apply import state_of
@@ -319,6 +320,12 @@ def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
         "kvp2p_edge_outbox_waiting_writes": outbox.stored.waiting,
         "kvp2p_edge_outbox_failed_writes": outbox.stored.failed,
         "kvp2p_edge_outbox_age_seconds": outbox.report().age_ms / 1_000,
+        **{
+            f'kvp2p_edge_outbox_blocked{{reason="{code}"}}': int(
+                code == outbox.sender.obstacle_code
+            )
+            for code in LONG_WAITS
+        },
         "kvp2p_edge_outbox_bytes": outbox.stored.totals.size,
         "kvp2p_edge_outbox_limit_bytes": outbox.bytes_max,
         "kvp2p_edge_tunnels": 0 if links.tunnels is None else links.tunnels.count,

@@ -212,6 +212,7 @@ class PublisherHost:
                 now_ns=now_ns,
                 key=key,
                 shown=shown,
+                obstacles=self.machine.outboxes.obstacles(now_ns),
             )
             for count in _PAGE_SIZES
         )

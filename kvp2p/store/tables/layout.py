@@ -129,7 +129,7 @@ class ReadableTables(Protocol):
         """
 
     def last_before(self, table: str, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the last (key, value) before a key, or None. The table must not be encrypted."""
+        """Return the last (key, value) before a key, or None. The value is not decrypted."""
 
     def count(self, table: str) -> int:
         """Return the number of keys in a table."""

@@ -31,8 +31,20 @@ async def test_reader_of_a_namespace_learns_only_the_rights_of_sites_there(
             for token in ("job", "shop", "partly", "unknown")
         ]
         assert job.json()["sites"] == [
-            {"name": "berlin", "holds": True, "may_write": False, "write_prefixes": []},
-            {"name": "paris", "holds": False, "may_write": True, "write_prefixes": ["paris/"]},
+            {
+                "name": "berlin",
+                "holds": True,
+                "may_write": False,
+                "write_prefixes": [],
+                "may_queue": False,
+            },
+            {
+                "name": "paris",
+                "holds": False,
+                "may_write": True,
+                "write_prefixes": ["paris/"],
+                "may_queue": False,
+            },
         ]
         assert [answer.status_code for answer in others] == [403, 403, 401]
         assert (await rest.client.get("/sites")).json()["error"]["code"] == "bad_query"

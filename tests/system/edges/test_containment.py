@@ -120,7 +120,8 @@ def test_full_namespace_of_paris_stops_neither_berlin_nor_a_new_price(
         answers = (paris.ask("PUT", f"/v1/shop-paris/{size}-{n}", bytes(size)) for n in range(40))
         answer = next(answer for answer in answers if answer.status >= 300)
         assert (answer.code, b"the namespace has" in answer.body) == ("quota_exceeded", True)
-    assert settled(paris, "shop-paris", KeyPut("sale", bytes(2_000))) == "quota_exceeded"
+    assert paris.ask("PUT", "/v1/shop-paris/a", bytes(2_000), Prefer="respond-async").status == 202
+    wait_until(lambda: paris.metric('kvp2p_edge_outbox_blocked{reason="quota_exceeded"}'))
     assert settled(berlin, "shop-berlin", KeyPut("sale", bytes(2_000))) == "applied"
     cluster.admin.put("menu", "coffee", bytes(2_000))
     assert "The namespace shop-paris uses" in cluster.member.command("status").stderr

@@ -477,7 +477,12 @@ class EdgeMachine:
         problem = self._problem()
         health = (problem, upstream, self.lag_ms() == 0)
         facts = ReportFacts(
-            health, self.shown(), self._fetching(), self.tree.call, self.outbox.report()
+            health,
+            self.shown(),
+            self._fetching(),
+            self.tree.call,
+            self.outbox.report(),
+            self.outbox.sender.obstacle_code,
         )
         if not self._report_times.is_due(facts):
             return
@@ -509,6 +514,8 @@ class EdgeMachine:
             edge_protocol=self.links.protocols.newest,
             outbox=self.outbox.report(),
             is_shut_down=self._is_shut_down,
+            obstacle=self.outbox.obstacle(),
+            failure=self.outbox.stored.failure,
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode_body(report))))

@@ -2,7 +2,8 @@
 
 Decides
 * It reports every REPORT_NS, and soon after a change of its problem, its upstream or its lag.
-* It also reports soon when queued writes fail, begin to wait for long, or no longer wait.
+* It also reports soon when queued writes fail, meet a lasting obstacle, begin to wait for long, or
+  no longer wait.
 * During a transfer, it reports its progress more often.
 * While its deltas have a `ReportCall`, it reports as soon as it shows the version of the call. It
   repeats this report after growing pauses, because a link may have lost it.
@@ -17,7 +18,7 @@ from typing import Final, NamedTuple
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.connection import MS, NEVER, REPORT_NS
 from kvp2p.core.edges.edge.shared_state import EdgeState
-from kvp2p.core.edges.messages import ReportCall
+from kvp2p.core.edges.messages import LONG_WAITS, ReportCall
 from kvp2p.core.edges.shown import ALL_NAMESPACES, Fetching, Shown
 
 # The pauses before a report. All are guesses.
@@ -37,6 +38,7 @@ class ReportFacts(NamedTuple):
     fetching: Fetching = Fetching()
     call: ReportCall | None = None
     outbox: OutboxReport = OutboxReport()
+    obstacle_code: str = ""
 
 
 class ReportTimes:
@@ -81,7 +83,7 @@ class ReportTimes:
         sent, call = self._sent, facts.call
         if call is not None and self._answer(facts) not in ((), self._answered):
             return self._sent_ns + _ANSWER_NS
-        if facts.health != sent.health or _has_news(facts.outbox, sent.outbox):
+        if facts.health != sent.health or _has_news(facts, sent):
             return self._sent_ns + _CHANGE_NS
         if call is not None:
             # Not at once: the disk may take a moment, and a report would delay the answer.
@@ -95,6 +97,10 @@ class ReportTimes:
         )
 
 
-def _has_news(outbox: OutboxReport, sent: OutboxReport) -> bool:
+def _has_news(facts: ReportFacts, last: ReportFacts) -> bool:
+    # The end of a long wait is no news: a share that refills lets one write pass at a time.
+    if facts.obstacle_code in LONG_WAITS and facts.obstacle_code != last.obstacle_code:
+        return True
+    outbox, sent = facts.outbox, last.outbox
     is_drained = sent.waiting > 0 and not outbox.waiting
     return is_drained or outbox.failed != sent.failed or sent.age_ms < _DELAYED_MS <= outbox.age_ms

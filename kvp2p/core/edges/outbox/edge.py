@@ -33,7 +33,13 @@ from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.events import DropWrite, QueueWrite, StoreBatch
-from kvp2p.core.edges.messages import BEYOND_FORK, LONG_WAITS, OutboxRequest, OutboxResponse
+from kvp2p.core.edges.messages import (
+    BEYOND_FORK,
+    LONG_WAITS,
+    OutboxReason,
+    OutboxRequest,
+    OutboxResponse,
+)
 from kvp2p.core.edges.outbox.store import (
     DropBatch,
     EnqueueBatch,
@@ -110,6 +116,11 @@ class Outbox:
         stored = self.stored
         age_ms = max(0, self.state.clock_ms() - stored.oldest_ms) if stored.waiting else 0
         return OutboxReport(stored.waiting, stored.failed, age_ms)
+
+    def obstacle(self) -> OutboxReason | None:
+        """Return why the first write waits, if an attempt has failed."""
+        sender = self.sender
+        return OutboxReason.of(sender.obstacle_code, sender.obstacle) if sender.obstacle else None
 
     def problems(self) -> list[str]:
         """Return why the waiting writes were not taken, and whether new ones may find no room."""
@@ -222,6 +233,7 @@ class OutboxSender:
     def __init__(self, outbox: Outbox, callers: CallerRequests) -> None:
         self.state = outbox.state
         self.obstacle = ""
+        self.obstacle_code = ""  # of a member's refusal
         self._outbox = outbox
         self._callers = callers
         self._link: EdgeLink | None = None
@@ -248,6 +260,7 @@ class OutboxSender:
             self._callers.links.leave_member(link, "it takes no queued writes")
         elif link.protocol < OUTBOX_EDGE_PROTOCOL:
             self.obstacle = f"the release of the member {link.name} has no outbox; upgrade it"
+            self.obstacle_code = ""
         elif self._sent or self._is_settling or state.is_rewinding:
             return
         elif state.is_due(self._send_at_ns):
@@ -292,8 +305,9 @@ class OutboxSender:
                 self._served_ns = now_ns
             reason = f"the member {link.name} says: {response.message}"
             self.on_failure(reason, _LONG_RETRY_NS if is_long else _RETRY_NS)
+            self.obstacle_code = response.code
             return
-        self.obstacle = ""
+        self.obstacle = self.obstacle_code = ""
         self._served_ns = now_ns
         # If the leader has stopped early, the rest of a large batch would cross the line again.
         is_whole = receipt.settles(sent.first + len(sent.writes) - 1)
@@ -306,7 +320,7 @@ class OutboxSender:
 
     def on_failure(self, reason: str, pause_ns: int = _RETRY_NS) -> None:
         """Try again after a pause, with one write: the obstacle may last."""
-        self.obstacle = reason
+        self.obstacle, self.obstacle_code = reason, ""
         self._is_settling = False
         self._batch_bytes = 0
         self._send_at_ns = self.state.now_ns + self.state.jitter(pause_ns)

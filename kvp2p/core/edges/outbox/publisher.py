@@ -33,11 +33,16 @@ from kvp2p.core.data.outbox_sessions import OutboxReceipt, sessions_in
 from kvp2p.core.data.row import row_version
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.events import PublisherEffect, Submit, Transmit
-from kvp2p.core.edges.messages import LONG_WAITS, OutboxRequest, OutboxResponse
+from kvp2p.core.edges.messages import LONG_WAITS, OutboxReason, OutboxRequest, OutboxResponse
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import LinkWrites
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import PUBLISHER_QUEUED_BYTES_MAX, WRITE_BYTES_MAX, WRITE_DEADLINE_MS
+from kvp2p.core.limits import (
+    OUTBOX_OBSTACLES_MAX,
+    PUBLISHER_QUEUED_BYTES_MAX,
+    WRITE_BYTES_MAX,
+    WRITE_DEADLINE_MS,
+)
 from kvp2p.core.member.events import Reply
 from kvp2p.core.state import judge_idempotent
 from kvp2p.core.state.judge_queued import OTHER_EPOCH
@@ -45,6 +50,7 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import cluster_version_of
 
 _SUBMITTED_BYTES: Final = WRITE_BYTES_MAX  # with so many at the leader, further batches wait
+_OBSTACLE_NS: Final = 30_000 * MS  # an edge that still waits tries again each second
 _OVERLOADED: Final = not_applied("overloaded", "too many queued writes wait at this member")
 _NOT_FINALIZED: Final = not_applied(
     "upgrade_required",
@@ -86,6 +92,20 @@ class QueuedWrites:
         self._held: set[str] = set()  # the edges whose batches wait for `release`
         self._waiting_bytes = 0
         self._submitted: dict[int, _PassedBatch] = {}
+        self._obstacles: dict[str, tuple[OutboxReason, int]] = {}  # by edge, each with its time
+
+    def obstacles(self, now_ns: int) -> tuple[tuple[str, OutboxReason], ...]:
+        """Return why some edges of 0.2 have lately had to wait. They report no reason."""
+        return tuple(
+            (name, reason)
+            for name, (reason, at_ns) in self._obstacles.items()
+            if now_ns < at_ns + _OBSTACLE_NS
+        )
+
+    def _note_obstacle(self, name: str, outcome: Outcome, now_ns: int) -> None:
+        self._obstacles[name] = (OutboxReason.of(outcome.code, outcome.message), now_ns)
+        if len(self._obstacles) > OUTBOX_OBSTACLES_MAX:
+            del self._obstacles[next(iter(self._obstacles))]
 
     def on_request(
         self,
@@ -153,6 +173,9 @@ class QueuedWrites:
         batch = self._submitted.pop(reply.request, None)
         if batch is None:
             return
+        self._obstacles.pop(batch.writer.name, None)
+        if batch.is_of_0_2 and reply.outcome.code:
+            self._note_obstacle(batch.writer.name, reply.outcome, now_ns)
         if (receipt := receipt_for(txn, batch.head, reply.outcome)) is not None:
             self._respond(batch.writer, OutboxResponse(receipt))
         elif batch.is_of_0_2 and reply.outcome.code in LONG_WAITS:

@@ -37,6 +37,7 @@ from kvp2p.core.data.outbox import (
 from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.sites import Rights, write_only_key
 from kvp2p.core.data.system_rows import namespace_key, shows_namespace
+from kvp2p.core.edges.messages import OutboxReason
 from kvp2p.core.ids import (
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
@@ -120,7 +121,7 @@ OutboxBatch = EnqueueBatch | SettleBatch | DropBatch | TrimBatch
 class OutboxState(NamedTuple):
     """What the machine knows of its outbox. The first waiting write was queued at `oldest_ms`.
 
-    `oldest_kept` is the version of the first kept write.
+    `oldest_kept` is the version of the first kept write. `failure` is that of the last failed one.
     """
 
     waiting: int = 0
@@ -128,6 +129,7 @@ class OutboxState(NamedTuple):
     oldest_ms: int = 0
     totals: OutboxTotals = OutboxTotals()
     oldest_kept: Version | None = None
+    failure: OutboxReason | None = None
 
 
 class OutboxResult(NamedTuple):
@@ -150,8 +152,15 @@ def outbox_state(txn: ReadTransaction) -> OutboxState:
     oldest_ms = 0 if first is None else decode_entry(first[1]).queued_ms
     totals = txn.outbox_totals
     oldest_kept = next(_entries(txn, KEPT))[1].applied if totals.kept_size else None
+    last = txn.last_in_outbox(FAILED)
+    failed = None if last is None else find_entry(txn, FAILED, last)
     return OutboxState(
-        txn.outbox_count(WAITING), txn.outbox_count(FAILED), oldest_ms, totals, oldest_kept
+        waiting=txn.outbox_count(WAITING),
+        failed=txn.outbox_count(FAILED),
+        oldest_ms=oldest_ms,
+        totals=totals,
+        oldest_kept=oldest_kept,
+        failure=None if failed is None else OutboxReason.of(failed.code, failed.message),
     )
 
 

@@ -132,7 +132,7 @@ class PublisherMachine:
         self._random = random
         self._effects: list[PublisherEffect] = []
         self._writes = EdgeWrites(self._emit)
-        self._outboxes = QueuedWrites(self._emit, self._writes.numbers)
+        self.outboxes = QueuedWrites(self._emit, self._writes.numbers)
         self._clock = MemberClock(0)
         self._signing: SigningRow | None = None
         self._key = PrivateKey(cluster_key)
@@ -173,7 +173,7 @@ class PublisherMachine:
                     self._forget(self.sessions[event.link])
             case Reply():
                 self._writes.on_reply(event, self._now_ns)
-                self._outboxes.on_reply(event, txn, self._now_ns)
+                self.outboxes.on_reply(event, txn, self._now_ns)
             case _:
                 assert_never(event)
         self._end_drained()
@@ -235,7 +235,7 @@ class PublisherMachine:
         if self._now_ns >= self._review_at_ns:
             self._review_at_ns = self._now_ns + _REVIEW_NS
             self._close_silent()
-            self._outboxes.release(self._now_ns)
+            self.outboxes.release(self._now_ns)
         for due in self.streams.take_turn(txn, self._now_ns):
             self._send_delta(
                 due.stream, self._delta_of(*due), due.stream.subscribers, due.stream.writers
@@ -559,7 +559,7 @@ class PublisherMachine:
                 )
                 self._expect_echo(session, stream, [operations])
             case messages.OutboxRequest():
-                self._outboxes.on_request(session.writer, message, known, self._txn, now_ns)
+                self.outboxes.on_request(session.writer, message, known, self._txn, now_ns)
                 self._expect_echo(session, stream, [write for _, write in message.writes])
             case messages.UnknownMessage():
                 allowance.spend(UNKNOWN_MESSAGE, now_ns)

@@ -16,12 +16,11 @@ from collections.abc import Sequence
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals, QueueReason
 from kvp2p.client.outbox_documents import OutboxSummary
-from kvp2p.client.status.edges import BLOCKING
 from kvp2p.core.data.edges import sessions_key
 from kvp2p.core.data.outbox_sessions import sessions_in
 from kvp2p.core.edges.connection import SILENT_MS
 from kvp2p.core.edges.contacts import LastReport
-from kvp2p.core.edges.messages import OutboxReason
+from kvp2p.core.edges.messages import LONG_WAITS, OutboxReason
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import COUNTER_MAX
 from kvp2p.http.api.admin.edge_claims import ClusterFacts
@@ -84,7 +83,7 @@ def add_outbox_totals(totals: EdgeTotals, edges: Sequence[EdgeInfo], names_max: 
     blocked = {
         edge.name: edge.obstacle.code
         for edge in edges
-        if edge.obstacle and edge.obstacle.code in BLOCKING and _has_recent_report(edge)
+        if edge.obstacle and edge.obstacle.code in LONG_WAITS and _has_recent_report(edge)
     }
     totals.blocked = dict(Counter(blocked.values()))
     totals.blocked_names = list(blocked)[:names_max]
@@ -103,7 +102,7 @@ def outbox_samples(totals: EdgeTotals) -> dict[str, float]:
         "kvp2p_cluster_unknown_outboxes": totals.unknown_outboxes,
         **{
             f'kvp2p_cluster_blocked_outboxes{{reason="{code}"}}': totals.blocked.get(code, 0)
-            for code in BLOCKING
+            for code in LONG_WAITS
         },
     }
 
