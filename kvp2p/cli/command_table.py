@@ -191,11 +191,12 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
         },
     ),
     "cluster": ListedGroup(
-        "Complete an upgrade, and manage the certificate authority.",
+        "Complete an upgrade; manage the certificate authority and idempotency keys.",
         {
             "finalize": ListedCommand("cluster.finalize"),
             "ca": ListedCommand("cluster.show_authority", only_reads=True),
             "rotate-ca": ListedCommand("cluster.rotate_authority"),
+            "idempotency": ListedCommand("cluster.idempotency"),
         },
     ),
     "completion": ListedCommand("completion.completion", only_reads=True),

@@ -147,6 +147,8 @@ _VoterCount = Annotated[int, between(1, limits.VOTERS_MAX)]
 _VoterIds = Annotated[list[_Id], length(1, limits.VOTERS_MAX)]
 _ReplaceAfter = Annotated[int, between(1, limits.REPLACE_VOTER_S_MAX)]
 _KeepDeleted = Annotated[int, between(0, limits.KEEP_DELETED_S_MAX)]
+_KeepRecords = Annotated[int, between(1, limits.IDEMPOTENCY_QUEUED_S_MAX)]
+_Share = Annotated[int, between(1, limits.COUNTER_MAX)]
 _ForgetAfter = Annotated[int, between(0, limits.EDGE_JOIN_TOKEN_SECONDS_MAX)]
 
 
@@ -157,6 +159,9 @@ class SettingsRequest(ChangeRequest, frozen=True):
     acknowledge: Literal["majority", "all"] | UnsetType = field(name="acknowledge", default=UNSET)
     replace_after_s: _ReplaceAfter | UnsetType = field(name="replace_after_s", default=UNSET)
     keep_deleted_s: _KeepDeleted | UnsetType = field(name="keep_deleted_s", default=UNSET)
+    idempotency_keep_s: _KeepRecords | UnsetType = field(name="idempotency_keep_s", default=UNSET)
+    idempotency_direct_max: _Share | UnsetType = field(name="idempotency_direct_max", default=UNSET)
+    idempotency_queued_max: _Share | UnsetType = field(name="idempotency_queued_max", default=UNSET)
 
 
 class NodeRequest(AdminRequest, frozen=True):

@@ -82,7 +82,7 @@ def test_operator_moves_the_leadership_and_changes_settings(
     expect(page.get_by_text("gone for 600 s")).to_be_visible()
     settings = {"acknowledge": "all", "voters": 3, "replace_after_s": 600}
     settings["keep_deleted_s"] = 604_800
-    assert node.administer("GET", "settings") == settings
+    assert settings.items() <= node.administer("GET", "settings").items()
     node.administer("PUT", "settings", acknowledge="majority")
     button(page, "Journal").click()
     expect(dialog(page)).to_contain_text("No journal has rows.")

@@ -205,6 +205,7 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run("join-token list")
     run("join-token revoke", join_token["id"])
     run("cluster ca")
+    run("cluster idempotency")
     run("cluster finalize", "--yes")
     run("cluster rotate-ca")
 

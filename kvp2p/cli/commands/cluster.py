@@ -14,12 +14,15 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import Annotated, Any, Final, NoReturn
 
+from msgspec import UNSET
+
 from kvp2p.cli.commands.access import describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.nodes import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
     Finalization,
@@ -27,8 +30,14 @@ from kvp2p.client.admin_documents import (
     JoinTokenList,
     ListedMember,
     NewJoinToken,
+    SettingsInfo,
 )
-from kvp2p.client.admin_requests import FinalizeRequest, JoinTokenRequest, RotationRequest
+from kvp2p.client.admin_requests import (
+    FinalizeRequest,
+    JoinTokenRequest,
+    RotationRequest,
+    SettingsRequest,
+)
 from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.members import ANSWER_TIMEOUT_S
 from kvp2p.client.status.report import (
@@ -41,7 +50,8 @@ from kvp2p.client.status.report import (
     row_of_edge,
     state_of,
 )
-from kvp2p.client.status.wording import counted, fault, listed
+from kvp2p.client.status.wording import counted, fault, listed, shown_duration
+from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
 
 LEAVING_SECONDS_MAX: Final = 5.0
@@ -454,3 +464,54 @@ def rotate_authority(
             "when they return. If a machine was stolen, remove its node, then run this command "
             "again."
         )
+
+
+@with_session
+def idempotency(
+    session: Session,
+    keep: Annotated[
+        str | None,
+        Option("--keep", metavar="DURATION", help="For how long keys of queued writes are kept."),
+    ] = None,
+    direct_max: Annotated[
+        int | None, Option("--direct-max", metavar="N", help="The share for direct writes.")
+    ] = None,
+    queued_max: Annotated[
+        int | None, Option("--queued-max", metavar="N", help="The share for queued writes.")
+    ] = None,
+) -> None:
+    """Show or choose for how long the cluster remembers idempotency keys, and how many.
+
+    Each account and each site has two shares. It can use a whole share at once, and the share
+    refills within the time for which its keys are kept. Beyond that, a direct write gets 429, and
+    a queued one waits.
+
+    If an edge is away for longer than --keep, its waiting writes with idempotency keys end as
+    unknown. A change applies to later writes.
+
+    Examples:
+      kvp2p cluster idempotency
+      kvp2p cluster idempotency --keep '90 days' --queued-max 6000000
+    """
+    change = SettingsRequest(
+        idempotency_keep_s=UNSET if keep is None else parse_duration_s(keep),
+        idempotency_direct_max=UNSET if direct_max is None else direct_max,
+        idempotency_queued_max=UNSET if queued_max is None else queued_max,
+    )
+    body = change if change.changes() else None
+    settings = session.ask(SettingsInfo, "PUT" if body else "GET", "/settings", body)
+    if settings.idempotency_keep_s is None:
+        raise Failure(
+            REFUSED,
+            "upgrade_required",
+            "the release of this member has no idempotency keys; upgrade it",
+        )
+    if session.as_json:
+        print_json(settings)
+        return
+    kinds = (
+        ("direct", IDEMPOTENCY_DIRECT_S, settings.idempotency_direct_max),
+        ("queued", settings.idempotency_keep_s, settings.idempotency_queued_max),
+    )
+    rows = [(kind, shown_duration(1_000 * keep_s), str(share)) for kind, keep_s, share in kinds]
+    print_table(("WRITES", "KEPT FOR", "SHARE"), rows, folds="KEPT FOR")

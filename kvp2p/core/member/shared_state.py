@@ -171,6 +171,7 @@ class SharedState:
         self.confirmed_ns = 0  # when a majority last confirmed this node as its leader; monotonic
         self.peers: dict[NodeId, Peer] = {}
         self.is_stopping = False
+        self.full_share_refusals = 0  # of writes with idempotency keys, for a metric
         # Why this node takes no part in the cluster: another process runs with its id, or an
         # operator has removed it. Otherwise "".
         self.exclusion = ""

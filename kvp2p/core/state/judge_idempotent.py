@@ -209,7 +209,7 @@ class RecordJudge:
         return not_applied(
             "too_many_idempotency_keys",
             f"{owner} has used its share of {limit} idempotency keys of {kind} writes in "
-            f"{lifetime_s} s. Wait, or ask an admin of the cluster to raise {kind}_max",
+            f"{lifetime_s} s. Wait, or raise it with `kvp2p cluster idempotency --{kind}-max`",
         )
 
     def share_puts(self) -> Iterator[Put]:

@@ -225,6 +225,13 @@ METRIC_HELP: Final = {
     ),
     # --- what the store keeps
     "kvp2p_node_deleted_keys": "Deleted keys that still take up space in the store.",
+    "kvp2p_node_idempotency_records": (
+        "Idempotency keys that this member stores, and one row for each share that is in use."
+    ),
+    "kvp2p_node_full_share_refusals_total": (
+        "Writes and batches of edges that this node, as the leader, has refused for a full share "
+        "of idempotency keys. See `kvp2p cluster idempotency`."
+    ),
     "kvp2p_node_tombstones": (
         "Deleted keys, plus deleted rows of the cluster itself, such as revoked tokens."
     ),

@@ -23,6 +23,7 @@ from kvp2p.client.admin_documents import (
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.ids import (
+    IDEMPOTENCY_NAMESPACE,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     NodeId,
@@ -33,7 +34,7 @@ from kvp2p.core.member.gossip.repair import RepairState
 from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import SharedState
-from kvp2p.core.state.store_port import Identity
+from kvp2p.core.state.store_port import NO_TOTALS, Identity
 from kvp2p.net.members.link import Traffic
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.server.node.member_driver import MemberDriver
@@ -406,6 +407,8 @@ def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
     machine = driver.machine
     large_values = machine.large_values
     others = [member for member in status.members if member.node_id != status.node_id]
+    with driver.store.read() as txn:
+        records = txn.totals(IDEMPOTENCY_NAMESPACE) or NO_TOTALS
     return {
         "kvp2p_node_members": len(status.members),
         "kvp2p_node_links": sum(member.linked for member in others),
@@ -438,6 +441,8 @@ def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_batches_in_flight": machine.shared.batches_in_flight(),
         "kvp2p_node_terms_led_total": machine.election.terms_led,
         "kvp2p_node_repairs_total": machine.repair.repairs,
+        "kvp2p_node_idempotency_records": records.live,
+        "kvp2p_node_full_share_refusals_total": machine.shared.full_share_refusals,
         "kvp2p_node_purges_total": machine.purge_schedule.purges,
         "kvp2p_node_uploads": len(large_values.uploads),
         "kvp2p_node_pulled_chunks_total": large_values.pulls.pulled,

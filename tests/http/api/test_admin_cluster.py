@@ -90,7 +90,8 @@ async def test_settings_can_be_changed_one_by_one(short_tmp_path: Path) -> None:
         add_members(served, leader=N2)
         path = "/admin/v1/settings"
         settings = {"voters": 3, "acknowledge": "majority", "replace_after_s": 3_600}
-        settings["keep_deleted_s"] = 604_800
+        settings |= {"keep_deleted_s": 604_800, "idempotency_keep_s": 2_592_000}
+        settings |= {"idempotency_direct_max": 250_000, "idempotency_queued_max": 2_000_000}
         assert (await served.client.get(path)).json() == settings
         assert (await served.client.head(path)).status_code == 200
         changes: tuple[dict[str, Any], ...] = (
@@ -141,6 +142,7 @@ async def test_member_that_the_settings_name_as_a_voter_is_not_removed(
         ({"acknowledge": ["all"]}, "must be one of all, majority"),
         ({"replace_after_s": 0}, "must be a whole number from 1"),
         ({"keep_deleted_s": -1}, "must be a whole number from 0"),
+        ({"idempotency_direct_max": 0}, "must be a whole number from 1"),
         ({"replace_after_s": 1.5}, "must be a whole number from 1"),
         ({"replace_after_s": 365 * 86_400 + 1}, "must be a whole number from 1"),
     ],

@@ -127,6 +127,7 @@ async def test_prefixes_quotas_and_grants_wait_for_finalize(short_tmp_path: Path
             ("POST", f"{SITE}/grant", prefixes),
             ("POST", f"{TOKENS}/{made['id']}/grant", {"permissions": ["read"]}),
             ("PUT", f"/admin/v1/namespaces/{NAMESPACE.hex()}/quota", {"keys": 1}),
+            ("PUT", "/admin/v1/settings", {"idempotency_keep_s": 60}),
         ):
             answer = await rest.client.request(method, path, json=body)
             assert answer.json()["error"]["code"] == "upgrade_incomplete", path

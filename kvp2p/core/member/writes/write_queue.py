@@ -191,6 +191,7 @@ class WriteQueue:
     def _end(self, write: SubmittedWrite, outcome: Outcome) -> None:
         self._count -= 1
         self._bytes -= write.bytes_used
+        self.shared.full_share_refusals += outcome.code == "too_many_idempotency_keys"
         write.end(self.shared, outcome)
 
     def advance(self) -> None:

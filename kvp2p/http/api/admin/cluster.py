@@ -20,6 +20,12 @@ from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
 from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
+from kvp2p.core.data.idempotency import (
+    IDEMPOTENCY_CLUSTER_VERSION,
+    IDEMPOTENCY_SETTINGS_KEY,
+    IdempotencySettings,
+    settings_in,
+)
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     ACKNOWLEDGE_NAMES,
@@ -36,7 +42,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
 from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import no_vote_members_of, settings_of
+from kvp2p.core.state.system_state import no_vote_members_of, require_cluster_version, settings_of
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
@@ -113,8 +119,8 @@ class AdminCluster:
 
     async def settings(self, request: Request) -> Response:  # async is required by Endpoints
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            settings = settings_of(view.transaction)
-        return json_response(_settings_info(settings))
+            txn = view.transaction
+            return json_response(_settings_info(settings_of(txn), _idempotency_of(txn)))
 
     async def change_settings(self, request: Request) -> Response:
         """Change the settings that the request contains, and return all of them."""
@@ -127,37 +133,38 @@ class AdminCluster:
             await self._node.read_index()
             settings, outcome = await self._change_settings(request, asked)
         require_acked(outcome)
-        return json_response(_settings_info(settings))
+        return json_response(settings)
 
     async def _change_settings(
         self, request: Request, asked: SettingsRequest
-    ) -> tuple[ClusterSettings, Outcome]:
+    ) -> tuple[SettingsInfo, Outcome]:
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            known = {member.node for member in view.transaction.members}
-            settings = changed_settings(settings_of(view.transaction), asked, known)
-            _require_votes(view.transaction, settings)
-            row = view.stored_row(SYSTEM_NAMESPACE, SETTINGS_KEY)
-        # With the condition, this write cannot overwrite a change that another operator has made
-        # since the settings were read.
-        put = Put(
-            SYSTEM_NAMESPACE,
-            SETTINGS_KEY,
-            system_rows.encode_settings(settings),
-            condition=Condition.ABSENT if row is None else Condition.VERSION_IS,
-            if_version=None if row is None else row_version(row),
-        )
-        return settings, await self._write(request, put)
+            txn = view.transaction
+            known = {member.node for member in txn.members}
+            settings = changed_settings(settings_of(txn), asked, known)
+            _require_votes(txn, settings)
+            puts = [_replacement(view, SETTINGS_KEY, system_rows.encode_settings(settings))]
+            idempotency = _idempotency_of(txn)
+            if any(name.startswith("idempotency_") for name in asked.changes()):
+                require_cluster_version(
+                    txn, IDEMPOTENCY_CLUSTER_VERSION, "a setting of idempotency keys"
+                )
+                clock_ms = int(self._permissions.replica.now() * 1_000)
+                idempotency = _changed_idempotency(idempotency, asked, clock_ms)
+                value = system_rows.encode_value(idempotency)
+                puts.append(_replacement(view, IDEMPOTENCY_SETTINGS_KEY, value))
+        return _settings_info(settings, idempotency), await self._write(request, *puts)
 
     # --- sending
 
-    async def _write(self, request: Request, operation: Operation) -> Outcome:
-        """Write a system row. Wait only for a majority, even if the settings ask for all voters.
+    async def _write(self, request: Request, *operations: Operation) -> Outcome:
+        """Write system rows. Wait only for a majority, even if the settings ask for all voters.
 
         When a voter is lost, an operator must still be able to change the settings and to remove
         it.
         """
         return await submit_write(
-            request, self._node, [operation], acknowledge=Acknowledge.MAJORITY
+            request, self._node, list(operations), acknowledge=Acknowledge.MAJORITY
         )
 
     async def _admin_command(
@@ -176,13 +183,44 @@ def empty_response(outcome: Outcome) -> Response:
     return Response(status_code=204)
 
 
-def _settings_info(settings: ClusterSettings) -> SettingsInfo:
+def _replacement(view: View, key: bytes, value: bytes) -> Put:
+    """Return the put of a system row. It fails if another operator has changed the row since."""
+    row = view.stored_row(SYSTEM_NAMESPACE, key)
+    return Put(
+        SYSTEM_NAMESPACE,
+        key,
+        value,
+        condition=Condition.ABSENT if row is None else Condition.VERSION_IS,
+        if_version=None if row is None else row_version(row),
+    )
+
+
+def _idempotency_of(txn: ReadTransaction) -> IdempotencySettings:
+    return settings_in(txn.row(SYSTEM_NAMESPACE, IDEMPOTENCY_SETTINGS_KEY))
+
+
+def _changed_idempotency(
+    settings: IdempotencySettings, asked: SettingsRequest, clock_ms: int
+) -> IdempotencySettings:
+    if asked.idempotency_direct_max is not UNSET:
+        settings = with_values(settings, direct_max=asked.idempotency_direct_max)
+    if asked.idempotency_queued_max is not UNSET:
+        settings = with_values(settings, queued_max=asked.idempotency_queued_max)
+    if asked.idempotency_keep_s is not UNSET:
+        settings = settings.changed(asked.idempotency_keep_s, clock_ms)
+    return settings
+
+
+def _settings_info(settings: ClusterSettings, idempotency: IdempotencySettings) -> SettingsInfo:
     wanted = settings.voters
     return SettingsInfo(
         voters=wanted if isinstance(wanted, int) else [node.hex() for node in wanted],
         acknowledge=settings.acknowledge.name.lower(),
         replace_after_s=settings.replace_after_s,
         keep_deleted_s=settings.keep_deleted_s,
+        idempotency_keep_s=idempotency.keep_s,
+        idempotency_direct_max=idempotency.direct_max,
+        idempotency_queued_max=idempotency.queued_max,
     )
 
 
