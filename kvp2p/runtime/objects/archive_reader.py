@@ -36,7 +36,7 @@ from kvp2p.core.archive.objects import (
 )
 from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePlan, plan_restore
 from kvp2p.core.errors import ArchiveError, ObjectDamaged, StoreCorrupt
-from kvp2p.core.ids import LAST_POSITION, Version, version_ms
+from kvp2p.core.ids import LAST_POSITION, RESERVED_NAMESPACES, Version, version_ms
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.state.system_state import uses_bucket
 from kvp2p.runtime.objects.object_store import (
@@ -289,7 +289,7 @@ class ArchiveReader:
                             keys = sum(
                                 totals.live
                                 for namespace, totals in txn.all_totals()
-                                if any(namespace)
+                                if namespace not in RESERVED_NAMESPACES
                             )
                             return RestoredState(
                                 origin=manifest.origin,
