@@ -232,9 +232,16 @@ class MasterKeyUnavailable(MasterKeyError):
 
 
 class StoreFull(StoreError):
-    """The disk is full. The transaction was not applied."""
+    """The disk is full. The transaction was not applied.
+
+    It would help to remove `missing_bytes` from the store. They are 0 if no removal would help.
+    """
 
     retryable = True
+
+    def __init__(self, message: str, missing_bytes: int = 0) -> None:
+        super().__init__(message)
+        self.missing_bytes = missing_bytes
 
 
 class ArchiveError(KvError):

@@ -744,6 +744,7 @@ OUTBOX_REASON_CHARS_MAX: Final = 240  # of why a write waits or has failed, in a
 OUTBOX_OBSTACLES_MAX: Final = 32  # edges of 0.2 for which a member keeps why they wait; guess
 OUTBOX_BATCH_WRITES_MAX: Final = 1_000  # guess
 OUTBOX_BATCH_BYTES_MAX: Final = 128 * 1024  # unless the batch has only one write; guess
+OUTBOX_UNSTORED_RECEIPTS_MAX: Final = 8_192  # on a full disk: four full outboxes of large batches
 OUTBOX_APPLIED_RUNS_MAX: Final = 10_000  # runs of applied writes that an edge remembers; guess
 PUBLISHER_QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024  # batches that wait for their turn; guess
 OUTBOX_KEEP_S: Final = 7 * 86_400  # an edge keeps applied writes: longer than backups are apart

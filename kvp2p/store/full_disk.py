@@ -108,7 +108,8 @@ class Reserve:
 
     def require_more(self, store: _StoreSizes, handle: lmdb.Environment) -> None:
         """Raise StoreFull if only the reserve is left."""
-        if not self._has_reserve_only(store, handle):
+        missing = self._missing_bytes(store, handle)
+        if missing is None:
             return
         directory = store.directory
         advice = full_disk_advice(directory)
@@ -116,26 +117,28 @@ class Reserve:
             advice = f"has filled its map; {map_advice()}. Then restart the node"
         raise StoreFull(
             f"the store in {directory} {advice}. Less than "
-            f"{STORE_RESERVE_BYTES >> 20} MiB are left, and only deletes may use them"
+            f"{STORE_RESERVE_BYTES >> 20} MiB are left, and only deletes may use them",
+            missing,
         )
 
-    def _has_reserve_only(self, store: _StoreSizes, handle: lmdb.Environment) -> bool:
-        """Return whether the free space of the disk and the file together is smaller than the
-        reserve.
+    def _missing_bytes(self, store: _StoreSizes, handle: lmdb.Environment) -> int | None:
+        """Return by how much the free space of the disk and the file together is smaller than the
+        reserve. Return 0 if no space in the file would help, and None if there is enough.
 
         The file shrinks only by `kvp2p compact`. So pages that deletes have freed stay in the file,
         and count as free space.
         """
         free = store.free_bytes()
         if free >= STORE_RESERVE_BYTES:
-            return False
+            return None
         # LMDB cannot reuse free pages while an old read transaction may need them. Then the file
         # grows. So half of the reserve must be free on the disk itself. If the map is the limit, no
         # space can be freed. Then the rule applies only while such a reader is open.
         half = STORE_RESERVE_BYTES // 2
         if free < half and (store.bytes_below_map() > free or self._has_grown_for_a_reader(handle)):
-            return True
-        return free + store.used_bytes() - store.bytes_in_use() < STORE_RESERVE_BYTES
+            return 0
+        missing = STORE_RESERVE_BYTES - (free + store.used_bytes() - store.bytes_in_use())
+        return missing if missing > 0 else None
 
     def _has_grown_for_a_reader(self, handle: lmdb.Environment) -> bool:
         """Return whether a reader is open that began before the file last grew."""

@@ -29,10 +29,10 @@ _SESSION_DROPPED: Final = (
     "this write; it may have been applied. Check its keys, and then retry or drop it"
 )
 _OUTCOME_FORGOTTEN: Final = (
-    "a copy of this directory has sent later writes, and the cluster no longer knows whether this "
-    "one was applied. Check its keys, and then retry or drop it"
+    "later writes were sent by a copy of this directory, or while its disk was full. The cluster "
+    "no longer knows whether this one was applied. Check its keys, and then retry or drop it"
 )
-_MESSAGE_FORGOTTEN: Final = "it was refused when a copy of this directory sent it"
+_MESSAGE_FORGOTTEN: Final = "it was refused at an earlier attempt, whose answer was not stored"
 
 
 class SessionProgress(ArrayStruct, frozen=True):

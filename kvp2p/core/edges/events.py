@@ -20,6 +20,7 @@ What the host promises
 * While bytes arrive that complete no message, it sends `Progress`, also for a part of a TLS record.
 * It applies `StoreBatch`es in order with `apply_store_batch`. Each ends in one `Stored`
   or `PersistFailed`, in the same order.
+* It answers `ReadOutbox` at once, and without a write transaction.
 * It limits the number of fetches, and sends `EndFetch` for one without a chunk or `StillFetching`
   for some time.
 """
@@ -90,6 +91,13 @@ class Stored:
 
     ticket: int
     result: EdgeResult | OutboxResult
+
+
+@fast_dataclass
+class OutboxRead:
+    """The answer to `ReadOutbox`."""
+
+    writes: tuple[tuple[WriteId, OutboxEntry], ...]
 
 
 @fast_dataclass
@@ -214,6 +222,14 @@ class StoreBatch:
 
 
 @fast_dataclass
+class ReadOutbox:
+    """Send `OutboxRead` with the result of `outbox.store.next_writes`, from a read transaction."""
+
+    bytes_max: int
+    after: WriteId | None
+
+
+@fast_dataclass
 class ServeSlice:
     """Perform the result of `slices.serve_slice`, from a new read transaction."""
 
@@ -270,9 +286,10 @@ class Submit:
 _LinkEvent = Wake | LinkOpened | LinkEnded | Arrived | Progress
 _LinkEffect = Transmit | CloseLink | Notice
 _CallerEvent = CallerWrite | StageChunk | EndUpload | Await | Resync | FetchValue | EndFetch
-ReplicaEvent = _LinkEvent | Stored | PersistFailed | ShutDown | _CallerEvent
+ReplicaEvent = _LinkEvent | Stored | PersistFailed | OutboxRead | ShutDown | _CallerEvent
 EdgeEvent = ReplicaEvent | QueueWrite | DropWrite
-EdgeEffect = _LinkEffect | Dial | StoreBatch | ServeSlice | Reply | Fetched | StillFetching
+_StoreEffect = StoreBatch | ReadOutbox | ServeSlice
+EdgeEffect = _LinkEffect | Dial | _StoreEffect | Reply | Fetched | StillFetching
 # The publisher is a client of the replica. So some events of an edge are effects of the publisher,
 # and the reverse.
 PublisherEvent = _LinkEvent | MemberClock | Awaited | Stopping | Reply

@@ -182,11 +182,13 @@ class Persisted:
 class PersistFailed:
     """A batch was not applied, because the disk is full. The store is unchanged.
 
-    After any other failure of the store, the host stops the node instead.
+    After any other failure of the store, the host stops the node instead. `missing_bytes` is that
+    of `StoreFull`.
     """
 
     ticket: int
     reason: str
+    missing_bytes: int = 0
 
 
 @fast_dataclass

@@ -45,6 +45,7 @@ from kvp2p.store.reads.replica import View
 
 _ID: Final = re.compile(f"[0-9a-f]{{{2 * WRITE_ID_BYTES}}}")
 _PAGE_BYTES: Final = 256 * 1024  # a page ends when it has read so much; guess
+_UNSTORED: Final = "the leader has judged it, but the disk of this edge is too full for the outcome"
 _NOT_FOUND: Final = (
     "this edge has no such write for this token. It was queued at another edge, was retried or "
     "dropped, was applied long ago, or damage has destroyed its id; see `kvp2p outbox list`"
@@ -107,8 +108,15 @@ class OutboxRoutes:
                     break
                 size += entry.size + len(entry.message)
                 if query.selects(entry, namespace) and _may_see(token, entry):
-                    page.writes.append(_described(token, write, entry))
+                    page.writes.append(self._described(token, write, entry))
         return json_response(page)
+
+    def _described(self, token: Token, write: WriteId, entry: OutboxEntry) -> QueuedWrite:
+        if state_of_entry(entry) == "waiting" and write <= self._node.readiness.judged_upto:
+            entry = structs.replace(entry, message=_UNSTORED)
+        elif not _allows(token, Permission.READ, entry):
+            entry = structs.replace(entry, message=without_version(entry.message))
+        return describe_entry(write, entry)
 
     def _id_of(self, view: View, token: Token, title_or_id: str) -> NamespaceId | None:
         """Return the id of a namespace, or None. Writes outlast their namespace and its rights."""
@@ -130,7 +138,7 @@ class OutboxRoutes:
             write = _write_in_path(request, txn)
             run = find_run(txn, write)
             if run is None:
-                return json_response(_described(token, write, _entry(txn, token, write)))
+                return json_response(self._described(token, write, _entry(txn, token, write)))
             if txn.epoch.has_dropped(run.version):
                 raise RequestError(
                     "version_lost",
@@ -212,12 +220,6 @@ def _may_see(token: Token, entry: OutboxEntry) -> bool:
     if entry.token_id == token.token_id or not entry.operations:
         return True
     return _allows(token, Permission.READ, entry) and _allows(token, Permission.WRITE, entry)
-
-
-def _described(token: Token, write: WriteId, entry: OutboxEntry) -> QueuedWrite:
-    if not _allows(token, Permission.READ, entry):
-        entry = structs.replace(entry, message=without_version(entry.message))
-    return describe_entry(write, entry)
 
 
 def _entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:

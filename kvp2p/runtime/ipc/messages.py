@@ -34,7 +34,7 @@ from kvp2p.core.data.operations import (
     check_queued,
     check_write,
 )
-from kvp2p.core.data.outbox import OutboxEntry, WriteIdField
+from kvp2p.core.data.outbox import NO_WRITE_ID, OutboxEntry, WriteIdField
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.formats import (
     ArrayStruct,
@@ -237,6 +237,9 @@ class ReadinessReport(ArrayStruct, frozen=True, tag=16):
     LAG_REPORT_MS_MIN are not reported: the field is 0.
 
     `write_refusal` says why this node accepts no writes now. It is "" if it accepts them.
+
+    `judged_upto`: the leader has judged the waiting writes of this edge up to this one, but the
+    disk is too full for their outcomes.
     """
 
     ready: bool
@@ -244,6 +247,7 @@ class ReadinessReport(ArrayStruct, frozen=True, tag=16):
     clock_ahead_ms: Unsigned = 0
     behind_since_ms: int = 0
     write_refusal: str = ""
+    judged_upto: WriteIdField = NO_WRITE_ID
 
 
 class SetClock(ArrayStruct, frozen=True, tag=17):

@@ -34,7 +34,9 @@ from kvp2p.core.edges.events import (
     EndFetch,
     Fetched,
     FetchValue,
+    OutboxRead,
     QueueWrite,
+    ReadOutbox,
     ServeFromCache,
     ServeSlice,
     ShutDown,
@@ -43,7 +45,7 @@ from kvp2p.core.edges.events import (
     Stored,
     Wake,
 )
-from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult
+from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult, next_writes
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import StoreFull, ValueUnavailable
 from kvp2p.core.ids import Now, Version
@@ -253,7 +255,7 @@ class EdgeDriver:
         self, results: Sequence[tuple[int, EdgeResult | OutboxResult | StoreFull]]
     ) -> None:
         self._inbox.extend(
-            PersistFailed(ticket, str(result))
+            PersistFailed(ticket, str(result), result.missing_bytes)
             if isinstance(result, StoreFull)
             else Stored(ticket, result)
             for ticket, result in results
@@ -264,6 +266,10 @@ class EdgeDriver:
         match effect:
             case StoreBatch():
                 self.writer.submit(effect.ticket, effect.batch)
+            case ReadOutbox():
+                with self.store.read() as txn:
+                    writes = next_writes(txn, effect.bytes_max, effect.after)
+                self._inbox.append(OutboxRead(writes))
             case Reply():
                 self._callbacks.pop(effect.request)(effect.outcome)
             case ServeSlice():

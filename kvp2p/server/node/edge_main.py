@@ -23,6 +23,7 @@ from msgspec import structs
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
 from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.core.data.operations import Ending, Outcome, refused
+from kvp2p.core.data.outbox import NO_WRITE_ID
 from kvp2p.core.data.sites import NO_RIGHTS, prefix_lists
 from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.edges.messages import LONG_WAITS
@@ -174,7 +175,12 @@ class Reports:
         since_ms = (state.now_ns // MS - lag_ms or -1) if lag_ms >= LAG_REPORT_MS_MIN else 0
         reason = self._unready_reason(lag_ms)
         return ReadinessReport(
-            not reason, reason, self._clock_ahead_ms(), since_ms, self._write_refusal()
+            ready=not reason,
+            reason=reason,
+            clock_ahead_ms=self._clock_ahead_ms(),
+            behind_since_ms=since_ms,
+            write_refusal=self._write_refusal(),
+            judged_upto=machine.outbox.unstored.last or NO_WRITE_ID,
         )
 
     def _clock_ahead_ms(self) -> int:
@@ -317,8 +323,8 @@ def _metrics(driver: EdgeDriver, own: NodeStatus) -> dict[str, float]:
         "kvp2p_edge_takes_writes": int(own.takes_writes),
         "kvp2p_edge_has_upstream": int(own.upstream is not None),
         "kvp2p_edge_neighbours": len(own.neighbours),
-        "kvp2p_edge_outbox_waiting_writes": outbox.stored.waiting,
-        "kvp2p_edge_outbox_failed_writes": outbox.stored.failed,
+        "kvp2p_edge_outbox_waiting_writes": outbox.known.waiting,
+        "kvp2p_edge_outbox_failed_writes": outbox.known.failed,
         "kvp2p_edge_outbox_age_seconds": outbox.report().age_ms / 1_000,
         **{
             f'kvp2p_edge_outbox_blocked{{reason="{code}"}}': int(

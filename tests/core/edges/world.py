@@ -48,6 +48,7 @@ from kvp2p.core.edges import events
 from kvp2p.core.edges.edge.machine import EdgeMachine
 from kvp2p.core.edges.edge.store import apply_store_batch, summarize_edge
 from kvp2p.core.edges.messages import EdgeMessage, Push, Slice, decode_message, encode
+from kvp2p.core.edges.outbox.store import next_writes
 from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.edges.slices import NOT_CACHED, refusal_of, serve_slice, slice_of
@@ -214,12 +215,15 @@ class MemberNode(Node):
 
 
 class EdgeNode(Node):
-    """An edge with a store in memory. With `is_full`, only batches that free space fit."""
+    """An edge with a store in memory. With `is_full`, only batches that free space fit.
+
+    Without `has_reserve`, not even these do. `missing_bytes` is that of `StoreFull`.
+    """
 
     def __init__(self, world: World, name: str, store: MemoryStore, secret: bytes) -> None:
         super().__init__(world, name)
         self.store, self.secret = store, secret
-        self.is_full = False
+        self.is_full, self.has_reserve, self.missing_bytes = False, True, 0
         self.disk_ns = MS
         self.clock_error_ms = 0
         self.cached: tuple[str, ...] = ()
@@ -250,12 +254,16 @@ class EdgeNode(Node):
     def handle(self, event: object) -> None:
         if not self.is_up:
             return
+        reads = []
         for effect in self.machine.handle(event, self._now()):  # type: ignore[arg-type]
             self.perform(effect)
             if isinstance(effect, events.Dial):
                 self.world.dial(self, effect)
             elif isinstance(effect, events.StoreBatch):
                 self._store_later(effect, self.machine)
+            elif isinstance(effect, events.ReadOutbox):
+                with self.store.read() as txn:
+                    reads.append(next_writes(txn, effect.bytes_max, effect.after))
             elif isinstance(effect, events.ServeSlice):
                 with self.store.read() as txn:
                     self.perform(serve_slice(txn, effect.link, effect.request))
@@ -264,6 +272,8 @@ class EdgeNode(Node):
                 self.fetches[effect.fetch].content += effect.content
                 self.fetches[effect.fetch].failure = effect.failure
         self.wake_at(self.machine.wake_at_ns)
+        for writes in reads:
+            self.handle(events.OutboxRead(writes))
 
     def miss(self, effect: events.ServeFromCache) -> Slice:
         if not effect.request.may_fetch:
@@ -285,8 +295,8 @@ class EdgeNode(Node):
         def store() -> None:
             if machine is not self.machine or not self.is_up:
                 return
-            if self.is_full and not effect.batch.may_use_reserve:
-                self.handle(PersistFailed(effect.ticket, "no room"))
+            if self.is_full and not (effect.batch.may_use_reserve and self.has_reserve):
+                self.handle(PersistFailed(effect.ticket, "no room", self.missing_bytes))
                 return
             with self.store.write() as txn:
                 result = apply_store_batch(txn, effect.batch)

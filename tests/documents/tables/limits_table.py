@@ -152,6 +152,7 @@ SECTIONS: Final = {
         "OUTBOX_REMOVED_S": "how long the outbox of a removed edge can be imported",
         "OUTBOX_SESSIONS_MAX": "sessions of an outbox that the cluster keeps",
         "OUTBOX_REFUSALS_MAX": "runs of its refused writes that the cluster keeps",
+        "OUTBOX_UNSTORED_RECEIPTS_MAX": "batches that an edge sends while its disk is full",
         "OUTBOX_APPLIED_RUNS_MAX": "runs of applied writes whose state an edge keeps",
         "EDGE_UPLOAD_CHUNKS_MAX": "chunks of 256 KiB that one edge is uploading",
         "EDGE_UPLOADS_MAX": "large values that one edge is uploading",

@@ -38,7 +38,7 @@ class QueuingShop(NamedTuple):
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         answer = self.till.ask(method, path, data, **ASYNC, **headers)
         assert answer.status == 202, answer.body
-        assert answer.document["edge"] == "till"
+        assert answer.document["edge"] == self.till.name
         return f"/outbox/{answer.document['id']}"
 
     def increment(self, key: str) -> str:

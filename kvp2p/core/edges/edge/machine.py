@@ -35,6 +35,7 @@ from kvp2p.core.edges.events import (
     FetchValue,
     LinkEnded,
     LinkOpened,
+    OutboxRead,
     Progress,
     QueueWrite,
     ReplicaEvent,
@@ -157,6 +158,8 @@ class EdgeMachine:
                     self.links.on_ended(state.links[event.link], event.reason)
             case PersistFailed():
                 self._on_disk_full(event)
+            case OutboxRead():
+                self.outbox.sender.on_read(event.writes)
             case CallerWrite() | StageChunk():
                 self.callers.on_write(event)
             case EndUpload():
@@ -183,7 +186,7 @@ class EdgeMachine:
 
     def _on_disk_full(self, event: PersistFailed) -> None:
         if event.ticket < 0:
-            self.outbox.on_disk_full(event.ticket)
+            self.outbox.on_disk_full(event.ticket, event.missing_bytes)
             return
         self.state.on_disk_full(event.reason)
         self.snapshots.reset()

@@ -4,9 +4,10 @@ Decides: the session, when a batch is sent, and its size. Batches begin small, a
 answers are quick. So a thin line that often fails still carries some of them.
 Keeps true
 * O1: a caller hears *queued* only after the sync of the disk.
-* O2: one batch is open at a time, and it begins with the first waiting write.
+* O2: one batch is open at a time, and it begins with the first write that has no receipt.
 * The batches of the outbox bypass `EdgeState.persist`. So a steady flow of them causes no lag, and
   a disk that is too full for one does not stop the deltas.
+* The drain needs no room on the disk: `unstored.py` keeps the receipts meanwhile.
 In and out: `core/edges/outbox/DESIGN.md` has the whole way of a write.
 """
 
@@ -32,7 +33,7 @@ from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.caller_requests import CallerRequests
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
-from kvp2p.core.edges.events import DropWrite, QueueWrite, StoreBatch
+from kvp2p.core.edges.events import DropWrite, QueueWrite, ReadOutbox, StoreBatch
 from kvp2p.core.edges.messages import (
     BEYOND_FORK,
     LONG_WAITS,
@@ -43,6 +44,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.outbox.store import (
     DropBatch,
     EnqueueBatch,
+    FreeBatch,
     NewEntry,
     OutboxBatch,
     OutboxResult,
@@ -51,6 +53,7 @@ from kvp2p.core.edges.outbox.store import (
     TrimBatch,
     is_trimmed,
 )
+from kvp2p.core.edges.outbox.unstored import UnstoredReceipts
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.formats import INT64_MAX
 from kvp2p.core.ids import VERSION_ZERO, EpochId
@@ -66,6 +69,8 @@ _LONG_RETRY_NS: Final = 5_000 * MS  # while an operator has to act
 _TRIM_NS: Final = 1_000 * MS
 _PATIENCE_NS: Final = 20_000 * MS  # then the edge tries another member
 _NEARLY_FULL: Final = 0.8
+_SPARE_BYTES: Final = 256 * 1024  # that a full disk frees for the next writes
+_DISK_FULL: Final = "the disk of this edge is full; free some space"
 _OVERLOADED: Final = not_applied(
     "overloaded", f"{EDGE_WRITES_MAX} requests already wait for the disk of this edge"
 )
@@ -84,20 +89,25 @@ class Outbox:
     ) -> None:
         self.state = state
         self.stored = stored
+        self.unstored = UnstoredReceipts()
         self.sender = OutboxSender(self, callers)
         self.bytes_max = bytes_max
         self._session = b""  # it begins with the first write of this process
         self._greatest_session, _ = split_write_id(stored.totals.last)
-        self._unstored: list[QueueWrite] = []
+        self._new_writes: list[QueueWrite] = []
         self._open_requests = 0
         self._tickets = 0
         self._storing: dict[int, tuple[OutboxBatch, list[int]]] = {}  # each with its requests
         self.keep_s = keep_s
-        self._trim_at_ns = 0
+        self._trim_at_ns = self._catch_up_at_ns = 0
 
     def advance(self) -> None:
         """Send the waiting writes, and remove the kept ones that are old."""
         state, oldest = self.state, self.stored.oldest_kept
+        self.unstored.keep_only(None if state.is_rewinding else state.epoch.id)
+        if self.unstored.receipts and not self._storing and state.is_due(self._catch_up_at_ns):
+            first = self.unstored.receipts[0]
+            self.store(SettleBatch(first.receipt, 0, first.last), [])
         self.sender.advance()
         is_old = oldest and is_trimmed(oldest, state.store.position, self._applied_by_ms())
         if is_old and not self._storing and state.is_due(self._trim_at_ns):
@@ -111,9 +121,14 @@ class Outbox:
         self._trim_at_ns = self.state.now_ns + _TRIM_NS
         self.store(TrimBatch(self._applied_by_ms()), [])
 
+    @property
+    def known(self) -> OutboxState:
+        """The state by all receipts, also by those that are not stored."""
+        return self.unstored.added_to(self.stored)
+
     def report(self) -> OutboxReport:
         """Return the length and the age of the queue."""
-        stored = self.stored
+        stored = self.known
         age_ms = max(0, self.state.clock_ms() - stored.oldest_ms) if stored.waiting else 0
         return OutboxReport(stored.waiting, stored.failed, age_ms)
 
@@ -126,6 +141,11 @@ class Outbox:
         """Return why the waiting writes were not taken, and whether new ones may find no room."""
         obstacle, size = self.sender.obstacle, self.stored.totals.size
         problems = [f"its queued writes have to wait: {obstacle}"] if obstacle else []
+        if judged := self.unstored.writes:
+            problems.append(
+                f"its disk is too full for the outcomes of {judged} queued writes that the leader "
+                "has judged. `kvp2p outbox list` shows them as waiting until you free some space"
+            )
         if size > _NEARLY_FULL * self.bytes_max:
             problems.append(f"its outbox has {size} bytes, and is full at {self.bytes_max}")
         return problems
@@ -140,7 +160,7 @@ class Outbox:
         elif (refusal := self._refusal(event)) is not None:
             self._reply(event.request, refusal)
         else:
-            self._unstored.append(event)
+            self._new_writes.append(event)
             self._enqueue()
 
     def _refusal(self, event: QueueWrite) -> Outcome | None:
@@ -157,14 +177,14 @@ class Outbox:
     def _enqueue(self) -> None:
         """Store the new writes. Those that arrive during a sync share the next batch."""
         state = self.state
-        if not self._unstored or any(requests for _, requests in self._storing.values()):
+        if not self._new_writes or any(requests for _, requests in self._storing.values()):
             return
         clock_ms = max(0, state.clock_ms())
         if not self._session:
             random = state.random.randbytes(SESSION_RANDOM_BYTES)
             self._session = session_after(self._greatest_session, clock_ms, random)
             self._greatest_session = self._session
-        events, self._unstored = self._unstored, []
+        events, self._new_writes = self._new_writes, []
         entries = tuple(
             NewEntry(self._stamped(event.entry, clock_ms), event.replaces) for event in events
         )
@@ -206,20 +226,30 @@ class Outbox:
         self.stored = result.state
         batch, requests = self._storing.pop(ticket)
         self._note_kept()
+        if isinstance(batch, FreeBatch):
+            self.store(batch.then, requests)
+            return
         for request, outcome in zip(requests, result.outcomes, strict=True):
             self._reply(request, outcome)
-        if isinstance(batch, SettleBatch):
-            self.sender.on_settled(result)
+        if isinstance(batch, SettleBatch) and batch.upto is not None:
+            self.unstored.remove(batch.upto)
+        elif isinstance(batch, SettleBatch):
+            self.sender.on_read(result.next_writes)
         self._enqueue()
 
-    def on_disk_full(self, ticket: int) -> None:
-        reason = "the disk of this edge is full; free some space"
+    def on_disk_full(self, ticket: int, missing_bytes: int) -> None:
+        """Let kept writes give way to new ones, but only if that makes enough room."""
         batch, requests = self._storing.pop(ticket)
         self._note_kept()
+        if isinstance(batch, EnqueueBatch) and 0 < missing_bytes <= self.stored.totals.kept_size:
+            self.store(FreeBatch(missing_bytes + _SPARE_BYTES, batch), requests)
+            return
         for request in requests:
-            self._reply(request, not_applied("disk_full", reason))
+            self._reply(request, not_applied("disk_full", _DISK_FULL))
         if isinstance(batch, SettleBatch):
-            self.sender.on_failure(reason)
+            self._catch_up_at_ns = self.state.now_ns + _RETRY_NS
+            if batch.upto is None:
+                self.sender.go_on_unstored(batch.receipt)
         self._enqueue()
 
     def _reply(self, request: int, outcome: Outcome) -> None:
@@ -240,12 +270,13 @@ class OutboxSender:
         self._served_ns = 0  # when this link was chosen, or has last been of use
         self._is_settling = False
         self._sent: OutboxRequest | None = None  # it has no response yet
+        self._answered: OutboxRequest | None = None  # the last one that has got a receipt
         self._sent_ns = self._send_at_ns = 0
         self._batch_bytes = _FIRST_BATCH_BYTES
 
     def advance(self) -> None:
         state = self.state
-        state.has_queued_writes = self._outbox.stored.waiting > 0
+        state.has_queued_writes = self._outbox.known.waiting > 0
         if not state.has_queued_writes:
             self._link = None
             return
@@ -263,6 +294,9 @@ class OutboxSender:
             self.obstacle_code = ""
         elif self._sent or self._is_settling or state.is_rewinding:
             return
+        elif self._outbox.unstored.is_full:
+            self.obstacle, self.obstacle_code = _DISK_FULL, ""
+            self._served_ns = state.now_ns
         elif state.is_due(self._send_at_ns):
             self._settle(None)
 
@@ -274,15 +308,29 @@ class OutboxSender:
 
     def _settle(self, receipt: OutboxReceipt | None) -> None:
         self._is_settling = True
-        self._outbox.store(SettleBatch(receipt, self._batch_bytes), [])
+        if self._outbox.unstored.receipts:
+            self.go_on_unstored(receipt)
+        else:
+            self._outbox.store(SettleBatch(receipt, self._batch_bytes), [])
 
-    def on_settled(self, result: OutboxResult) -> None:
-        state, link, writes = self.state, self._link, result.next_writes
+    def go_on_unstored(self, receipt: OutboxReceipt | None) -> None:
+        """Keep a receipt in memory, and read the next writes without a change of the store."""
+        state, unstored, request = self.state, self._outbox.unstored, self._answered
+        if receipt is not None and request is not None and request.epoch == state.epoch.id:
+            unstored.add(request, receipt)
+        unstored.keep_only(None if state.is_rewinding else state.epoch.id)
+        state.effects.append(ReadOutbox(self._batch_bytes, unstored.last))
+
+    def on_read(self, writes: Sequence[tuple[WriteId, OutboxEntry]]) -> None:
+        """Send the next writes, if this is their time."""
+        state, link, unstored = self.state, self._link, self._outbox.unstored
         self._is_settling = False
+        unstored.oldest_ms = writes[0][1].queued_ms if writes else 0
         if link is None or link.protocol < OUTBOX_EDGE_PROTOCOL or link.number not in state.links:
             return
         # A rewind may put earlier writes before these [O5].
-        if not writes or state.is_rewinding or not state.is_due(self._send_at_ns):
+        is_held = state.is_rewinding or unstored.is_full
+        if not writes or is_held or not state.is_due(self._send_at_ns):
             return
         request = _request_for(writes, state.epoch.id)
         if request.keys and link.protocol < IDEMPOTENCY_EDGE_PROTOCOL:
@@ -291,7 +339,7 @@ class OutboxSender:
         self._sent, self._sent_ns = request, state.now_ns
         state.send(link, request)
         link.sent_pieces.add(operations for _, operations in request.writes)
-        if len(writes) == result.state.waiting:
+        if len(writes) == self._outbox.known.waiting:
             self._send_at_ns = state.now_ns + _GATHER_NS
 
     def on_response(self, link: EdgeLink, response: OutboxResponse) -> None:
@@ -316,6 +364,7 @@ class OutboxSender:
         self._batch_bytes = min(max(size, _FIRST_BATCH_BYTES), OUTBOX_BATCH_BYTES_MAX)
         if receipt.dropped_upto is not None:
             self._outbox.on_sessions_dropped(receipt.dropped_upto)
+        self._answered = sent
         self._settle(receipt)
 
     def on_failure(self, reason: str, pause_ns: int = _RETRY_NS) -> None:

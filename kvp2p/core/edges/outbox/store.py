@@ -92,10 +92,14 @@ class EnqueueBatch:
 
 @dataclass(frozen=True, slots=True)
 class SettleBatch:
-    """Remove the waiting writes that a receipt settles. Then read up to `bytes_max` of the next."""
+    """Remove the waiting writes that a receipt settles. Then read up to `bytes_max` of the next.
+
+    With `upto`, no later write is settled.
+    """
 
     receipt: OutboxReceipt | None
     bytes_max: int
+    upto: WriteId | None = None
     may_use_reserve = True
 
 
@@ -115,7 +119,16 @@ class TrimBatch:
     may_use_reserve = True
 
 
-OutboxBatch = EnqueueBatch | SettleBatch | DropBatch | TrimBatch
+@dataclass(frozen=True, slots=True)
+class FreeBatch:
+    """Remove the oldest kept writes, because the disk lacks this many bytes for `then`."""
+
+    size: int
+    then: EnqueueBatch
+    may_use_reserve = True
+
+
+OutboxBatch = EnqueueBatch | SettleBatch | DropBatch | TrimBatch | FreeBatch
 
 
 class OutboxState(NamedTuple):
@@ -216,10 +229,13 @@ def apply_outbox_batch(txn: WriteTransaction, batch: OutboxBatch) -> OutboxResul
             return OutboxResult(outbox_state(txn), (outcome,))
         case SettleBatch():
             if batch.receipt is not None:
-                _settle(txn, batch.receipt)
-            return OutboxResult(outbox_state(txn), next_writes=_next_writes(txn, batch.bytes_max))
+                _settle(txn, batch.receipt, batch.upto)
+            return OutboxResult(outbox_state(txn), next_writes=next_writes(txn, batch.bytes_max))
         case TrimBatch():
             _trim(txn, batch.applied_by_ms)
+            return OutboxResult(outbox_state(txn))
+        case FreeBatch():
+            free_kept(txn, batch.size)
             return OutboxResult(outbox_state(txn))
         case _:
             assert_never(batch)
@@ -287,14 +303,16 @@ def _release(txn: WriteTransaction, size: int) -> None:
     txn.set_outbox_totals(structs.replace(totals, size=totals.size - size))
 
 
-def _settle(txn: WriteTransaction, receipt: OutboxReceipt) -> None:
+def _settle(txn: WriteTransaction, receipt: OutboxReceipt, upto: WriteId | None) -> None:
     settled: list[WriteId] = []
     failed: list[tuple[WriteId, bytes]] = []
     applied: list[tuple[WriteId, OutboxEntry]] = []
     firsts: dict[int, int] = {}  # of the runs of applied writes, by their last numbers
-    for write, entry in _next_writes(txn, OUTBOX_BATCH_BYTES_MAX):
+    for write, entry in next_writes(txn, OUTBOX_BATCH_BYTES_MAX):
         session, number = split_write_id(write)
         if session != receipt.progress.session or not receipt.settles(number):
+            break
+        if upto is not None and write > upto:
             break
         settled.append(write)
         if (failure := receipt.failure_of(number)) is None:
@@ -410,11 +428,14 @@ def _add_run(txn: WriteTransaction, last: WriteId, first: int, version: Version)
         txn.remove_from_outbox(APPLIED, [oldest])
 
 
-def _next_writes(txn: ReadTransaction, bytes_max: int) -> tuple[tuple[WriteId, OutboxEntry], ...]:
+def next_writes(
+    txn: ReadTransaction, bytes_max: int, after: WriteId | None = None
+) -> tuple[tuple[WriteId, OutboxEntry], ...]:
     """Return the first waiting write, and those that follow it without a gap and fit."""
+    start = b"" if after is None else after + b"\0"
     writes: list[tuple[WriteId, OutboxEntry]] = []
     size = following = 0
-    for write, stored in islice(txn.outbox(WAITING), OUTBOX_BATCH_WRITES_MAX):
+    for write, stored in islice(txn.outbox(WAITING, start), OUTBOX_BATCH_WRITES_MAX):
         entry = decode_entry(stored)
         size += entry.size
         place = int.from_bytes(write, "big")

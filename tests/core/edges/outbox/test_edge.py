@@ -255,21 +255,6 @@ def test_member_of_an_older_release_gets_no_batch() -> None:
     assert "upgrade it" in till.machine.outbox.problems()[0]
 
 
-def test_full_disk_refuses_new_writes_but_drains_the_others(
-    till: EdgeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write = queue(till, doomed())
-    till.is_full = True
-    assert till.outcome(begin(till)).code == "disk_full"
-    with monkeypatch.context() as patch:
-        patch.setattr(store.SettleBatch, "may_use_reserve", False)  # the reserve is gone too
-        till.world.run(3)
-        assert state(till, write) == "waiting"
-    drain(till)
-    assert state(till, write) == "precondition_failed"
-    assert till.machine.unready_reason() == ""
-
-
 def test_link_that_ends_while_a_batch_is_read_loses_nothing(till: EdgeNode) -> None:
     till.disk_ns = SECOND
     queue(till)

@@ -290,8 +290,8 @@ def move_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 
 def fill_edge_disk(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
-    """Fill the disk of an edge."""
-    edge.is_full = True
+    """Fill the disk of an edge, perhaps with its reserve."""
+    edge.is_full, edge.has_reserve = True, nemesis.random.random() < 0.5
     nemesis.repair_later(lambda: setattr(edge, "is_full", False))
 
 

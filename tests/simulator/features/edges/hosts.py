@@ -30,7 +30,7 @@ from kvp2p.core.edges.edge.store import (
 )
 from kvp2p.core.edges.events import EdgeEffect, EdgeEvent, MemberClock, PublisherEffect, Wake
 from kvp2p.core.edges.messages import EdgeMessage
-from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult
+from kvp2p.core.edges.outbox.store import OutboxBatch, OutboxResult, next_writes
 from kvp2p.core.edges.publisher.machine import PublisherMachine
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
@@ -185,6 +185,7 @@ class EdgeHost(_Process):
     run_rows_max = RUN_ROWS_MAX  # with fewer, a small store gets patches, too
     sync_ms = 2.0
     is_later_release = False
+    has_reserve = True  # while its disk is full
 
     def __init__(
         self,
@@ -282,6 +283,11 @@ class EdgeHost(_Process):
                 self._unsynced.append(effect)
                 if len(self._unsynced) == 1:
                     self._sync_soon()
+            case events.ReadOutbox(bytes_max=bytes_max, after=after):
+                with on_damage(lambda: setattr(self, "_has_met_damage", True)):
+                    with self.store.read_as_node() as txn:
+                        writes = next_writes(txn, bytes_max, after)
+                    self.deliver(events.OutboxRead(writes))
             case events.Dial():
                 network.dial(self, effect)
             case events.CloseLink(link=link):
@@ -324,7 +330,8 @@ class EdgeHost(_Process):
             self.deliver(failure if result is None else events.Stored(persist.ticket, result))
 
     def _store(self, batch: AnyBatch) -> AnyResult | None:
-        if self._has_met_damage or (self.is_full and not batch.may_use_reserve):
+        fits = not self.is_full or (batch.may_use_reserve and self.has_reserve)
+        if self._has_met_damage or not fits:
             return None
         try:
             result = self.apply(batch)
