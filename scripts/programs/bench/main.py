@@ -19,6 +19,7 @@ figures:
     workers         `worker serve`: KV.get against a plain binding; from an import to new code
     edges           1000 edges or sites at one member; waits; thin lines; what an edge costs
     outbox          a queued write against a PUT; 100 000 of them drain; 200 edges return at once
+    idempotency     writes and the drain of an outbox, with idempotency keys and without
     sign-in         what 1000 pods that renew their tokens cost the GETs of a member
     history         overwrites with the history of keys, against a node that keeps none
     archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
@@ -77,6 +78,7 @@ from scripts.programs.bench.figures import (
     flags,
     history,
     https,
+    idempotency,
     import_order,
     large_value_memory,
     large_values,
@@ -116,6 +118,7 @@ FIGURES: dict[str, Measure] = {
     "workers": workers.measure,
     "edges": edges.measure,
     "outbox": outbox.measure,
+    "idempotency": idempotency.measure,
     "sign-in": sign_in.measure,
     "history": history.measure,
     "archive": archive.measure,
@@ -141,6 +144,7 @@ FIGURE_OF_PART = (
     dict.fromkeys(bucket.PARTS, "bucket")
     | dict.fromkeys(clients.PARTS, "clients")
     | dict.fromkeys(edges.PARTS, "edges")
+    | dict.fromkeys(idempotency.PARTS, "idempotency")
     | dict.fromkeys(outbox.PARTS, "outbox")
 )
 
@@ -188,7 +192,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--part",
         action="append",
         choices=FIGURE_OF_PART,
-        help="measure only this part of `bucket`, `clients`, `edges` or `outbox`; may be repeated",
+        help="measure only this part of a figure; may be repeated",
     )
     parser.add_argument(
         "--plot", type=Path, metavar="FILE", help="write the figure `peers` as an SVG image"
@@ -197,14 +201,15 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         "--against",
         metavar="COMMIT",
         help="compare with a commit, a release or the folder of a checkout: the bulk writes of the "
-        "figure `peers`, the figure `cold`, or without a figure, GET and PUT on three nodes",
+        "figure `peers`, the figures `cold` and `idempotency`, or without a figure, GET and PUT on "
+        "three nodes",
     )
     parsed = parser.parse_args(arguments)
     unknown = [name for name in parsed.figures if name not in FIGURES]
     if unknown:
         parser.error(f"there is no figure {unknown[0]!r}; there are {', '.join(FIGURES)}")
-    if parsed.against and parsed.figures not in ([], ["peers"], ["cold"]):
-        parser.error("--against takes no figure except `peers` or `cold`")
+    if parsed.against and parsed.figures not in ([], ["peers"], ["cold"], ["idempotency"]):
+        parser.error("--against takes no figure except `peers`, `cold` or `idempotency`")
     try:
         parsed.against = parsed.against and checkout_of(parsed.against)
     except CannotError as error:
@@ -239,6 +244,9 @@ def main() -> int:
         figures = {
             "peers": partial(peers.measure, checkout=arguments.against),
             "cold": partial(cold.measure, checkout=arguments.against),
+            "idempotency": partial(
+                idempotency.measure, parts=arguments.part or (), checkout=arguments.against
+            ),
         }
     elif arguments.against:
         figures = {"against": partial(other_checkout.measure, arguments.against)}
@@ -247,6 +255,7 @@ def main() -> int:
             "bucket": partial(bucket.measure, parts=arguments.part),
             "clients": partial(clients.measure, parts=arguments.part),
             "edges": partial(edges.measure, parts=arguments.part),
+            "idempotency": partial(idempotency.measure, parts=arguments.part),
             "outbox": partial(outbox.measure, parts=arguments.part),
         }
     document = run(arguments.figures or list(figures), effort, figures)

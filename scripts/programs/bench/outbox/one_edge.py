@@ -53,7 +53,7 @@ _POLL_SECONDS: Final = 0.01
 _PUT, _LINKED, _CUT_OFF = "PUT at a single member", "queued, with an uplink", "queued, cut off"
 
 
-class _Shop:
+class Shop:
     """The only edge of a cluster."""
 
     def __init__(self, running: Cluster, admin: Client) -> None:
@@ -102,7 +102,7 @@ def measure_queue(effort: Effort) -> list[Row]:
     runs: dict[tuple[int, str], list[Cells]] = defaultdict(list)
     seconds = effort.seconds * SHARE_OF_SECONDS
     with Cluster(1) as single, Cluster(1) as running, running.leader().client() as admin:
-        shop, (member,) = _Shop(running, admin), single.members
+        shop, (member,) = Shop(running, admin), single.members
         direct, orders = new_namespace(single, "direct"), shop.new_namespace("orders")
 
         def measure(what: str, at: Cluster, node: Node, namespace: Namespace) -> None:
@@ -152,11 +152,11 @@ def measure_drain(effort: Effort) -> list[Row]:
     keys = effort.pick(2_000, 100_000)
     drains, imports = [], []
     with Cluster(3) as running, running.leader().client() as admin:
-        shop = _Shop(running, admin)
+        shop = Shop(running, admin)
         for number in range(min(effort.repetitions, LONG_REPETITIONS_MAX)):
             effort.show(f"outbox: drain, repetition {number + 1}")
             numbers = list(islice(new_numbers(), keys))
-            drained = _time_drain(running, shop, f"orders-{number}", numbers)
+            drained = time_drain(running, shop, shop.new_namespace(f"orders-{number}"), numbers)
             imports.append(_time_import(running, f"import-{number}", numbers))
             drains.append({**drained, "to_import": drained["wall_s"] / imports[-1]["wall_s"]})
             for title in (f"orders-{number}", f"import-{number}"):
@@ -168,8 +168,16 @@ def measure_drain(effort: Effort) -> list[Row]:
     ]
 
 
-def _time_drain(running: Cluster, shop: _Shop, title: str, numbers: list[int]) -> Cells:
-    load = puts(shop.edge, shop.new_namespace(title), iter(numbers))
+def time_drain(
+    running: Cluster,
+    shop: Shop,
+    namespace: Namespace,
+    numbers: list[int],
+    *,
+    is_named: bool = False,
+) -> Cells:
+    """Queue a PUT for each number while the edge is cut off, and measure the drain."""
+    load = puts(shop.edge, namespace, iter(numbers), is_named=is_named)
     with shop.cut_off():
         left = len(numbers)
         for connections in (CONNECTIONS, 1):  # many connections overshoot a count
@@ -179,7 +187,7 @@ def _time_drain(running: Cluster, shop: _Shop, title: str, numbers: list[int]) -
     times, began = ProcessorTimes(running), time.perf_counter()
     shop.wait_for_outbox(0)
     cells = {"wall_s": time.perf_counter() - began, **times.cells(len(numbers))}
-    shop.catch_up(title)
+    shop.catch_up(namespace.address.namespace)
     return cells
 
 

@@ -39,9 +39,12 @@ def new_namespace(running: Cluster, title: str) -> Namespace:
     return limited._replace(address=limited.address._replace(namespace=title))
 
 
-def puts(node: Node, namespace: Namespace, numbers: Iterator[int]) -> Load:
-    """Return PUTs for a node. An edge must queue them."""
+def puts(
+    node: Node, namespace: Namespace, numbers: Iterator[int], *, is_named: bool = False
+) -> Load:
+    """Return PUTs for a node. An edge must queue them. `is_named` adds idempotency keys."""
     template, status = (_QUEUED_PUT, 202) if node.is_edge else (NATIVE_PUT, 200)
+    template = template.with_idempotency_key() if is_named else template
     requests = template.requests(namespace.address, numbers)
     return Load(node.data_port, (), protocols.http(requests, status=status))
 

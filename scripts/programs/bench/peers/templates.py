@@ -35,6 +35,7 @@ _COLUMNS: Final = {
     "group": 1,
     "value": 2,
     "length": 3,
+    "unique": 4,
 }
 
 
@@ -57,23 +58,27 @@ class Template(NamedTuple):
 
     `key` has the escapes of this client, and %d for the number of the key. `{random}` is 32 hex
     digits that change with each request, `{span}` is 16 of them, and `{group}` is 4. `{digits}` is
-    12 decimal ones.
+    12 decimal ones. `{unique}` is 32 random hex digits that never repeat.
     """
 
     key: str
     head: str
     body: str = ""
 
+    def with_idempotency_key(self) -> Template:
+        return self._replace(head=self.head + "KV-Idempotency-Key: {unique}\n")
+
     def requests(self, address: Address, numbers: Iterator[int]) -> Iterator[bytes]:
         """Return a request for each number of a key. The values change in size."""
         text = f"{self.head}\n{self.body}".replace("\n", "\r\n")
         formats = {"random": "%b", "span": "%.16b", "group": "%.4b", "digits": "%012d"}
-        formats |= {"value": "%b"}
+        formats |= {"value": "%b", "unique": "%032x"}
         formats |= {"key": self.key.replace("%", "%%").replace("%%d", "%d"), "length": "%d"}
         request = text.format(**formats, **address._asdict()).encode()
         form = self.body.replace("\n", "\r\n").format(random="0" * 32, digits="0" * 12, value="")
         lengths = [len(form) + len(value) for value in VALUES]
-        rows = zip(numbers, cycle(_IDS), cycle(VALUES), cycle(lengths), strict=False)
+        unique = [map(random.getrandbits, repeat(128))] if "{unique}" in text else []
+        rows = zip(numbers, cycle(_IDS), cycle(VALUES), cycle(lengths), *unique, strict=False)
         # No Python code runs for a request, so that the load client is not the bottleneck.
         columns = [_COLUMNS[name] for name in re.findall(r"{(\w+)}", text) if name in _COLUMNS]
         return map(request.__mod__, map(itemgetter(*columns), rows))
