@@ -177,10 +177,10 @@ def test_journal_has_the_lost_write_and_not_its_record() -> None:
         assert sell(n1, "lost", "things") == (200, False)
         assert n1.stop() == 0
         n2.start()
-        kvp2p_at(n2, "leader", "force", "--yes")
+        kvp2p_at(n2, "leader", "force", "n2", "--yes")
         n1.launch()
         wait_until(lambda: n1.quick_status().get("other_epochs"))
-        kvp2p_at(n1, "leader", "rejoin", "--with", "n2", "--yes")
+        kvp2p_at(n1, "leader", "rejoin", "n1", "--with", "n2", "--yes")
         cluster.wait_until_equal()
         assert (records_at(n1), n1.metric("kvp2p_node_journal_rows")) == ([], 1)
         assert sell(n1, "lost", "things") == (200, False)
