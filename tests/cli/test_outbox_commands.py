@@ -82,11 +82,12 @@ def test_retry_keeps_the_order_and_drop_asks(shop: QueuingShop, run: RunLine) ->
     assert "till: empty" in run("outbox list").err
 
 
-def test_lost_answer_points_to_the_outbox(shop: QueuingShop, run: RunLine) -> None:
+def test_lost_answer_names_the_idempotency_key(shop: QueuingShop, run: RunLine) -> None:
     rejected_write(shop.till, "late")
     shop.cluster.admin.put("menu", "late", "0")
     with CuttingProxy(shop.till.url, b"HTTP/1.1 202") as proxy:
-        assert "outbox list" in run(f"put menu k v --queue --url {proxy.url}", status=4).err
+        lost = run(f"put menu k v --queue --url {proxy.url}", status=4)
+        assert "Run it again with --idempotency-key=" in lost.err
         assert "0 of 1 writes" in run(f"outbox retry --rejected --url {proxy.url}", status=4).err
     wait_until(lambda: not shop.till.status()["outbox"]["waiting"])
 
