@@ -341,23 +341,24 @@ def test_selected_keys_are_copied_expired_and_deleted(
     assert keys_of(kv, namespace) == ["keep", "old/not-counted"]
 
 
-def test_write_without_an_answer_is_reported_as_unknown_and_not_sent_again(
+def test_write_without_an_answer_is_repeated_with_its_key_and_reported_as_unknown(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     kv.put(namespace, "theme", "dark")
-    posts: list[str] = []
-    page.on(
-        "request", lambda request: posts.append(request.url) if request.method == "POST" else None
-    )
-    page.route(
-        f"{node.url}/v1/*",
-        lambda route: route.abort() if route.request.method == "POST" else route.continue_(),
-    )
+    keys: list[str] = []
+
+    def lose_posts(route: Route) -> None:
+        if route.request.method != "POST":
+            return route.continue_()
+        keys.append(route.request.headers["kv-idempotency-key"])
+        return route.abort()
+
+    page.route(f"{node.url}/v1/*", lose_posts)
     open_keys(page, node, namespace)
     page.get_by_label("Select all").check()
     button(page, "Delete").click()
     finish_job(page, "Delete", "0 of 1 key deleted, 1 unknown.")
-    assert len(posts) == 1
+    assert len(keys) > len(set(keys)) == 1
 
 
 @pytest.mark.exhaustive
