@@ -28,7 +28,8 @@ _REMEDIES: Final = {
         "`kvp2p namespace delete --forever`."
     ),
     "too_many_idempotency_keys": (
-        "A site has used its share of idempotency keys: raise it, or wait while it refills."
+        "A site has used its share of idempotency keys: wait while it refills, or raise it with "
+        "`kvp2p cluster idempotency --queued-max`."
     ),
 }
 SAVE_OUTBOX: Final = (
