@@ -11,7 +11,14 @@ from tests.interface.main import PARTS, RELEASES, save
 
 # The breaks that were decided on, each with a comment that says why it is safe. For example, a
 # limit of a message may rise with a new cluster version. Never edit the files of a release.
-ACCEPTED: frozenset[str] = frozenset()
+ACCEPTED = frozenset(
+    {
+        # Only a store of format 3 has the new fields, and 0.2 cannot open it. Without them, the
+        # bytes are those of 0.2 (`short_array`), as the saved records of the releases show.
+        "outbox message: fields was 6, and is now 8",
+        "outbox record: fields was 2, and is now 4",
+    }
+)
 
 
 def assert_kept(part: str, present: Facts) -> None:

@@ -86,9 +86,8 @@ def test_write_is_refused_if_its_idempotency_key_cannot_protect_it(
 
 def test_audit_log_gives_each_version_only_to_the_write_that_has_made_it(shop: QueuingShop) -> None:
     member, direct, queued = shop.cluster.member, named(), named()
-    for node in (member, member, shop.till):
-        node.ask("PUT", "/v1/menu/audited-direct", b"v", **direct)
-    member.stop()
+    member.ask("PUT", "/v1/menu/audited-direct", b"v", **direct)
+    member.stop()  # this also ends the minute in which other tests have used up its refusals
     shop.queue("PUT", "/v1/menu/audited-first", b"v")
     shop.queue("PUT", "/v1/menu/audited-direct", b"v", **direct)
     shop.queue("PUT", "/v1/menu/audited-queued", b"v", **queued)
@@ -97,6 +96,8 @@ def test_audit_log_gives_each_version_only_to_the_write_that_has_made_it(shop: Q
     member.start()
     shop.settled(last)
     shop.settled(shop.queue("PUT", "/v1/menu/audited-queued", b"v", **queued))
+    for node in (member, shop.till):
+        node.ask("PUT", "/v1/menu/audited-direct", b"v", **direct)
     wait_until(lambda: len(logged(member)) == 9)
     lines = logged(member)
     done = [(line["key"], line["version"]) for line in lines if line["outcome"] == "done"]
