@@ -218,6 +218,9 @@ class EdgeMachine:
         self.chunks.advance()
         self.values.advance()
         self.outbox.advance()
+        applied = self.outbox.stored.totals.kept_upto
+        if applied and state.store.position < applied <= state.head and state.is_following:
+            self.tree.kept.store_waiting()  # until then, the outbox counts the write as unseen
         self.callers.advance()
         self.uplink.advance(may_write=not self.callers.write_refusal())
         self._report()

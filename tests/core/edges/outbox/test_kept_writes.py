@@ -131,6 +131,17 @@ def test_without_a_time_to_keep_a_write_stays_until_readers_see_it(till: EdgeNod
     assert till.value(b"sold") == b"1"
 
 
+def test_write_that_changes_no_row_of_the_edge_counts_as_seen_within_seconds(
+    till: EdgeNode,
+) -> None:
+    till.machine.outbox.keep_s = 0
+    for _ in range(3):  # the copies change nothing
+        queue_receipt(till)
+        drain(till)
+        till.world.run(5)
+        assert kept(till) == []
+
+
 def test_oldest_kept_writes_make_room_for_new_ones(till: EdgeNode) -> None:
     till.machine.outbox.bytes_max = 3 * OutboxEntry((SALE,), ACCOUNT, "").size
     writes = []
