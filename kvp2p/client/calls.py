@@ -424,9 +424,16 @@ class Calls:
         response = yield from self._nodes.ask_outbox("GET", _last_segment(write_id))
         return _typed(_document(response), QueuedWrite)
 
-    def outbox(self, *, state: str | None = None) -> Series[OutboxPage]:
-        """Yield pages with the `waiting`, `rejected` and `unknown` writes of one edge."""
-        query, edge = {} if state is None else {"state": state}, None
+    def outbox(
+        self, *, state: str | None = None, namespace: str = "", prefix: str = ""
+    ) -> Series[OutboxPage]:
+        """Yield pages with the queued writes of one edge that its reads do not show.
+
+        With `state`, they have the writes in this state instead. `namespace` and `prefix` select
+        the writes that have such a key.
+        """
+        given = {"state": state, "namespace": namespace, "prefix": prefix}
+        query, edge = {name: value for name, value in given.items() if value}, None
         while True:
             response = yield from self._nodes.ask_outbox("GET", f"?{urlencode(query)}")
             page = _typed(_document(response), OutboxPage)

@@ -16,24 +16,33 @@ from kvp2p.client.outbox_documents import QueuedWrite
 from kvp2p.core.data.operations import Condition, Delete, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxTable, WriteId, decode_entry
 from kvp2p.core.data.row import decode_headers, split_metadata
+from kvp2p.core.edges.outbox.store import first_kept_after, outbox_tables
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.read_transaction import StoreReadTransaction
 
-STATES = ("waiting", "applied", "rejected", "unknown")
 _TABLE_OF_STATE = {
     "waiting": OutboxTable.WAITING,
+    "applied": OutboxTable.KEPT,
     "rejected": OutboxTable.FAILED,
     "unknown": OutboxTable.FAILED,
 }
+STATES = tuple(_TABLE_OF_STATE)
 
 
 def entries_in(
     txn: ReadTransaction, states: Collection[str], start: bytes = b""
 ) -> Iterator[tuple[WriteId, OutboxEntry]]:
-    """Iterate over the tables that have some states, in the order of the ids, from `start` on."""
-    tables = {table for state, table in _TABLE_OF_STATE.items() if not states or state in states}
-    scans = [txn.outbox(table, start) for table in tables if txn.has_outbox]
+    """Iterate over the tables that have some states, in the order of the ids, from `start` on.
+
+    Without states, leave out only the applied writes that the readers of this store see.
+    """
+    starts = {_TABLE_OF_STATE[state]: start for state in states}
+    if not states:
+        starts = {OutboxTable.WAITING: start, OutboxTable.FAILED: start}
+        if txn.keeps_applied and (unseen := first_kept_after(txn, txn.position)):
+            starts[OutboxTable.KEPT] = max(start, unseen)
+    scans = [txn.outbox(table, starts[table]) for table in outbox_tables(txn) if table in starts]
     return ((write, decode_entry(stored)) for write, stored in heapq.merge(*scans))
 
 
@@ -47,7 +56,9 @@ def rescue_writes(txn: StoreReadTransaction) -> tuple[list[QueuedWrite], int]:
 
 
 def state_of_entry(entry: OutboxEntry) -> str:
-    """Return `waiting`, `rejected` or `unknown`."""
+    """Return `waiting`, `applied`, `rejected` or `unknown`."""
+    if entry.applied is not None:
+        return "applied"
     return {"": "waiting", UNKNOWN_CODE: "unknown"}.get(entry.code, "rejected")
 
 
@@ -58,16 +69,18 @@ def named_namespace(entry: OutboxEntry) -> str:
 
 
 def describe_entry(write: WriteId, entry: OutboxEntry) -> QueuedWrite:
-    """Return the document of a waiting or a failed write."""
+    """Return the document of a waiting, a failed or a kept write."""
     return QueuedWrite(
         id=write.hex(),
         state=state_of_entry(entry),
+        min_version=entry.applied.hex() if entry.applied else "",
         namespace=named_namespace(entry),
         operations=[*map(_describe_operation, entry.operations)],
         queued_at_ms=entry.queued_ms,
         token_id=entry.token_id,
         code=entry.code,
         message=entry.message,
+        idempotency_key=entry.idempotency_key.text.decode() if entry.idempotency_key else "",
     )
 
 

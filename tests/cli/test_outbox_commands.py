@@ -79,7 +79,7 @@ def test_retry_keeps_the_order_and_drop_asks(shop: QueuingShop, run: RunLine) ->
     assert shop.value("menu/gate") == b"2"
     assert "use --yes" in run("outbox drop --rejected", status=2).err
     assert run("outbox drop --rejected --yes --json").document == {"dropped": [third]}
-    assert "till: empty" in run("outbox list").err
+    wait_until(lambda: "till: empty" in run("outbox list").err)
 
 
 def test_lost_answer_names_the_idempotency_key(shop: QueuingShop, run: RunLine) -> None:

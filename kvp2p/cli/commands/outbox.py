@@ -34,25 +34,40 @@ _Rejected = Annotated[bool, Option("--rejected", help="All rejected writes, in p
 
 
 @with_session
-def list_writes(session: Session, state: _State = None) -> None:
-    """List the queued writes of an edge that are not applied, oldest first.
+def list_writes(
+    session: Session,
+    state: Annotated[
+        Literal["waiting", "applied", "rejected", "unknown"] | None,
+        Option(help="Only the writes in this state."),
+    ] = None,
+    namespace: Annotated[
+        str, Option(metavar="NAMESPACE", help="Only the writes to this namespace.")
+    ] = "",
+    prefix: Annotated[
+        str, Option(metavar="TEXT", help="Only the writes with a key that begins with this.")
+    ] = "",
+) -> None:
+    """List the queued writes that reads at an edge do not show, oldest first.
 
     STATE  waiting: the edge sends it when it can
+           applied: it is committed. With --state, you get all that the edge keeps
            rejected: the leader has refused it for good; REASON says why
            unknown: it may have been applied
 
     A token sees the writes that it has queued, and those whose keys it may read and write.
 
-    Example:
+    Examples:
       kvp2p outbox list --state rejected
+      kvp2p outbox list --state applied --namespace orders --prefix till-1/
     """
-    found = _fetch(session, state)
+    found = _fetch(session, state, namespace, prefix)
     if session.as_json:
         print_json({"edge": found.edge, "summary": found.summary, "writes": found.writes})
         return
     columns = ("ID", "STATE", "QUEUED", "NAMESPACE", "WRITE", "REASON")
     print_table(columns, map(_row, found.writes), folds="REASON")
-    say(f"The outbox of {found.edge}: {shown_outbox(found.summary) or 'empty'}.")
+    rest = "no write waits or has failed" if found.writes else "empty"
+    say(f"The outbox of {found.edge}: {shown_outbox(found.summary) or rest}.")
 
 
 @with_session
@@ -140,20 +155,25 @@ def drop(session: Session, ids: _Ids = None, rejected: _Rejected = False, yes: Y
     report(session, {"dropped": done}, f"Dropped {counted(len(done), 'write')}.")
 
 
-def _fetch(session: Session, state: str | None) -> OutboxPage:
+def _fetch(
+    session: Session, state: str | None, namespace: str = "", prefix: str = ""
+) -> OutboxPage:
     """Return the writes in a state as one page.
 
-    This reads all states, because the summary does not count the rejected writes by themselves.
+    This reads all waiting and failed writes, because the summary does not count the rejected ones
+    by themselves. It does not count applied ones, nor those with a prefix.
     """
+    asked = state if state == "applied" else None
     with session.client(_RETRY_S) as client:
-        pages = list(client.outbox())
+        pages = list(client.outbox(state=asked, namespace=namespace, prefix=prefix))
     found = pages[-1]
     writes = [write for page in pages for write in page.writes]
     # Writes come and go between the pages, so only the lowest count must have been seen.
     total = min(page.summary.waiting + page.summary.failed for page in pages)
-    if len(writes) < total:
+    seen = sum(write.state != "applied" for write in writes)
+    if seen < total and not (asked or namespace or prefix):
         say(
-            f"Warning: this token sees only {len(writes)} of {counted(total, 'write')}. For all, "
+            f"Warning: this token sees only {seen} of {counted(total, 'write')}. For all, "
             f"run `kvp2p outbox export --dir DIR` on the machine of {found.edge}."
         )
     if len(session.urls) > 1:

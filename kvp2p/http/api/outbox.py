@@ -2,8 +2,9 @@
 
 Decides: who may see and change a write. That is the token that has queued it, and each token that
 may read and write its keys. An edge is not trusted, so no route needs an admin token.
-Keeps true: O1. A retry leaves the failed writes and joins the waiting ones in one transaction. It
-is checked like a new write, and its title is looked up again.
+Keeps true: a write keeps its id when it is applied, so the pages of a list have it once.
+A retry leaves the failed writes and joins the waiting ones in one transaction [O1]. It is checked
+like a new write, and its title is looked up again.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from kvp2p.client.outbox_documents import OutboxPage, OutboxSummary, Queued, Que
 from kvp2p.core.data.operations import Put, without_version
 from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId
 from kvp2p.core.data.system_rows import Permission, Token
-from kvp2p.core.edges.outbox.store import FAILED, WAITING, find_entry, find_run, outbox_state
+from kvp2p.core.edges.outbox.store import FAILED, KEPT, WAITING, find_entry, find_run, outbox_state
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.permissions import ClusterPermissions
@@ -53,7 +54,7 @@ _NOT_FOUND: Final = (
 
 
 class _Query(NamedTuple):
-    """What a list asks for. An empty field selects all writes."""
+    """What a list asks for. Without `states`, `entries_in` chooses the applied writes."""
 
     states: frozenset[str]
     namespace: str
@@ -136,17 +137,19 @@ class OutboxRoutes:
         with self._view(request) as (view, token):
             txn = view.transaction
             write = _write_in_path(request, txn)
-            run = find_run(txn, write)
-            if run is None:
+            kept, version = _kept_entry(txn, write), _applied_version(txn, write)
+            if version is None:
                 return json_response(self._described(token, write, _entry(txn, token, write)))
-            if txn.epoch.has_dropped(run.version):
+            if txn.epoch.has_dropped(version):
                 raise RequestError(
                     "version_lost",
                     "the write was applied, but a recovery of the cluster may have dropped it; "
                     "check its keys",
                 )
-        version = run.version.hex()
-        return json_response(QueuedWrite(id=write.hex(), state="applied", min_version=version))
+        if kept is not None and _may_see(token, kept):
+            return json_response(describe_entry(write, kept))
+        applied = QueuedWrite(id=write.hex(), state="applied", min_version=version.hex())
+        return json_response(applied)
 
     async def retry(self, request: Request) -> Response:
         """Queue a rejected or unknown write again, with a new id, behind the waiting ones."""
@@ -222,6 +225,18 @@ def _may_see(token: Token, entry: OutboxEntry) -> bool:
     return _allows(token, Permission.READ, entry) and _allows(token, Permission.WRITE, entry)
 
 
+def _kept_entry(txn: ReadTransaction, write: WriteId) -> OutboxEntry | None:
+    return find_entry(txn, KEPT, write) if txn.keeps_applied else None
+
+
+def _applied_version(txn: ReadTransaction, write: WriteId) -> Version | None:
+    """Return a version that includes a write, if the edge remembers that it was applied."""
+    if (kept := _kept_entry(txn, write)) is not None:
+        return kept.applied
+    run = find_run(txn, write)
+    return None if run is None else run.version
+
+
 def _entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:
     entry = find_entry(txn, WAITING, write) or find_entry(txn, FAILED, write)
     if entry is None or not _may_see(token, entry):
@@ -230,7 +245,7 @@ def _entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:
 
 
 def _failed_entry(txn: ReadTransaction, token: Token, write: WriteId) -> OutboxEntry:
-    entry = None if find_run(txn, write) else _entry(txn, token, write)
+    entry = None if _applied_version(txn, write) else _entry(txn, token, write)
     if entry is None or not entry.code:
         state = "was applied" if entry is None else "waits, and may be on its way to the leader"
         message = f"the write {state}; only a rejected or unknown one can be retried or dropped"
