@@ -7,12 +7,14 @@ import json
 import re
 import shlex
 import shutil
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.test_documents import DOCS, ROOT, code_blocks, running
+from tests.scripts.test_shop_example import zone_with_midnight_at
 from tests.system.cluster.test_changed_addresses import Machine
 from tests.system.cluster.test_shops_behind_nat import Company, build_network
 
@@ -38,7 +40,12 @@ class Reader:
             machine = self.company.machines[name.removeprefix("# ")]
             output = ""
             for line in lines:
-                if line.startswith("# → "):
+                if line.startswith("python books.py"):  # it does not end
+                    start = f"cd {shlex.quote(str(machine.directory.parent))}; {line}"
+                    start = shlex.join([*machine.enter, "sh", "-c", start])
+                    with running(start, machine.environment) as wait_for:
+                        wait_for(output := lines[-1].removeprefix("# → "))
+                elif line.startswith("# → "):
                     assert line.removeprefix("# → ") in output
                 else:
                     output = self._run(machine, line, status)
@@ -82,6 +89,8 @@ def test_tutorial_leads_to_two_shops_a_cut_line_and_a_replaced_till(tmp_path: Pa
         for router in (berlin, paris):
             router.must_run("tc", *f"qdisc add dev eth0 {THIN}".split())
             company.internet.must_run("tc", *f"qdisc add dev port{router.pid} {THIN}".split())
+        shutil.copytree(ROOT / "scripts/examples/shop", tmp_path, dirs_exist_ok=True)
+        company.machines["paris-1"].environment["TZ"] = zone_with_midnight_at(time.time() - 3_600)
         reader = Reader(company)
         for heading in ("Start the office", "Describe the shops", "Start the tills"):
             reader.type(*blocks(heading))
@@ -95,7 +104,7 @@ def test_tutorial_leads_to_two_shops_a_cut_line_and_a_replaced_till(tmp_path: Pa
         company.machines["paris-1"].wait_for("/healthz", "is_edge")
         reader.type(*offline)
         company.internet.ip(f"link set port{paris.pid} master switch")
-        reader.type(waited, online)
+        reader.type(waited, online, *blocks("Book the sales"))
 
         broken = company.machines["berlin-2"]
         broken.stop()
