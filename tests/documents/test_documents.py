@@ -243,6 +243,7 @@ def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path:
         ("Many values in one request", '"value":"dark"'),
         ("Files for browsers", "\n\ncolor: teal"),
         ("Counters", '"values":{"requests/ada":1}'),
+        ("Idempotency keys", '"values":{"cents":420}}{"version"'),
     ):
         (requests,) = code_blocks(DOCS / "reference/http-api.md", heading)
         own = "kvp2p namespace create own; kvp2p put own theme dark\n"

@@ -7,10 +7,6 @@ from typing import Any
 
 import pytest
 
-from kvp2p.core.data.idempotency import IDEMPOTENCY_SETTINGS_KEY, IdempotencySettings
-from kvp2p.core.data.operations import Ending, Put
-from kvp2p.core.data.system_rows import encode_value
-from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, IDEMPOTENCY_QUEUED_S
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
@@ -133,9 +129,7 @@ def test_retry_keeps_the_key_of_a_write_that_was_away_for_too_long(shop: Queuing
     member, till, sale = shop.cluster.member, shop.till, [{"op": "increment", "key": "late"}]
 
     def keep_keys(keep_s: int) -> None:
-        row = encode_value(IdempotencySettings(keep_s=keep_s))
-        outcome = member.submit(Put(SYSTEM_NAMESPACE, IDEMPOTENCY_SETTINGS_KEY, row))
-        assert outcome.ending is Ending.ACKED
+        shop.cluster.admin.admin("PUT", "/settings", {"idempotency_keep_s": keep_s})
 
     keep_keys(keep_s=1)
     assert member.stop() == 0
@@ -145,6 +139,8 @@ def test_retry_keeps_the_key_of_a_write_that_was_away_for_too_long(shop: Queuing
     assert [shop.settled(copy)["state"] for copy in (first, second)] == ["unknown"] * 2
     assert member.ask("GET", "/v1/menu/late").status == 404
     keep_keys(IDEMPOTENCY_QUEUED_S)
+    shop.cluster.admin.put("menu", "changed", "")  # it brings the edge a time after the change
+    wait_until(lambda: till.ask("GET", "/v1/menu/changed").status == 200)
     for copy in (first, second):
         retried = shop.settled(shop.queue("POST", f"{copy}/retry"))
         assert (retried["state"], retried["idempotency_key"]) == ("applied", "late")
