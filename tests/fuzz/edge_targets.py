@@ -25,6 +25,7 @@ from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
     Ending,
+    IdempotencyKey,
     Operation,
     Outcome,
     Put,
@@ -362,6 +363,8 @@ def _examples() -> list[EdgeMessage]:
     scene.step(Step.CACHE_MISSES, b"")
     scene.step(Step.TIME_PASSES, bytes(21))
     operations = cbor.encode(encode_operations((Put(_MENU, b"k", b"v"),)))
+    atomic, key = Put(_MENU, b"k", b"v", is_atomic=True), IdempotencyKey(b"a", since_ms=1)
+    named = cbor.encode(encode_operations((atomic, key)))
     return [
         *scene.sent,
         messages.Renew(),
@@ -383,9 +386,11 @@ def _examples() -> list[EdgeMessage]:
         ),
         messages.SliceRequest((_SECRETS, b"large"), chunk_id(_SECRET_CHUNK), 0),
         messages.WriteRequest(1, 2, operations, Acknowledge.DEFAULT, b"t"),
+        messages.WriteRequest(2, 2, named, Acknowledge.DEFAULT, b"t"),
         messages.UploadChunk(1, 2, _CHUNK),
         messages.UploadEnd(2),
-        messages.OutboxRequest(bytes(16), 1, (("ab", (Put(_MENU, b"k", b"v", is_atomic=True),)),)),
+        messages.OutboxRequest(bytes(16), 1, (("ab", (atomic,)),)),
+        messages.OutboxRequest(bytes(16), 2, (("ab", (atomic,)),), FIRST_EPOCH, (key,)),
         messages.OutboxResponse(None, "overloaded", "wait"),
         messages.WriteResponse(1_002, cbor.encode(encode_outcome(Outcome(Ending.ACKED)))),
     ]

@@ -329,6 +329,7 @@ def seeds() -> list[bytes]:
         b"Connection: upgrade\r\nUpgrade: h2c\r\nContent-Length: 5\r\n\r\nhello",
         b"KV-Min-Version: " + b"01" * 20 + b"\r\n\r\n",
         b"If-None-Match: *\r\nContent-Length: 0\r\n\r\n",
+        b"KV-Idempotency-Key: a\r\nPrefer: respond-async\r\nContent-Length: 1\r\n\r\n1",
         b"KV-Expires-In: 60\r\nKV-Metadata: {}\r\nContent-Length: 40000\r\n\r\n" + b"x" * 40_000,
     ]
     requests = [line + b" HTTP/1.1\r\n" + AUTH + body for line, body in product(lines, bodies)]

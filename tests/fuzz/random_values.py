@@ -14,6 +14,8 @@ from typing import Final, TypeGuard, TypeVar
 from msgspec import structs
 
 from kvp2p.core.data import system_rows
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
+from kvp2p.core.data.idempotency import IDEMPOTENCY_SETTINGS_KEY, IdempotencySettings
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -21,8 +23,11 @@ from kvp2p.core.data.operations import (
     CreateNamespace,
     Delete,
     DeleteNamespace,
+    IdempotencyKey,
+    ImportedEdge,
     Operation,
     OutboxHead,
+    OutboxHeadV3,
     Put,
     RenameNamespace,
     UndeleteNamespace,
@@ -31,10 +36,12 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.row import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.data.voters import VoterId
+from kvp2p.core.formats import INT64_MAX
 from kvp2p.core.ids import (
     DISK_BYTES,
     FIRST_DISK,
     FIRST_EPOCH,
+    IDEMPOTENCY_NAMESPACE,
     SYSTEM_NAMESPACE,
     VERSION_ZERO,
     AccountId,
@@ -51,10 +58,12 @@ from kvp2p.core.limits import (
     COUNTER_MAX,
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
+    IDEMPOTENCY_KEY_BYTES_MAX,
     STAMP_MAX,
     STAMP_OBSERVED_MAX,
     TERM_MAX,
 )
+from kvp2p.version import CLUSTER_VERSIONS
 from tests.fuzz.member_harness import ACCOUNT, ME, SPACES, MemberHarness, peer_id
 
 Item = TypeVar("Item")
@@ -203,6 +212,8 @@ class ValueGenerator:
             (system_rows.SETTINGS_KEY, system_rows.encode_settings(self._settings())),
             (system_rows.removed_key(peer_id(PEERS)), system_rows.encode_removed("n", 1)),
             (system_rows.removed_key(self.node()), system_rows.encode_removed("n", 1)),
+            (CLUSTER_VERSION_KEY, encode_cluster_version(CLUSTER_VERSIONS.newest)),
+            (IDEMPOTENCY_SETTINGS_KEY, system_rows.encode_value(IdempotencySettings(1, 1, 1))),
         ]
         if self.chance(0.7):
             return SYSTEM_NAMESPACE, *self.one_of(*valid)
@@ -251,8 +262,28 @@ class ValueGenerator:
             for operation in operations
         )
         if write and all(map(is_atomic, write)) and self.chance(0.2):
-            return OutboxHead("till", bytes(32), bytes(16), 1, (1,) * len(write)), *write
+            return self._head(len(write)), *write
+        has_one_namespace = len({operation.namespace for operation in write}) == 1
+        if has_one_namespace and all(map(is_atomic, write)) and self.chance(0.5):
+            return *write, self._idempotency_key()
         return write
+
+    def _head(self, writes: int) -> OutboxHead:
+        fields = ("till", bytes(32), bytes(16), self.one_of(1, 1, 5), (1,) * writes)
+        if self.chance(0.3):
+            return OutboxHead(*fields)
+        keys = tuple(self._idempotency_key() for _ in range(self.one_of(0, writes)))
+        imported = self.one_of(None, ImportedEdge(), ImportedEdge("shop", INT64_MAX))
+        return OutboxHeadV3(*fields, FIRST_EPOCH, keys, imported)
+
+    def _idempotency_key(self) -> IdempotencyKey:
+        return IdempotencyKey(
+            text=self.one_of(b"a", b"b" * IDEMPOTENCY_KEY_BYTES_MAX),
+            is_queued=self.chance(0.5),
+            since_ms=self.one_of(0, 0, 1, INT64_MAX),
+            is_retry=self.chance(0.2),
+            site=self.one_of("", "shop", "/"),
+        )
 
     def _atomic(self, operation: Put | Delete) -> Operation:
         if isinstance(operation, Put) and self.chance(0.3):
@@ -270,7 +301,7 @@ class ValueGenerator:
         )
         if_version = self.version() if condition is Condition.VERSION_IS else None
         if self.chance(0.05):
-            namespace = self.one_of(SYSTEM_NAMESPACE, *SPACES)
+            namespace = self.one_of(SYSTEM_NAMESPACE, IDEMPOTENCY_NAMESPACE, *SPACES)
             choices: tuple[Operation, ...] = (
                 DeleteNamespace(namespace),
                 DeleteNamespace(namespace, is_undoable=True),

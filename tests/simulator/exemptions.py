@@ -39,6 +39,8 @@ class Exemption(Enum):
         "An edge needs seconds to open its link to a member, so its first write may fail."
     )
 
+    RECORD_HAS_EXPIRED = "A caller has repeated a write after the lifetime of its record."
+
     # --- Forks
 
     AFTER_A_FORK = (
@@ -48,10 +50,17 @@ class Exemption(Enum):
     EPOCH_BEGAN_WITH_FOREIGN_ROWS = (
         "A forced leader had rows beyond its log, so its state is the result of no order of writes."
     )
+    FORCED_DURING_A_SNAPSHOT = "Such a leader may have a write without its record, or the reverse."
     ROW_OF_ONE_EPOCH = (
         "Each epoch has its own archive, bucket, version and sessions. These need no journal."
     )
     ALL_COPIES_LOST = "Each disk that had an abandoned write was lost, or its row was damaged."
+    NO_OUTBOX_HAD_IT = "A new epoch loses a write that was not queued, and its record with it."
+    WRITE_WAS_NOT_KEPT = (
+        "An edge cannot send a write again after `outbox_keep_s`, after damage, if it needed the "
+        "room, or if it was applied before `finalize`."
+    )
+    NO_RESEND = "The operator has rewound or adopted the edges with `--no-resend`."
 
     RECOVERY_NEEDS_ALL_MEMBERS = (
         "No minority stays broken while an operator rejoins or replaces members, or while a repair "

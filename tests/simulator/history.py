@@ -23,7 +23,7 @@ ABSENT_CONTENT = ""  # the content of a tombstone or an expired value
 NAMESPACES = "namespaces"  # in place of a namespace's id: the list of all namespaces
 PAUSE_MS_MAX = 6_000  # writes usually go on within this time [C20]
 NOTICE_MS_MAX = 3_000  # `status` usually knows a problem that has lasted for this time [C21]
-NO_DEADLINE_MS = 1 << 40  # marks a queued write, which an edge sends until it has an answer
+NO_DEADLINE_MS = 1 << 40  # marks a write that its edge or its caller may send again at any time
 # The metadata of an increment begins with this. Its client cannot know the value that it stores.
 INCREMENT_MARK = b'{"increment":'
 

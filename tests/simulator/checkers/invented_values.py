@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from tests.simulator.checkers.violations import SYSTEM, Violation, show_key
+from tests.simulator.checkers.violations import RECORDS, SYSTEM, Violation, show_key
 from tests.simulator.history import Ended, Invoked, Read, Record, StoreState, Watched, WatchOpened
 
 
@@ -39,7 +39,8 @@ def check_nothing_invented(history: Sequence[Record]) -> Iterator[Violation]:
 def _contents(history: Sequence[Record]) -> Iterator[tuple[str, str, str, str]]:
     """Yield (node, namespace, key, content) for all values that were read, watched or stored.
 
-    System rows are left out, because member machines write them too.
+    System rows are left out, because member machines write them too. The records of idempotency
+    keys are left out only in stores: no client may read or watch one.
     """
     opened: dict[int, WatchOpened] = {}
     for record in history:
@@ -55,5 +56,5 @@ def _contents(history: Sequence[Record]) -> Iterator[tuple[str, str, str, str]]:
                 yield record.node, record.namespace, record.key, record.content
         elif isinstance(record, StoreState):
             for row in record.rows:
-                if row.content and row.namespace != SYSTEM:
+                if row.content and row.namespace not in (SYSTEM, RECORDS):
                     yield record.node, row.namespace, row.key, row.content

@@ -45,7 +45,7 @@ def _positions(history: Sequence[Record]) -> dict[_Content, set[str]]:
         content: set() for content, count in operations.items() if count == 1
     }
 
-    # The next leader may issue a queued write again. `outbox_promises.py` counts its commits.
+    # The next leader may issue a queued write or a sale again. Their features count the commits.
     queued = {
         operation.content
         for record in history

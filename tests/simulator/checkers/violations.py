@@ -7,11 +7,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE
 from tests.simulator.history import Forked, Record, StoreState
 from tests.simulator.verdicts import Verdict
 
 SYSTEM = SYSTEM_NAMESPACE.hex()
+RECORDS = IDEMPOTENCY_NAMESPACE.hex()
 
 Key = tuple[str, str]  # namespace and key
 

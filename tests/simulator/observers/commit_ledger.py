@@ -83,6 +83,8 @@ class CommitLedger:
     def __init__(self) -> None:
         self.may_fork = False  # an operator or a lost disk has given a reason for a new epoch
         self.is_exact = True  # see `history.Reunited`
+        self.has_forked_in_a_snapshot = False
+        self._in_snapshot: dict[MemoryStore, bool] = {}
         # the versions of the rows that the first node of an epoch had beyond its fork
         self.kept_at_fork: set[Version] = set()
         self._positions: dict[Version, _Position] = {}
@@ -114,8 +116,10 @@ class CommitLedger:
                     yield from self._add_entry(entry)
             if txn.epoch.id not in self._logs:
                 self._begin_epoch(txn, txn.epoch.forks[-1])
+                self.has_forked_in_a_snapshot |= self._in_snapshot.get(store, False)
                 if not self.may_fork:
                     yield Problem("I11", "began an epoch without an operator or a lost disk")
+            self._in_snapshot[store] = txn.uncovered > txn.position
             for holder in (store, VoterId(txn.identity.node, txn.disk)):
                 self._hold(txn.tail.last, holder)
             yield from self._check_tail(store, txn)
@@ -140,6 +144,14 @@ class CommitLedger:
             next((ancestor for ancestor in self.branch(position) if ancestor <= version), None)
             == version
         )
+
+    def is_committed(self, version: Version) -> bool:
+        """Return whether a store of any epoch has applied a position."""
+        return any(version in log.positions for log in self._logs.values())
+
+    def last_committed(self) -> Version:
+        """Return the greatest position that any store has applied."""
+        return max(log.last for log in self._logs.values())
 
     def on_journal_damage(self, store: MemoryStore, version: Version) -> None:
         """Note that a disk has lost its copy of one abandoned position."""

@@ -164,8 +164,11 @@ class Recorder:
         self.ledger = CommitLedger()
         self.damaged: Host | None = None  # a fault has damaged its rows
         self.last_leader: Host | None = None
-        # by version: the operations of the queued writes that have reached a disk
-        self.from_outboxes: dict[Version, list[Requested]] = {}
+        # by version: the operations of the writes that are queued or have an idempotency key, and
+        # have reached a disk. `committed_ns` has those versions that a store has applied
+        self.repeatable: dict[Version, list[Requested]] = {}
+        self.committed_ns: dict[Version, int] = {}
+        self._uncommitted: list[Version] = []
         self._schedule = schedule
         # by position: the entries that leaders have made, and that no disk has yet. A leader whose
         # disk is full uses their versions again. The set has the versions of queued writes
@@ -272,7 +275,11 @@ class Recorder:
                 ]
                 for record in judged[1]:
                     if (version := Version(bytes.fromhex(record.version))) in judged[2]:
-                        self.from_outboxes.setdefault(version, []).append(record.operation)
+                        self.repeatable.setdefault(version, []).append(record.operation)
+                        self._uncommitted.append(version)
+        for version in [*filter(self.ledger.is_committed, self._uncommitted)]:
+            self._uncommitted.remove(version)
+            self.committed_ns.setdefault(version, self._schedule.now_ns)
 
     def _check_catching_up(self, host: Host, batch: Batch) -> None:
         store = host.disk.store
@@ -336,12 +343,13 @@ class Recorder:
             (version, to_requested(operation, self.hidden_s))
             for write, outcome in zip(group.writes, outcomes, strict=True)
             if write and outcome.ending is Ending.ACKED and outcome.version is not None
-            if outcome.created or not isinstance(write[0], CreateNamespace | OutboxHead)
+            if outcome.created or not isinstance(write[0], CreateNamespace)
+            if not _is_repeatable(write)
             for version, operation in zip(
                 operation_versions(outcome.version, write), write, strict=True
             )
         ]
-        queued = list(_accepted_from_outboxes(event, {at for at, _ in accepted}))
+        queued = list(_accepted_repeatable(event, {at for at, _ in accepted}))
         accepted = sorted([*accepted, *queued], key=lambda pair: pair[0])
         start_ms = group.lifetime_start_ms
         for entry in entries:
@@ -423,15 +431,19 @@ class Recorder:
         yield Measured(now_ns, "", COMPARED, self._past_states.compared, 0)
 
 
-def _accepted_from_outboxes(
+def _is_repeatable(write: tuple[Operation, ...]) -> bool:
+    return isinstance(write[0], OutboxHead) or isinstance(write[-1], IdempotencyKey)
+
+
+def _accepted_repeatable(
     event: Judged, others: set[Version]
 ) -> Iterator[tuple[Version, Requested]]:
-    """Find queued operations by their rows, because a batch has only one outcome."""
+    """Find operations by their rows: a batch has one outcome, and a repetition an old one."""
     sent = {
         (operation.namespace, operation.key, operation.content): operation
         for write in event.group.writes
-        if write and isinstance(write[0], OutboxHead)
-        for operation in map(to_requested, write[1:])
+        if write and _is_repeatable(write)
+        for operation in (to_requested(part) for part in write if isinstance(part, Put | Delete))
     }
     for entry in event.judgement.entries if sent else ():
         for namespace, key, row in entry.rows:

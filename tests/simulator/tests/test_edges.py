@@ -30,7 +30,7 @@ def test_site_keeps_its_promises(
     report = short_run(0, kinds)
     assert report.violations == ()
     assert len(report.fired.keys() & kinds) > len(kinds) // 2
-    assert report.features["edges"]["applied"], "queued writes have reached the leader"
+    assert report.features["edges"]["kept"], "queued writes have reached the leader"
 
 
 @pytest.mark.slow

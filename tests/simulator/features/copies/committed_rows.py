@@ -13,7 +13,15 @@ from typing import NamedTuple
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import chunk_id, is_tombstone, row_chunks, row_expires_at
 from kvp2p.core.data.system_rows import namespace_key
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, version_epoch, version_ms, with_stamp
+from kvp2p.core.ids import (
+    RESERVED_NAMESPACES,
+    SYSTEM_NAMESPACE,
+    EpochId,
+    Version,
+    version_epoch,
+    version_ms,
+    with_stamp,
+)
 from kvp2p.core.state.archive_backlog import ARCHIVE_ROW
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from kvp2p.core.state.store_port import ReadTransaction
@@ -63,7 +71,7 @@ class CommittedRows:
 
         for row_key in sorted((rows.keys() | found.keys()) - {ARCHIVE_ROW}):
             expected, row = rows.get(row_key), found.get(row_key)
-            if row_key[0] != SYSTEM_NAMESPACE:
+            if row_key[0] not in RESERVED_NAMESPACES:
                 own = (SYSTEM_NAMESPACE, namespace_key(row_key[0]))
                 if own not in found or is_tombstone(found[own]):  # compared as a row itself
                     expected = None if is_swept else row

@@ -23,8 +23,10 @@ from kvp2p.core.data.edges import (
     SIGNING_KEY,
     EdgeRow,
     decode_row_value,
+    edge_adoption,
     edge_change,
     edge_key,
+    edge_rewind,
     sessions_removal,
 )
 from kvp2p.core.data.operations import Condition, Operation, Put
@@ -36,7 +38,7 @@ from kvp2p.core.edges import events, messages
 from kvp2p.core.edges.connection import NEVER
 from kvp2p.core.edges.events import MemberClock, PublisherEffect, PublisherEvent
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Now
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Now
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.features.edges.committed_log import Grant, grant_of
 from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
@@ -219,8 +221,17 @@ class EdgeNemesis:
             # A permission holds only for the forks before it, so each refusal needs a new one.
             refusals = (edge.summary().enrolment.refusal for edge in self.mesh.edges)
             is_waiting = any(refusal.startswith(messages.BEYOND_FORK) for refusal in refusals)
-            if is_waiting or not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value):
-                self.cluster.write(leader, Put(SYSTEM_NAMESPACE, REWIND_KEY, value))
+            is_due = is_waiting or not (self.mesh.system_row(REWIND_KEY) or b"").endswith(value)
+            version = decode_cluster_version(self.mesh.system_row(CLUSTER_VERSION_KEY))
+            if is_due and version == CLUSTER_VERSIONS.newest:  # the guide has `finalize` first
+                self.cluster.write(leader, *self._rewind_or_adoption(self.cluster.epoch_of(leader)))
+
+    def _rewind_or_adoption(self, epoch: EpochId) -> tuple[Operation, ...]:
+        resends = self.callers.promises.resends
+        row, signing = self.mesh.system_row(SIGNING_KEY), self.mesh.signing_row()
+        if row is not None and signing is not None and self.random.random() < 0.3:
+            return edge_adoption(signing, row_version(row), epoch, resends=resends)
+        return edge_rewind(epoch, resends=resends)
 
 
 def _has_subscriber(edge: EdgeHost) -> bool:

@@ -21,17 +21,32 @@ from msgspec import structs
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.edges import REVOKED_PREFIX
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.operations import CreateNamespace, Put
+from kvp2p.core.data.operations import (
+    CreateNamespace,
+    DeleteNamespace,
+    Operation,
+    Put,
+    UndeleteNamespace,
+)
+from kvp2p.core.data.outbox import OutboxEntry
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     ROW_VERSION,
     is_value,
+    row_expires_at,
 )
 from kvp2p.core.data.sites import WRITE_ONLY_PREFIX, SiteRow, site_creation
-from kvp2p.core.data.system_rows import TOKEN_PREFIX, decode_token, namespace_of_key
+from kvp2p.core.data.system_rows import (
+    TOKEN_PREFIX,
+    decode_namespace,
+    decode_token,
+    namespace_key,
+    namespace_of_key,
+)
 from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
 from kvp2p.core.edges.events import Awaited
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId
+from kvp2p.core.edges.outbox.store import WAITING
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
 from kvp2p.core.limits import CACHE_WAIT_SECONDS, RUN_ROWS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.version import CLUSTER_VERSIONS
@@ -54,11 +69,13 @@ from tests.simulator.features.edges.link_promises import LinkPromises
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
 from tests.simulator.features.edges.outbox_clients import OutboxClients
+from tests.simulator.features.edges.outbox_promises import Queued, entries_of
 from tests.simulator.features.edges.thin_lines import ThinTransfer
 from tests.simulator.features.edges.value_readers import ValueReaders
 from tests.simulator.features.edges.waiters import Waiters
 from tests.simulator.features.feature import Feature, Stage
 from tests.simulator.history import Record
+from tests.simulator.observers.commit_ledger import Problem
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.clocks import DRIFT_PPM_MAX, Oscillator
 from tests.simulator.world.cluster import NotReached
@@ -72,11 +89,13 @@ _LATER_RELEASE_CHANCE: Final = 0.3
 _LATE_FINALIZE_CHANCE: Final = 0.25
 _SMALL_OUTBOX_CHANCE: Final = 0.15
 _SMALL_OUTBOX_BYTES: Final = 2_000
-_KEPT: Final = NamespaceId(b"never is deleted")
+_NO_RESEND_CHANCE: Final = 0.15
+_KEEP_S: Final = (0, 3, *[EdgeHost.outbox_keep_s] * 6)
+KEPT: Final = NamespaceId(b"never is deleted")
 _GRANTS: Final = [
     Grant(("is moved *", "kept", "title *")),
     Grant(("is moved *", "kept", "title *"), ("title 1",)),
-    Grant(tuple(sorted((_KEPT.hex(), "title 0", "title 1", "title 2")))),
+    Grant(tuple(sorted((KEPT.hex(), "title 0", "title 1", "title 2")))),
     Grant(("bank", "k*t", "passing 1")),
     Grant(("kept",), ("title *",)),
 ]
@@ -109,11 +128,13 @@ class Edges(Feature):
             self.inspector, self.callers, self.kinds, seeds.random("faults")
         )
         self.clients = EdgeClients(self.inspector, stage.namespaces, seeds.random("clients"))
-        self.readers = ValueReaders(self.inspector, _KEPT, seeds.random("values"))
+        self.readers = ValueReaders(self.inspector, KEPT, seeds.random("values"))
         self.waiters = Waiters(self.inspector, seeds.random("waiters"))
         self._random = seeds.random("sites")
         self._run_lengths = seeds.random("runs")
         self._releases = seeds.random("releases")
+        self._recovery = seeds.random("recovery")
+        self.callers.promises.resends = self._recovery.random() >= _NO_RESEND_CHANCE
         self._has_later_release = self._releases.random() < _LATER_RELEASE_CHANCE
         if self._has_later_release:
             self.mesh.around.publisher_type = LaterPublisher
@@ -127,7 +148,7 @@ class Edges(Feature):
         if self._releases.random() >= _LATE_FINALIZE_CHANCE:
             version = encode_cluster_version(CLUSTER_VERSIONS.newest)
             cluster.commit(Put(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, version))
-        cluster.commit(CreateNamespace(_KEPT, cluster.account, "kept"))
+        cluster.commit(CreateNamespace(KEPT, cluster.account, "kept"))
         for number, size in enumerate(random.choice(_SITES)):
             lan = f"site{number}"
             for site, grants in zip(sites_in(lan), (_GRANTS[:3], _GRANTS), strict=True):
@@ -147,6 +168,7 @@ class Edges(Feature):
             edge.cached = random.choice(CACHED)
             if random.random() < _SMALL_OUTBOX_CHANCE:
                 edge.outbox_bytes_max = _SMALL_OUTBOX_BYTES
+            edge.outbox_keep_s = self._recovery.choice(_KEEP_S)
             edge.is_later_release = self._has_later_release and self._releases.random() < 0.5
             edge.start()
         self.counts["edges"] = len(mesh.edges)
@@ -178,13 +200,15 @@ class Edges(Feature):
         return not self.clients.waiting
 
     def recover(self) -> None:
+        self._end_waits()
         self._reach_none("no write waits although relays lie", self._current_s_max(), self._queues)
-        self.cluster.commit(Put(_KEPT, b"after the faults", b"all edges get this"))
+        self.cluster.commit(Put(KEPT, b"after the faults", b"all edges get this"))
         self.reach_current("although relays lie")
         self._read_values()
         self.edge_nemesis.stop_lies()
         self._reach_none("no write waits", CURRENT_S_MAX, self._queues)
         self.reach_current("without lies")
+        self._reach_none("no write waits after the rewinds", CURRENT_S_MAX, self._queues)
         self._wait_for_a_write()
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
         if "thin_uplink" in self.kinds:
@@ -193,6 +217,38 @@ class Edges(Feature):
 
     def finish(self) -> None:
         self.reach_current("at the end")
+        ledger = self.cluster.recorder.ledger
+        final = set(ledger.branch(self._last_position()))
+        for write in sorted(self.applied_writes(), key=lambda write: write.number):
+            if final.isdisjoint(write.commits) and not ledger.is_state_unknown():
+                problem = Problem("O2", f"calls {write} applied, but the final log lacks it")
+                self.inspector.alarm(write.edge.name, [problem])
+
+    def applied_writes(self) -> set[Queued]:
+        """Return the queued writes that the final log must have."""
+        return set(self.callers.promises.applied_writes(self._served(), self._last_position()))
+
+    def _end_waits(self) -> None:
+        """Undelete each namespace that holds up a queue, or delete it forever."""
+        cluster = self.cluster
+        cluster.schedule.after(2 * SECOND, self._end_waits)
+        if (leader := cluster.running_leader()) is None:
+            return
+        for edge in self._served():
+            with edge.store.read() as txn:
+                first = next(iter(entries_of(txn, WAITING).values()), None)
+            if first is not None and (operation := self._end_of_wait(first)) is not None:
+                cluster.write(leader, operation)
+
+    def _end_of_wait(self, entry: OutboxEntry) -> Operation | None:
+        key = namespace_key(entry.operations[0].namespace)
+        row = self.mesh.system_row(key)
+        if row is None or not is_value(row) or not row_expires_at(row):
+            return None
+        stored = decode_namespace(key, row[ROW_HEAD_BYTES:])
+        if stored.has_quota or self._recovery.random() < 0.5:
+            return DeleteNamespace(stored.namespace)
+        return UndeleteNamespace(stored.namespace, stored.title)
 
     def last_records(self) -> Iterator[Record]:
         promises = self.callers.promises
@@ -200,8 +256,7 @@ class Edges(Feature):
             promises.look(edge)
         self.counts.update(self.callers.answers)
         self.counts.update(x for write in promises.writes.values() for x in sorted(write.states))
-        with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as txn:
-            return promises.endings(txn.position)
+        return promises.endings(self._last_position())
 
     def effects(self) -> dict[str, int]:
         fed = sum(edge.summary().state.position != VERSION_ZERO for edge in self.mesh.edges)
@@ -228,9 +283,9 @@ class Edges(Feature):
         self._reach_none("all edges read values that they miss", self._current_s_max(), find)
 
     def _wait_for_a_write(self) -> None:
-        version = self.cluster.commit(Put(_KEPT, b"awaited", b"all edges confirm this")).version
+        version = self.cluster.commit(Put(KEPT, b"awaited", b"all edges confirm this")).version
         assert version is not None, "the write was acknowledged"
-        awaited = Awaited(_KEPT, version)
+        awaited = Awaited(KEPT, version)
 
         def find() -> Iterator[str]:
             host = self.cluster.leader() or self.cluster.hosts[0]
@@ -244,9 +299,12 @@ class Edges(Feature):
 
     # --- what must become true
 
-    def _last_state(self) -> State:
+    def _last_position(self) -> Version:
         with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as txn:
-            return self.log.states[txn.position]
+            return txn.position
+
+    def _last_state(self) -> State:
+        return self.log.states[self._last_position()]
 
     def _served(self) -> list[EdgeHost]:
         """Return the edges that the cluster must feed.
@@ -311,7 +369,7 @@ class Edges(Feature):
         for group in self._groups():
             others = {edge for edge in self.mesh.edges if edge.lan == group[0].lan} - {*group}
             if not others:
-                ThinTransfer(self.mesh, group, _KEPT, self._random).run()
+                ThinTransfer(self.mesh, group, KEPT, self._random).run()
                 self.counts["thin transfers"] += 1
                 return
 
@@ -334,9 +392,7 @@ class Edges(Feature):
 
         self._reach_none("the kept deltas reach back", CURRENT_S_MAX, without_deltas)
         late.crash(self.mesh.edges, is_silent=True)
-        version = self.cluster.commit(
-            Put(_KEPT, b"before the cut", b"one edge misses this")
-        ).version
+        version = self.cluster.commit(Put(KEPT, b"before the cut", b"one edge misses this")).version
 
         def lacking(edges: list[EdgeHost]) -> Iterator[str]:
             assert version is not None, "the write was acknowledged"

@@ -36,7 +36,7 @@ from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.edges.slices import refusal_of, serve_slice, slice_of
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import Now
-from kvp2p.core.limits import OUTBOX_BYTES_DEFAULT, RUN_ROWS_MAX
+from kvp2p.core.limits import OUTBOX_BYTES_DEFAULT, OUTBOX_KEEP_S, RUN_ROWS_MAX
 from kvp2p.core.member.events import EndUpload, Notice, PersistFailed, Reply, StageChunk, Write
 from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.state import key_range_hashes
@@ -182,6 +182,7 @@ class EdgeHost(_Process):
     cache: Cache
     cached: tuple[str, ...] = ()  # its setting `cached_namespaces`
     outbox_bytes_max = OUTBOX_BYTES_DEFAULT
+    outbox_keep_s = OUTBOX_KEEP_S
     run_rows_max = RUN_ROWS_MAX  # with fewer, a small store gets patches, too
     sync_ms = 2.0
     is_later_release = False
@@ -228,6 +229,7 @@ class EdgeHost(_Process):
             now=self.now(),
             cached=self.cached,
             outbox_bytes_max=self.outbox_bytes_max,
+            outbox_keep_s=self.outbox_keep_s,
         )
         self.cache = Cache(self.deliver, self.later)
         self.deliver(_WAKE)

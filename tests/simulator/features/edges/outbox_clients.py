@@ -2,7 +2,8 @@
 
 Decides: which edge gets which write. The writes share their keys with those of other clients, and
 their counters with all edges.
-Keeps true: the first operation of each write is unique, so that it can be found in a log.
+Keeps true: the first operation of each write is unique, so that it can be found in a log. Only the
+copies of a sale share theirs.
 In and out: requests to edges out. `outbox_promises.py` judges what becomes of them.
 """
 
@@ -16,7 +17,15 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.operations import Condition, Delete, Ending, Outcome, Put, encode_amount
+from kvp2p.core.data.operations import (
+    Condition,
+    Delete,
+    Ending,
+    IdempotencyKey,
+    Outcome,
+    Put,
+    encode_amount,
+)
 from kvp2p.core.data.outbox import OutboxEntry, WriteId
 from kvp2p.core.data.row import row_version
 from kvp2p.core.edges.echoes import LARGE_BYTES
@@ -24,11 +33,10 @@ from kvp2p.core.edges.events import DropWrite, QueueWrite
 from kvp2p.core.edges.outbox.store import FAILED
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import WRITE_DEADLINE_MS
-from kvp2p.runtime.outbox_listing import entries_in
 from tests.simulator.features.edges.committed_log import State
 from tests.simulator.features.edges.hosts import EdgeHost, OnOutcome
 from tests.simulator.features.edges.inspector import Inspector
-from tests.simulator.features.edges.outbox_promises import OutboxPromises, Queued
+from tests.simulator.features.edges.outbox_promises import OutboxPromises, Queued, entries_of
 from tests.simulator.history import INCREMENT_MARK
 from tests.simulator.world.virtual_time import MS
 
@@ -81,7 +89,7 @@ class OutboxClients:
                 first = self._with_condition(first, state)
             if random.random() < 0.5:
                 first = structs.replace(first, by_title=state.titles[namespace])
-            self._send(edge, (first, *others))
+            self.send(edge, (first, *others))
 
     def _draw_operations(self, namespace: NamespaceId) -> tuple[Put | Delete, ...]:
         random = self._random
@@ -110,15 +118,18 @@ class OutboxClients:
         condition = self._random.choice((Condition.ABSENT, Condition.PRESENT))
         return structs.replace(operation, condition=condition)
 
-    def _send(
+    def send(
         self,
         edge: EdgeHost,
         operations: tuple[Put | Delete, ...],
+        key: IdempotencyKey | None = None,
         replaces: WriteId | None = None,
         on_outcome: OnOutcome = lambda _: None,
     ) -> None:
+        """Queue a write at a running edge. With a `key`, it is a copy of a sale."""
         number = next(self._numbers)
-        write = Queued(number, edge, _marked(operations, number), self._cluster.schedule.now_ns)
+        marked = operations if key else _marked(operations, number)
+        write = Queued(number, edge, marked, self._cluster.schedule.now_ns, key)
 
         def ended(outcome: Outcome | None) -> None:
             on_outcome(outcome)
@@ -127,14 +138,14 @@ class OutboxClients:
                 self.promises.on_answer(write, outcome)
 
         self.promises.on_sent(write)
-        entry = OutboxEntry(write.operations, self._cluster.account, _TOKEN_ID)
+        entry = OutboxEntry(write.operations, self._cluster.account, _TOKEN_ID, idempotency_key=key)
         deadline_ns = edge.now().mono_ns + WRITE_DEADLINE_MS * MS
         edge.request(lambda request: QueueWrite(request, entry, deadline_ns, replaces), ended)
 
     def _retry_or_drop(self, edge: EdgeHost) -> None:
         self.promises.look(edge)
         with edge.store.read() as txn:
-            failed = list(entries_in(txn, (FAILED,)))
+            failed = list(entries_of(txn, FAILED).items())
         if not failed:
             return
         write_id, entry = self._random.choice(failed)
@@ -147,7 +158,8 @@ class OutboxClients:
         for write in known:
             write.removals += 1
         if entry.operations and self._random.random() < 0.6:
-            self._send(edge, entry.operations, write_id, ended)
+            key = entry.idempotency_key and structs.replace(entry.idempotency_key, is_retry=True)
+            self.send(edge, entry.operations, key, write_id, ended)
         else:
             edge.request(partial(DropWrite, write=write_id), ended)
 

@@ -1,0 +1,1 @@
+"""Callers that name their writes with idempotency keys, and the check of their totals."""
