@@ -1,0 +1,145 @@
+"""An import sends an export by its ids, and first says what it would lose."""
+
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from kvp2p.core.data.cluster_version import cluster_version_put
+from kvp2p.core.data.edges import edge_key, sessions_removal
+from kvp2p.core.data.operations import Delete, Ending, IdempotencyKey, Put, check_write
+from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, WriteId, write_id
+from kvp2p.core.data.sites import Rights
+from kvp2p.core.edges.outbox.importing import ExportedEdge, Objections, OutboxImport
+from kvp2p.core.edges.publisher.directory import Directory
+from kvp2p.core.errors import RequestError
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, first_stamp_at, make_version
+from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_REMOVED_S
+from tests.core.edges.outbox.test_leader import KEY, SALE, LeaderOfTill, doomed, session_id
+from tests.core.edges.world import ACCOUNT, MENU, SECRETS
+
+LOST = make_version(1, first_stamp_at(1), EpochId(b"lost"))
+Export = dict[WriteId, OutboxEntry]
+
+
+def entry(write: Put | Delete = SALE, **fields: Any) -> OutboxEntry:
+    return OutboxEntry((write,), ACCOUNT, "", **fields)
+
+
+def export(*entries: OutboxEntry, first: int = 1, session: int = 1) -> Export:
+    return {
+        write_id(session_id(session), number): queued
+        for number, queued in enumerate(entries, first)
+    }
+
+
+class Office(LeaderOfTill):
+    def begin(self, entries: Export, **edge: Any) -> OutboxImport:
+        till = ExportedEdge("till", KEY, contact_ms=self.now().wall_ms, store_format=3)
+        return OutboxImport(till._replace(**edge), entries, Directory())
+
+    def check(self, work: OutboxImport, **more: Any) -> Objections:
+        with self.store.read() as txn:
+            return work.check(txn, self.now().wall_ms, **more)
+
+    def finish(self, work: OutboxImport) -> list[str]:
+        self.check(work)
+        while batch := work.next_batch():
+            check_write(batch)
+            assert self.judge(*batch).ending is Ending.ACKED
+            with self.store.read() as txn:
+                assert work.settle(txn)
+        return [end.result for end in work.results.values()]
+
+    def run_import(self, entries: Export, **edge: Any) -> list[str]:
+        return self.finish(self.begin(entries, **edge))
+
+    def remove_till(self) -> None:
+        self.write(
+            Delete(SYSTEM_NAMESPACE, edge_key("till"), is_atomic=True), sessions_removal("till")
+        )
+
+
+@pytest.fixture
+def office() -> Office:
+    office = Office()
+    office.write(cluster_version_put(3, None))
+    return office
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_repeated_import_applies_each_write_once(office: Office, is_removed: bool) -> None:
+    office.send(1, SALE)
+    if is_removed:
+        office.remove_till()
+    large = entry(Put(MENU, b"large", bytes(OUTBOX_BATCH_BYTES_MAX), is_atomic=True))
+    entries = export(entry(), entry(doomed()), large, entry()) | export(entry(), session=2)
+    assert office.run_import(entries) == ["already_applied", "rejected", *["applied"] * 3]
+    assert office.run_import(entries) == ["already_applied", "rejected", *["already_applied"] * 3]
+    assert office.sold() == 3
+
+
+def test_copies_with_one_idempotency_key_count_once(office: Office) -> None:
+    keyed = entry(idempotency_key=IdempotencyKey(b"receipt"))
+    office.run_import(export(keyed, entry(), keyed))
+    assert office.sold() == 2
+
+
+def test_only_the_applied_writes_that_the_epoch_lacks_are_sent(office: Office) -> None:
+    office.send(1, SALE)
+    with office.store.read() as txn:
+        entries = export(entry(applied=txn.position), entry(applied=LOST))
+    assert office.run_import(entries) == ["already_applied", "applied"]
+    with pytest.raises(RequestError, match="cannot judge"):
+        office.run_import(entries, public_key=b"o" * 32, site="shop")
+    assert office.sold() == 2
+
+
+def test_failed_writes_are_not_sent_and_are_not_missing(office: Office) -> None:
+    entries = export(entry(), entry(code="forbidden"), entry(code=UNKNOWN_CODE), entry())
+    assert office.check(office.begin(entries)) == (0, [])
+    assert office.run_import(entries) == ["applied", "rejected", "unknown", "applied"]
+    assert office.run_import(entries)[::3] == ["already_applied"] * 2
+    assert office.run_import(export(entry(), first=2)) == ["unknown"]
+    assert office.sold() == 2
+
+
+def test_check_counts_the_writes_that_neither_the_file_nor_the_cluster_has(office: Office) -> None:
+    office.send(1, SALE)
+    entries = export(entry(), first=4) | export(entry(), first=2, session=2)
+    assert office.check(office.begin(entries)).missing == 3
+    assert office.check(office.begin(entries), after=write_id(session_id(1), 3)).missing == 1
+
+
+def test_check_names_missing_rights_and_namespaces(office: Office) -> None:
+    gone = structs.replace(SALE, namespace=NamespaceId(b"g" * 16), by_title="menu")
+    renamed = structs.replace(SALE, by_title="old")
+    secret = structs.replace(SALE, namespace=SECRETS)
+    work = office.begin(export(*map(entry, (gone, renamed, secret, secret))))
+    missing, old, right = office.check(work).problems
+    assert ("'menu' is missing" in missing, "'old' is missing" in old) == (True, True)
+    assert right.startswith("the site shop lacks a right")
+    with office.store.read() as txn:
+        work.follow_titles(txn)
+    assert office.finish(work) == ["applied", "rejected", "rejected", "rejected"]
+
+
+def test_unknown_edge_needs_a_site_a_recent_contact_and_a_new_store(office: Office) -> None:
+    office.set_site("other", Rights(queue=("menu",)))
+    late: dict[str, Any] = {"name": "late", "site": "shop"}
+    too_old_ms = office.now().wall_ms - 1_000 * OUTBOX_REMOVED_S
+    for change, message in (
+        ({"site": ""}, "name its site"),
+        ({"store_format": 2}, "cannot judge"),
+        ({"contact_ms": too_old_ms}, "cannot judge"),
+        ({"name": "till", "site": "other"}, "belongs to the site shop"),
+    ):
+        with pytest.raises(RequestError, match=message):
+            office.run_import(export(entry()), **late | change)
+    assert office.run_import(export(entry()), **late) == ["applied"]
+    assert office.run_import(export(entry()), name="late") == ["already_applied"]
+
+
+def test_import_waits_for_finalize() -> None:
+    with pytest.raises(RequestError, match="cluster version 3"):
+        Office().run_import(export(entry()))
