@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.http import json_operations
 from kvp2p.http.api.openapi.document import openapi_json, request_forms
 from kvp2p.http.gateway import router
-from kvp2p.http.gateway.native import writes
 from kvp2p.http.gateway.request import headers
 from tests.http.api.cloudflare_rest.rig import serving_rest
 from tests.http.api.every_route import every_route
@@ -110,4 +110,6 @@ def test_document_has_the_headers_that_a_gateway_reads_and_exposes() -> None:
 
 def test_document_has_the_fields_of_bodies_that_are_parsed_by_hand() -> None:
     schemas = json.loads(openapi_json())["components"]["schemas"]
-    assert set(schemas["KeyOperation"]["properties"]) == set().union(*writes._FIELDS.values())
+    assert set(schemas["KeyOperation"]["properties"]) == set().union(
+        *json_operations._FIELDS.values()
+    )
