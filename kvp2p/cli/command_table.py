@@ -174,10 +174,11 @@ COMMANDS: Final[dict[str, ListedCommand | ListedGroup]] = {
         },
     ),
     "outbox": ListedGroup(
-        "List, export, retry and drop the writes that an edge has queued.",
+        "List, export, import, retry and drop the writes that an edge has queued.",
         {
             "list": ListedCommand("outbox.list_writes", only_reads=True),
             "export": ListedCommand("outbox.export", only_reads=True),
+            "import": ListedCommand("outbox_import.import_writes"),
             "retry": ListedCommand("outbox.retry"),
             "drop": ListedCommand("outbox.drop"),
         },

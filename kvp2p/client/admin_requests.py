@@ -7,13 +7,14 @@ A type has the limits of single fields. The handler of the route checks all othe
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field, structs
 
 from kvp2p.core import limits
 from kvp2p.core.data.admission import JOIN_TOKEN_SECONDS
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, Patterns
+from kvp2p.core.data.outbox import WRITE_ID_BYTES
 from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_pairs
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.formats import MapStruct, between, length
@@ -246,10 +247,61 @@ class EpochRequest(AdminRequest, frozen=True):
     epoch: Annotated[str, _hex_digits(8)] = field(name="epoch")
 
 
+class RewindRequest(EpochRequest, frozen=True):
+    """The present epoch. Without `resends`, edges do not send its lost queued writes again."""
+
+    resends: bool = field(name="resends", default=True)
+
+
 class DiscardRequest(EpochRequest, frozen=True):
     """Removes the journal's rows up to the version `upto`, if the node is still in this epoch."""
 
     upto: Annotated[str, _hex_digits(40)] = field(name="upto")
+
+
+_WriteId = Annotated[str, _hex_digits(2 * WRITE_ID_BYTES)]
+_Milliseconds = Annotated[int, between(0, limits.LEADER_CLOCK_MS_MAX)]
+_Operations = Annotated[list[dict[str, Any]], length(0, limits.ATOMIC_OPERATIONS_MAX)]
+_IdempotencyKey = Annotated[
+    str, Meta(pattern=r"^[!-~]{0,128}\Z", description="up to 128 printable ASCII characters")
+]
+
+
+class ExportedWriteRequest(AdminRequest, frozen=True):
+    """A write of an export, with the fields that `/outbox` lists."""
+
+    id: _WriteId = field(name="id")
+    state: Literal["waiting", "applied", "rejected", "unknown"] = field(name="state")
+    min_version: Annotated[str, _hex_digits(40)] | None = field(name="min_version", default=None)
+    namespace: _TitleOrId | None = field(name="namespace", default=None)
+    namespace_id: _Id | None = field(name="namespace_id", default=None)
+    operations: _Operations = field(name="operations", default_factory=list)
+    idempotency_key: _IdempotencyKey = field(name="idempotency_key", default="")
+    since_ms: _Milliseconds = field(name="since_ms", default=0)
+    is_retry: bool = field(name="is_retry", default=False)
+
+
+_ExportedWrites = Annotated[list[ExportedWriteRequest], length(0, limits.OUTBOX_BATCH_WRITES_MAX)]
+
+
+class OutboxImportRequest(AdminRequest, frozen=True):
+    """Writes of an edge's export, in the order of their ids. `after` is the id before them.
+
+    The first four fields are from the `origin` of the export. Only an edge that the cluster does
+    not know needs a `site`. With `by_title`, a write goes to the namespace that has its title now.
+    Without `force`, the request fails if writes are missing, or if a right or a namespace is.
+    """
+
+    public_key: Annotated[str, _hex_digits(64)] = field(name="public_key")
+    cluster_id: _Id | None = field(name="cluster_id", default=None)
+    contact_ms: _Milliseconds = field(name="contact_ms", default=0)
+    store_format: Annotated[int, between(0, 255)] = field(name="store_format", default=0)
+    site: _Name | None = field(name="site", default=None)
+    after: _WriteId | None = field(name="after", default=None)
+    writes: _ExportedWrites = field(name="writes", default_factory=list)
+    by_title: bool = field(name="by_title", default=False)
+    force: bool = field(name="force", default=False)
+    dry_run: bool = field(name="dry_run", default=False)
 
 
 # --- namespaces

@@ -30,7 +30,7 @@ from kvp2p.client.admin_documents import (
     SiteList,
     SiteSettings,
 )
-from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
+from kvp2p.client.admin_requests import EdgeChangeRequest, RewindRequest, SiteRequest
 from kvp2p.client.documents import (
     Arrival,
     Change,
@@ -798,19 +798,21 @@ class Calls:
         """Remove an edge from the cluster for good. This needs an admin token."""
         yield from self.admin("DELETE", _path("edges", name))
 
-    def rewind_edges(self, epoch: str) -> Plan[None]:
+    def rewind_edges(self, epoch: str, *, resends: bool = True) -> Plan[None]:
         """Let each edge drop its data if it has writes that the present epoch lacks.
 
-        `epoch` must be that of `edges()`. This needs an admin token.
+        `epoch` must be that of `edges()`. Without `resends`, the edges do not send the queued
+        writes again that this epoch has lost. This needs an admin token.
         """
-        yield from self.admin("POST", "/rewind-edges", EpochRequest(epoch))
+        yield from self.admin("POST", "/rewind-edges", RewindRequest(epoch, resends))
 
-    def adopt_edges(self, epoch: str) -> Plan[None]:
+    def adopt_edges(self, epoch: str, *, resends: bool = True) -> Plan[None]:
         """Let the edges of the original follow this cluster, which was restored from an archive.
 
-        `epoch` must be that of `edges()`. This needs an admin token.
+        `epoch` must be that of `edges()`. Without `resends`, the edges do not send the queued
+        writes again that this epoch has lost. This needs an admin token.
         """
-        yield from self.admin("POST", "/adopt-edges", EpochRequest(epoch))
+        yield from self.admin("POST", "/adopt-edges", RewindRequest(epoch, resends))
 
     def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.

@@ -44,6 +44,23 @@ class QueuedWrite(Struct, kw_only=True, omit_defaults=True):
     code: str = ""
     message: str = ""
     idempotency_key: str = ""
+    # Only an import needs these.
+    namespace_id: str = ""
+    since_ms: int = 0  # the last contact of the edge when it queued a write with an idempotency key
+    is_retry: bool = False
+
+
+class OutboxOrigin(Struct, kw_only=True):
+    """What an import must know of an edge. `contact_ms` is its last contact with its cluster.
+
+    `cluster_id` and `site` are empty if damage has destroyed them.
+    """
+
+    cluster_id: str
+    site: str
+    public_key: str
+    contact_ms: int
+    store_format: int
 
 
 class OutboxPage(Struct, kw_only=True):
@@ -56,3 +73,49 @@ class OutboxPage(Struct, kw_only=True):
     summary: OutboxSummary
     writes: list[QueuedWrite]
     cursor: str | None
+    origin: OutboxOrigin | None = None
+
+
+class OutboxExport(Struct, kw_only=True):
+    """The file of `kvp2p outbox export`. That of 0.2 has only `edge` and `writes`.
+
+    The `applied` writes are apart, because programs for 0.2 take all `writes` for not applied.
+    """
+
+    edge: str
+    origin: OutboxOrigin | None = None
+    writes: list[QueuedWrite]
+    applied: list[QueuedWrite] = []
+
+
+class ImportedWrite(Struct, kw_only=True, omit_defaults=True):
+    """`result` is `applied`, `already_applied`, `rejected`, `unknown` or `waiting`."""
+
+    id: str
+    result: str
+    code: str = ""
+    message: str = ""
+
+
+class OutboxImportResult(Struct, kw_only=True):
+    """What became of each write of an import. `code` and `message` say why some still wait.
+
+    Before the import, `missing` writes were neither in the request nor known to the cluster, and
+    the leader would have rejected some for these `problems`.
+    """
+
+    writes: list[ImportedWrite]
+    missing: int
+    problems: list[str]
+    code: str = ""
+    message: str = ""
+
+
+def export_of(edge: str, origin: OutboxOrigin | None, writes: list[QueuedWrite]) -> OutboxExport:
+    """Return the export with these writes."""
+    return OutboxExport(
+        edge=edge,
+        origin=origin,
+        writes=[write for write in writes if write.state != "applied"],
+        applied=[write for write in writes if write.state == "applied"],
+    )

@@ -12,14 +12,14 @@ from base64 import b64encode
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from kvp2p.client.outbox_documents import QueuedWrite
-from kvp2p.core.data.operations import Condition, Delete, Put
+from kvp2p.client.outbox_documents import OutboxOrigin, QueuedWrite
+from kvp2p.core.data.edges import EdgeProgress, Enrolment
+from kvp2p.core.data.operations import NO_IDEMPOTENCY_KEY, Condition, Delete, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxTable, WriteId, decode_entry
 from kvp2p.core.data.row import decode_headers, split_metadata
+from kvp2p.core.edges.messages import EdgeCertificate, decode_signed
 from kvp2p.core.edges.outbox.store import first_kept_after, outbox_tables
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.store.lmdb_tables import LmdbTables
-from kvp2p.store.read_transaction import StoreReadTransaction
 
 _TABLE_OF_STATE = {
     "waiting": OutboxTable.WAITING,
@@ -46,13 +46,21 @@ def entries_in(
     return ((write, decode_entry(stored)) for write, stored in heapq.merge(*scans))
 
 
-def rescue_writes(txn: StoreReadTransaction) -> tuple[list[QueuedWrite], int]:
-    """Return the waiting and failed writes that are intact, and the number of damaged ones."""
-    assert isinstance(txn.tables, LmdbTables), "this is a store on disk"
-    tables = (OutboxTable.WAITING, OutboxTable.FAILED) if txn.has_outbox else ()
-    records = sorted(record for table in tables for record in txn.tables.intact_records(table))
-    writes = [describe_entry(WriteId(write), decode_entry(stored)) for write, stored in records]
-    return writes, sum(map(txn.outbox_count, tables)) - len(writes)
+def origin_of(
+    enrolment: Enrolment, progress: EdgeProgress, cluster: bytes, store_format: int
+) -> tuple[str, OutboxOrigin] | None:
+    """Return the name and the origin of an edge, from its last certificate if it has one."""
+    signed = enrolment.certificate or enrolment.voided
+    if not signed:
+        return None
+    certificate = decode_signed(signed, EdgeCertificate)
+    return certificate.name, OutboxOrigin(
+        cluster_id=cluster.hex(),
+        site=certificate.site,
+        public_key=certificate.public_key.hex(),
+        contact_ms=max(progress.current_ms, certificate.issued_ms),
+        store_format=store_format,
+    )
 
 
 def state_of_entry(entry: OutboxEntry) -> str:
@@ -70,6 +78,7 @@ def named_namespace(entry: OutboxEntry) -> str:
 
 def describe_entry(write: WriteId, entry: OutboxEntry) -> QueuedWrite:
     """Return the document of a waiting, a failed or a kept write."""
+    key = entry.idempotency_key or NO_IDEMPOTENCY_KEY
     return QueuedWrite(
         id=write.hex(),
         state=state_of_entry(entry),
@@ -80,7 +89,10 @@ def describe_entry(write: WriteId, entry: OutboxEntry) -> QueuedWrite:
         token_id=entry.token_id,
         code=entry.code,
         message=entry.message,
-        idempotency_key=entry.idempotency_key.text.decode() if entry.idempotency_key else "",
+        idempotency_key=key.text.decode(),
+        namespace_id=entry.operations[0].namespace.hex() if entry.operations else "",
+        since_ms=key.since_ms,
+        is_retry=key.is_retry,
     )
 
 

@@ -321,8 +321,8 @@ def open_environment(
 def peek_at_environment(directory: Path) -> Environment:
     """Open a store without changing any file, not even LMDB's lock file.
 
-    Only a short-lived child process may do this, because a writer can make its reads fail or
-    crash. Raises OSError, lmdb.Error and StoreError.
+    Only a short-lived process may do this, because a writer can make its reads fail or crash.
+    Raises OSError, lmdb.Error and StoreError.
     """
     descriptor = os.open(directory / DATA_FILE, os.O_RDONLY)
     status = os.fstat(descriptor)

@@ -36,7 +36,7 @@ from kvp2p.core.state.store_port import Identity
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
-from kvp2p.store.file_locks import DATA_FILE
+from kvp2p.store.file_locks import DATA_FILE, access_error
 from kvp2p.store.full_disk import Reserve, free_bytes
 from kvp2p.store.lmdb_environment import (
     MAP_BYTES_DEFAULT,
@@ -44,6 +44,7 @@ from kvp2p.store.lmdb_environment import (
     file_key,
     make_environment,
     open_environment,
+    peek_at_environment,
     translate,
 )
 from kvp2p.store.lmdb_tables import DamagedRecord, LmdbTables
@@ -151,6 +152,16 @@ class LmdbStore:
         except StoreError:
             store.close()
             raise
+
+    @classmethod
+    def peek(cls, directory: Path) -> LmdbStore:
+        """Open a store that no process writes, without changing any file. Raises StoreError."""
+        try:
+            return cls(peek_at_environment(directory), lambda: 0, is_replica=True)
+        except OSError as error:
+            raise access_error(directory, error.errno or 0) from error
+        except lmdb.Error as error:
+            raise translate(error, directory) from error
 
     def translated(self, error: lmdb.Error) -> StoreError:
         """Return the kvp2p error for an LMDB error of this store."""

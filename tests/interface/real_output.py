@@ -262,6 +262,10 @@ def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     run("outbox drop", f"{rejected_write(edge, 'absent')} --yes {at_edge}")
     run("outbox list", at_edge)
     run("outbox export", at_edge)
+    (folder / "outbox.json").write_text(
+        edge.command("outbox", "export", "--state", "rejected").stdout
+    )
+    run("outbox import", f"till {folder}/outbox.json")
     run("edge set", "till --forget-after 3600")
     run("edge list")
     run("site grant", "shop --read other")

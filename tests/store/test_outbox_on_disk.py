@@ -19,7 +19,8 @@ from kvp2p.core.edges.outbox.store import (
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId
 from kvp2p.core.state.apply import write_alone
-from kvp2p.runtime.outbox_listing import entries_in, rescue_writes
+from kvp2p.runtime.outbox_listing import entries_in
+from kvp2p.runtime.outbox_rescue import rescue_writes
 from kvp2p.store.checks.salvage import salvage
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica

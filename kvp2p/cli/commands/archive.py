@@ -30,6 +30,7 @@ from kvp2p.cli.times import parse_bounded_duration_s, parse_time
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.archive import archive_problem, describe_archive
+from kvp2p.client.status.lost_edges import notes_after_restore
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.core.errors import (
     ArchiveError,
@@ -321,6 +322,8 @@ def restore_from_archive(
     _say_detours(state)
     if state.uses_bucket:
         say(COPIES_OBJECTS)
+    for note in notes_after_restore(state.queuing_edges):
+        say(note)
     last_ms = version_ms(state.position)
     if as_json:
         found = {"at_ms": last_ms, "position": state.position.hex(), "keys": state.keys}

@@ -39,6 +39,7 @@ from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, print_json
+from kvp2p.client.status.lost_edges import notes_after_restore
 from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
 
 if TYPE_CHECKING:
@@ -246,6 +247,8 @@ def _restore_backup(
             f"The node does not continue the archive in {made.stopped_archive}, which may have "
             "newer writes than this backup. For an archive of its own, run `kvp2p archive start`."
         )
+    for note in notes_after_restore(made.queuing_edges):
+        say(note)
     if as_json:
         print_json(
             {

@@ -23,9 +23,13 @@ from kvp2p.client.status.edges import (
     outbox_warning,
     some_of,
 )
+from kvp2p.client.status.lost_edges import NO_RESEND_NOTE, RESEND_NOTE
 from kvp2p.client.status.wording import counted, shown_duration
 
 _NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
+_NoResend = Annotated[
+    bool, Option("--no-resend", help="Edges do not send the lost queued writes again.")
+]
 
 
 @with_session
@@ -151,7 +155,7 @@ def change(
 
 
 @with_session
-def rewind(session: Session, yes: Yes = False) -> None:
+def rewind(session: Session, no_resend: _NoResend = False, yes: Yes = False) -> None:
     """Let edges drop writes that the cluster has lost.
 
     After `kvp2p leader force` or `kvp2p restore`, the cluster has a new epoch. An edge that has
@@ -159,7 +163,9 @@ def rewind(session: Session, yes: Yes = False) -> None:
     each such edge drops all its data, and fetches that of the cluster. Meanwhile it answers no
     reads. This also applies to edges that return later, until the next epoch begins.
 
-    To save the lost writes, first run `kvp2p export` against such an edge.
+    Each edge then sends its queued writes again that the epoch has lost. They can overwrite newer
+    values. To save other lost writes, first run `kvp2p export` against such an edge. Do not export
+    a namespace to which a site may queue: its writes would count twice.
 
     Example:
       kvp2p edge rewind
@@ -173,22 +179,24 @@ def rewind(session: Session, yes: Yes = False) -> None:
         say(f"Edges that claim to have writes which the cluster lacks: {known}.")
         if away:
             say(f"Without a recent report: {counted(away, 'edge')}, which may have some, too.")
+        say(NO_RESEND_NOTE if no_resend else RESEND_NOTE)
     if not yes:
         confirm("Let such edges drop all their data, and fetch it again?", "nothing was changed")
     with session.client() as client:
-        client.rewind_edges(found.epoch)
+        client.rewind_edges(found.epoch, resends=not no_resend)
     text = "Each such edge drops its data within a minute, or when it returns."
     report(session, {"epoch": found.epoch, "edges": names}, text)
 
 
 @with_session
-def adopt(session: Session, yes: Yes = False) -> None:
+def adopt(session: Session, no_resend: _NoResend = False, yes: Yes = False) -> None:
     """Let the edges of the original follow a cluster that was restored from an archive.
 
     Until this command, the restored cluster feeds none of them, so a trial restore does no harm.
     After it, each edge that reaches this cluster leaves the original for good, without joining
     again. An edge with later writes drops all its data, and answers no reads until it has the
-    restored data. Watchers get `reset`.
+    restored data. Watchers get `reset`. Each edge sends its queued writes again that the restore
+    has lost. They can overwrite newer values.
 
     First check the restored data, and stop the members of the original: an edge stays with them
     while they answer. Also remove the edges that were removed after the restored time.
@@ -205,11 +213,13 @@ def adopt(session: Session, yes: Yes = False) -> None:
     if not names:
         report(session, document, "No edge waits for adoption; nothing was changed.")
         return
+    if not session.as_json:
+        say(NO_RESEND_NOTE if no_resend else RESEND_NOTE)
     if not yes:
         chosen = some_of(names, len(names))
         question = f"Let {chosen} leave the original for good, and drop all later writes?"
         confirm(question, "nothing was changed")
     with session.client() as client:
-        client.adopt_edges(found.epoch)
+        client.adopt_edges(found.epoch, resends=not no_resend)
     text = "Each follows this cluster when it reaches a member; see `kvp2p edge list`."
     report(session, document, f"Adopted {counted(len(names), 'edge')}. {text}")

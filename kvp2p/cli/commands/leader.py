@@ -24,6 +24,7 @@ from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
 from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.client.status.leadership import may_elect, possible_losses
+from kvp2p.client.status.lost_edges import RESEND_NOTE
 from kvp2p.client.status.members import Answer, answers_in
 from kvp2p.client.status.wording import counted, listed
 
@@ -113,6 +114,7 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
     )
     for line in possible_losses(results, chosen):
         say(line)
+    say(RESEND_NOTE)
     if chosen.status.repair != "none":
         say(
             f"The store of {chosen.name} is damaged. What it cannot fetch now stays lost, also "

@@ -19,6 +19,7 @@ from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import OutboxPage, QueuedWrite
+from kvp2p.client.outbox_documents import OutboxExport, export_of
 from kvp2p.client.status.edges import shown_outbox
 from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.extras import require_extra
@@ -80,12 +81,13 @@ def export(
     ] = None,
     master_key: ExaminedKey = None,
 ) -> None:
-    """Print the queued writes that are not applied, as JSON. They stay in the outbox.
+    """Print the outbox as JSON, with the applied writes that it keeps. Nothing is removed.
 
-    The `operations` of a write are the body of an atomic write. Check its keys before you send it:
-    the leader may have applied a waiting or an unknown write already.
+    `kvp2p outbox import` sends the file to the cluster. Do not send its writes by hand: the leader
+    may have applied a waiting or an unknown write already.
 
     With --dir, the command needs no token, and gets all writes. The edge may be running or not.
+    If not, the disk may be full, read-only or damaged.
     The directory may come from another machine: the command runs nothing that it names.
 
     Examples:
@@ -96,13 +98,18 @@ def export(
     if directory is None:
         if master_key is not None:
             usage("--master-key is only for --dir; a running edge already has its key")
-        found = _fetch(session, state)
-        edge, writes = found.edge, found.writes
+        found = _fetch_export(session, state)
     else:
-        edge, writes = _read_store(directory, absolute_key_file(master_key), state)
-    print_json({"edge": edge, "writes": writes})
+        found = _read_store(directory, absolute_key_file(master_key))
+    if state is not None:
+        found.applied = []
+        found.writes = [write for write in found.writes if write.state == state]
+    print_json(found)
+    if found.origin is None and found.writes:
+        say("Warning: an import needs the key of the edge, which this export lacks. Try --dir.")
     if not session.as_json:
-        say(f"Exported {counted(len(writes), 'write')} of {edge}.")
+        applied = f", and {len(found.applied)} applied" if found.applied else ""
+        say(f"Exported {counted(len(found.writes), 'write')} of {found.edge}{applied}.")
 
 
 @with_session
@@ -182,27 +189,32 @@ def _fetch(
     return found
 
 
-def _read_store(
-    directory: Path, master_key: str | None, state: str | None
-) -> tuple[str, list[QueuedWrite]]:
-    """Return the name of an edge, and its writes in a state."""
+def _fetch_export(session: Session, state: str | None) -> OutboxExport:
+    """Read the applied writes last. So a write that is applied meanwhile is not left out."""
+    found = _fetch(session, state)
+    writes = {write.id: write for write in found.writes}
+    if found.origin is not None and state is None:  # an edge of 0.2 has neither
+        with session.client(_RETRY_S) as client:
+            for page in client.outbox(state="applied"):
+                if page.edge != found.edge:
+                    raise refused("changed_meanwhile", f"{page.edge} answered for {found.edge}")
+                writes |= {write.id: write for write in page.writes}
+    return export_of(found.edge, found.origin, [writes[write] for write in sorted(writes)])
+
+
+def _read_store(directory: Path, master_key: str | None) -> OutboxExport:
     require_extra("server", "an export from a data directory")
-    from kvp2p.runtime.config import STORE_DIRECTORY
-    from kvp2p.runtime.outbox_listing import rescue_writes
-    from kvp2p.store.lmdb_store import LmdbStore
+    from kvp2p.runtime.outbox_rescue import rescue_outbox
     from kvp2p.store.own_directory import examining
 
-    with (
-        examining(directory, master_key),
-        LmdbStore.open(directory / STORE_DIRECTORY, readonly=True, is_replica=True) as store,
-        store.read() as txn,
-    ):
-        if txn.enrolment is None:
-            usage(f"{directory} is the directory of a member, and only edges have an outbox")
-        writes, damaged = rescue_writes(txn)
-        if damaged:
-            say(f"Warning: the export lacks {counted(damaged, 'write')} that damage has destroyed.")
-        return txn.identity.name, [write for write in writes if state in (None, write.state)]
+    with examining(directory, master_key):
+        rescued = rescue_outbox(directory)
+    if rescued is None:
+        usage(f"{directory} is the directory of a member, and only edges have an outbox")
+    found, damaged = rescued
+    if damaged:
+        say(f"Warning: the export lacks {counted(damaged, 'write')} that damage has destroyed.")
+    return found
 
 
 def _row(write: QueuedWrite) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from kvp2p.client.status.archive import archive_remark
 from kvp2p.client.status.bucket import bucket_remarks
 from kvp2p.client.status.edges import describe_edges, shown_outbox
 from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
+from kvp2p.client.status.lost_edges import describe_unseen
 from kvp2p.client.status.members import (
     ANOTHER,
     Answer,
@@ -113,6 +114,7 @@ def remarks_about(
     yield from _comparison(originals, are_all=len(originals) == len(results))
     # Edges are not trusted, so their reports must not stop the maintenance of the members.
     yield from starmap(_warning_if, describe_edges(edges or EdgeTotals()))
+    yield from map(warning, describe_unseen(edges or EdgeTotals()))
 
 
 def _warning_if(text: str, needs_attention: bool) -> Remark:

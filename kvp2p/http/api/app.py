@@ -42,6 +42,7 @@ from kvp2p.http.api.admin.join_tokens import AdminJoinTokens
 from kvp2p.http.api.admin.journal import JournalRoutes
 from kvp2p.http.api.admin.namespaces import AdminNamespaces, fullest_namespaces, namespace_statuses
 from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
+from kvp2p.http.api.admin.outbox_import import AdminOutboxImport
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.sites import AdminSites
 from kvp2p.http.api.admin.tokens import AdminTokens, describe_token
@@ -134,6 +135,7 @@ class Api:
         bucket = AdminBucket(permissions, node)
         join_tokens = AdminJoinTokens(permissions, node)
         outbox = OutboxRoutes(permissions, node)
+        imports = AdminOutboxImport(permissions, node, self.endpoints.guard)
         access = AdminAccess(permissions, node)
         nodes = AdminNodes(
             permissions,
@@ -198,6 +200,7 @@ class Api:
                 PUT=(edges.change, audit_log.SET_EDGE),
                 DELETE=(edges.remove, audit_log.REMOVE_EDGE),
             ),
+            route("/admin/v1/edges/{edge}/import", POST=(imports.send, audit_log.IMPORT_OUTBOX)),
             route("/admin/v1/rewind-edges", POST=(edges.rewind, audit_log.REWIND_EDGES)),
             route("/admin/v1/adopt-edges", POST=(edges.adopt, audit_log.ADOPT_EDGES)),
             route("/admin/v1/leader", GET=(cluster.leader, SHOW_CLUSTER)),

@@ -14,13 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Tokens
+from kvp2p.core.data.operations import Acknowledge, Delete, Ending, Outcome, Put, Tokens
 from kvp2p.core.data.operations import Operation as WriteOperation
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import moved_version
@@ -166,6 +166,14 @@ class ApiGuard:
         if entry.operation is not None:  # otherwise nothing is logged
             self._record(entry, keys, 200 if outcome.ending is Ending.ACKED else refusal.status)
         entry.has_lines = True
+
+    def log_imported(self, request: Request, write: Sequence[Put | Delete], status: int) -> None:
+        """Log the keys of an imported write, if the audit log has those of other writes."""
+        entry = replace(guarded(request), namespace=write[0].namespace.hex())
+        for operation in write:
+            is_delete = isinstance(operation, Delete)
+            entry.operation = audit_log.DELETE_KEY if is_delete else audit_log.PUT_KEY
+            self._policy.record(entry, operation.key, status, None)
 
     def _record(self, entry: GuardedCall, keys: Sequence[bytes | None], status: int) -> None:
         for index, key in enumerate(keys, 1):

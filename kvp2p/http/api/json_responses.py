@@ -103,16 +103,16 @@ async def read_object(request: Request) -> dict[str, object]:
     return parse_object(await read_body(request))
 
 
-async def read_body(request: Request) -> bytes:
+async def read_body(request: Request, bytes_max: int = API_BODY_BYTES_MAX) -> bytes:
     """Read the body of a request. Raises RequestError if it is too long."""
     body = bytearray()
     async with aclosing(request.stream()) as stream:
         async for part in stream:
-            if len(body) + len(part) > API_BODY_BYTES_MAX:
+            if len(body) + len(part) > bytes_max:
                 raise RequestError(
                     "value_too_large",
-                    f"the body is too long; the limit is {API_BODY_BYTES_MAX} bytes",
-                    API_BODY_BYTES_MAX,
+                    f"the body is too long; the limit is {bytes_max} bytes",
+                    bytes_max,
                 )
             body += part
     return bytes(body)

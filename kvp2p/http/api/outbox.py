@@ -20,7 +20,13 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.outbox_documents import OutboxPage, OutboxSummary, Queued, QueuedWrite
+from kvp2p.client.outbox_documents import (
+    OutboxOrigin,
+    OutboxPage,
+    OutboxSummary,
+    Queued,
+    QueuedWrite,
+)
 from kvp2p.core.data.operations import Put, without_version
 from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId
 from kvp2p.core.data.system_rows import Permission, Token
@@ -39,10 +45,13 @@ from kvp2p.runtime.outbox_listing import (
     describe_entry,
     entries_in,
     named_namespace,
+    origin_of,
     state_of_entry,
 )
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.replica import View
+from kvp2p.store.tables.store_format import format_in
 
 _ID: Final = re.compile(f"[0-9a-f]{{{2 * WRITE_ID_BYTES}}}")
 _PAGE_BYTES: Final = 256 * 1024  # a page ends when it has read so much; guess
@@ -102,6 +111,7 @@ class OutboxRoutes:
             query = _parse_query(request)
             namespace = self._id_of(view, token, query.namespace)
             page = self._empty_page(view.transaction)
+            page.origin = _origin(view.transaction)
             size = 0
             for write, entry in entries_in(view.transaction, query.states, query.start):
                 if size >= _PAGE_BYTES:
@@ -187,6 +197,13 @@ class OutboxRoutes:
         command = partial(LocalDropWrite, write=write)
         require_acked(await self._node.admin_command(command, WRITE_DEADLINE_MS))
         return Response(status_code=204, headers={"Cache-Control": "no-store"})
+
+
+def _origin(txn: StoreReadTransaction) -> OutboxOrigin | None:
+    assert txn.enrolment is not None, "only edges have an outbox"
+    store_format = format_in(txn.tables).version
+    found = origin_of(txn.enrolment, txn.edge_progress, txn.identity.cluster, store_format)
+    return found[1] if found else None
 
 
 def _parse_query(request: Request) -> _Query:

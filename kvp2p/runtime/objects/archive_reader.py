@@ -75,6 +75,7 @@ class RestoredState(NamedTuple):
     keys: int
     detours: tuple[str, ...]
     uses_bucket: bool = False  # if so, the archive lacks the values that are in the bucket
+    queuing_edges: tuple[str, ...] = ()  # only `restore_archive` names them
 
 
 class _Damage(Exception):

@@ -22,9 +22,11 @@ from msgspec import structs
 
 from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
 from kvp2p.client.outbox_documents import OutboxSummary
+from kvp2p.client.status.lost_edges import rescue_steps
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.data.outbox import NO_WRITE_ID
 from kvp2p.core.data.sites import NO_RIGHTS, prefix_lists
+from kvp2p.core.edges.edge.links import NOT_MEMBER
 from kvp2p.core.edges.events import Resync, Wake
 from kvp2p.core.edges.messages import LONG_WAITS
 from kvp2p.core.ids import VERSION_ZERO, version_ms
@@ -250,6 +252,17 @@ class Reports:
         outbox_problems = machine.outbox.problems()
         certificate = state.certificate
         rights = NO_RIGHTS if certificate is None else certificate.rights
+        # Any machine on the way can cause this failure, so the edge goes on queuing writes.
+        if (
+            certificate
+            and rights.queue
+            and not state.upstream
+            and NOT_MEMBER in machine.links.failure
+        ):
+            outbox_problems.append(
+                "it queues writes, but cannot verify the member that it reaches. If its cluster "
+                f"was restored, they never arrive: {rescue_steps(identity.name, certificate.site)}"
+            )
         return NodeStatus(
             name=identity.name,
             node_id=identity.node.hex(),

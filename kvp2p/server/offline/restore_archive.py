@@ -47,7 +47,7 @@ from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
 from kvp2p.runtime.objects.object_store import sealed_archive_key
 from kvp2p.runtime.own_address import with_address
 from kvp2p.server.offline import data_directory
-from kvp2p.server.offline.restored_cluster import found_restored_cluster
+from kvp2p.server.offline.restored_cluster import found_restored_cluster, queuing_edges
 from kvp2p.store.encryption.master_key import MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_environment import MAP_BYTES_DEFAULT
@@ -140,6 +140,7 @@ def restore_archive(
                     return [Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(row))]
 
                 txn.set_identity(structs.replace(txn.identity, name=name))
+                state = state._replace(queuing_edges=queuing_edges(txn))
                 old_key = state.origin.cluster_key
                 authority = found_restored_cluster(txn, old_key, config.names, archive_row)
                 (new / CA_FILE).write_text(authority, encoding="ascii")

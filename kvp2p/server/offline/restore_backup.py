@@ -49,6 +49,7 @@ from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, edit_settings
 from kvp2p.server.offline import backup
 from kvp2p.server.offline.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.offline.data_directory import new_directory
+from kvp2p.server.offline.restored_cluster import queuing_edges
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import only_known_keys, setting_of
 from kvp2p.store.file_locks import DATA_FILE
@@ -74,6 +75,7 @@ class Restored:
     is_marked: bool
     is_edge: bool
     stopped_archive: str
+    queuing_edges: tuple[str, ...]
 
 
 def restore_backup(
@@ -108,13 +110,14 @@ def restore_backup(
                     f" --master-key {shlex.quote(setting)}"
                 )
             try:
-                is_edge, url = _mark(new, file, manifest, leads_alone=leads_alone)
+                is_edge, url, edges = _mark(new, file, manifest, leads_alone=leads_alone)
             except MasterKeyError as error:
                 reason = str(error).replace(f"the store in {new}", "this backup").partition(". ")[0]
                 raise MasterKeyError(
                     f"{file} is encrypted: {reason}. Say with --master-key where the right key is"
                 ) from error
-    return Restored(directory.absolute(), manifest, not (leads_alone or is_edge), is_edge, url)
+    is_marked = not (leads_alone or is_edge)
+    return Restored(directory.absolute(), manifest, is_marked, is_edge, url, edges)
 
 
 def _name_of(source: Path | IO[bytes]) -> str:
@@ -227,8 +230,10 @@ def _chunks(content: IO[bytes], file: str, name: str) -> Iterator[bytes]:
         yield chunk
 
 
-def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tuple[bool, str]:
-    """Mark the store as restored. Return `is_edge` and `stopped_archive` of `Restored`."""
+def _mark(
+    new: Path, file: str, manifest: Manifest, *, leads_alone: bool
+) -> tuple[bool, str, tuple[str, ...]]:
+    """Mark the store as restored. Return the last three fields of `Restored`."""
     url = ""
     clock_ms = time.time_ns() // 1_000_000
     # The settings are not checked here. They may include one that only a newer release knows.
@@ -243,6 +248,7 @@ def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tup
                 f"{file} is the backup of an edge, which cannot lead and has only some of the "
                 "data; remove --lead-alone, or use the backup of a member"
             )
+        edges = queuing_edges(writer)
         disk = DiskId(secrets.token_bytes(DISK_BYTES))
         mark_restored(writer, disk)
         if leads_alone:
@@ -252,7 +258,7 @@ def _mark(new: Path, file: str, manifest: Manifest, *, leads_alone: bool) -> tup
                 url = archive.url
                 write_alone(writer, [Delete(*ARCHIVE_ROW)], clock_ms)
     sync_directory(new / STORE_DIRECTORY)
-    return is_edge, url
+    return is_edge, url, edges
 
 
 def _compare(file: str, manifest: Manifest, txn: StoreReadTransaction) -> None:

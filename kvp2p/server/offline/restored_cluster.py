@@ -31,6 +31,7 @@ from kvp2p.core.data.admission import (
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, signing_occasion
 from kvp2p.core.data.operations import Delete, Ending, Operation, Put
 from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.errors import StoreCorrupt
 from kvp2p.core.ids import DISK_BYTES, EPOCH_BYTES, SYSTEM_NAMESPACE, DiskId, EpochId
@@ -100,6 +101,13 @@ def found_restored_cluster(
     # Each edge then takes a snapshot, wherever it was in the original's log.
     txn.set_log_start(txn.position)
     return authority.certificate
+
+
+def queuing_edges(txn: ReadTransaction) -> tuple[str, ...]:
+    """Return the names of the edges whose sites may queue writes."""
+    directory = Directory()
+    directory.update(txn)
+    return tuple(sorted(name for name, edge in directory.edges.items() if edge.rights.queue))
 
 
 def _forget_members(txn: ReadTransaction) -> Iterator[Operation]:

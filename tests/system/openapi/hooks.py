@@ -26,6 +26,7 @@ REFUSALS = (
     ("DELETE .*/members/", "is the leader|not a member"),
     ("POST .*/leader/", "not a member|rejoin itself|the epoch is"),
     ("POST /admin/v1/(adopt|rewind)-edges", "present epoch|was not restored"),
+    ("POST .*/import", "another cluster|must rise|is invalid|belongs to the site|use force"),
     ("DELETE /admin/v1/sites/", "has edges"),
     ("PUT /admin/v1/archive", "bad_archive"),
     ("PUT /admin/v1/(archive|bucket)", "shortens_time"),

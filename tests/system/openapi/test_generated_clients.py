@@ -78,6 +78,7 @@ def arguments_by_form(
             {"op": "delete", "key": "b"},
         ],
         "set_edge": {"site": "till"},
+        "import_queued_writes": real_bodies["POST /admin/v1/edges/{edge}/import"],
         "set_site": {"read": ["menu*"], "write_only": ["sales"]},
         "grant_rights": {"read": ["menu*"]},
         "set_sites": {"sites": [{"name": "paris", "write": ["menu"]}]},

@@ -77,6 +77,12 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
         "bodies": {
             "POST /admin/v1/trust": {"name": "new", **rule, **rights},
             "PUT /admin/v1/trust/{rule}/keys": {"keys": signer().key_set},
+            "POST /admin/v1/edges/{edge}/import": {
+                "public_key": "ab" * 32,
+                "contact_ms": int(time.time() * 1_000),
+                "store_format": 3,
+                "site": "till",
+            },
             "POST /sign-in/{rule}": jwt_form(signer().sign("kv", exp=int(time.time()) + 3_600)),
         },
         "by_operation": {

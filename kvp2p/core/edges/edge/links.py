@@ -91,16 +91,16 @@ _NEAR_NS: Final = 30 * MS  # a member whose link opens in this time is near enou
 _ADDRESSES_NS: Final = 60_000 * MS  # a root that cannot reach a neighbour renews this often
 _DIALS_MAX: Final = 6  # to members, and again to neighbours
 _RELAYS_MAX: Final = 2  # the first one, which `--via` may have named, and the last that worked
-_NOT_MEMBER: Final = (
+NOT_MEMBER: Final = (
     "it has not proved that it is a member: it may be behind or removed, or its cluster was "
     "restored to a time before this edge's signing key. To follow such a cluster, join it with "
-    "`kvp2p init` and an empty directory, after `kvp2p outbox export` if it queues writes"
+    "`kvp2p init` and an empty directory, after `kvp2p outbox export` and `import`"
 )
 _NOT_ADOPTED: Final = (
     "it claims that its cluster was restored from an archive. This edge keeps its data, and "
     "follows that cluster only after an administrator runs `kvp2p edge adopt` there"
 )
-_UNPROVEN: Final = (_NOT_MEMBER, _NOT_ADOPTED)
+_UNPROVEN: Final = (NOT_MEMBER, _NOT_ADOPTED)
 
 
 class Way(NamedTuple):
@@ -542,7 +542,7 @@ class Links:
             key = newest_key(state.cluster, state.enrolment.key, challenge.keys)
             if not is_signed(key.public_key, covered, challenge.proof):
                 if not challenge.withholds_keys:
-                    raise RemoteProtocolError(_NOT_MEMBER)
+                    raise RemoteProtocolError(NOT_MEMBER)
                 if _NOT_ADOPTED not in self.failure:
                     state.notice("edge_not_adopted", "warning", peer=link.url, reason=_NOT_ADOPTED)
                 self.close(link, _NOT_ADOPTED)

@@ -435,7 +435,7 @@ class PublisherMachine:
                 f"the cluster has no edge {proof.name} with this key: it was removed, replaced or "
                 "forgotten, or the cluster was restored to a time before it joined. To use this "
                 "machine again, run `kvp2p init` with an empty directory. First save its queued "
-                "writes with `kvp2p outbox export`"
+                "writes with `kvp2p outbox export` and `import`"
             )
             if self._lag_ms() or not self._is_covered:
                 self._close(session, "this member is behind, and does not know this edge")

@@ -83,6 +83,8 @@ def _valid_values(kind: inspect.Type) -> _ValidValues:
         case inspect.StructType(fields=fields):
             each = (f"{field.encode_name}: {_valid_values(field.type).text}" for field in fields)
             valid = _ValidValues(f"an object with {'; '.join(each)}")
+        case inspect.AnyType():
+            valid = _ValidValues("any JSON")
         case inspect.BoolType():
             valid = _ValidValues("true or false")
         case _:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -28,7 +28,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
-from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
+from kvp2p.client.admin_requests import EdgeChangeRequest, RewindRequest
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
@@ -39,8 +39,10 @@ from kvp2p.core.data.edges import (
     edge_change,
     edge_put,
     edge_rewind,
+    sessions_key,
     sessions_removal,
 )
+from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
 from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.data.row import row_version
@@ -52,13 +54,14 @@ from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
 from kvp2p.core.edges.shown import ALL_NAMESPACES
 from kvp2p.core.errors import RequestError, StoreError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version
+from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, version_epoch
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     EDGE_FORGET_SECONDS_MIN,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.core.state.system_state import cluster_version_of
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import cluster_version_of, require_cluster_version
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
@@ -176,11 +179,18 @@ class EdgeSurvey:
                 _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
                 for name in sorted(rows)
             ]
+            unseen = _unseen_in_epoch(txn, self._directory, reports)
         for edge in edges:
             if self._directory.awaits_adoption(edge.name):
                 edge.awaits_adoption = True
                 edge.problems = ["it waits for `kvp2p edge adopt`"]
-        return edges, _summary(edges, unanswered)
+        for edge in edges:
+            if edge.name in unseen:
+                edge.problems.append("not seen in this epoch; see `kvp2p status`")
+        summary = _summary(edges, unanswered)
+        summary.unseen_in_epoch = len(unseen)
+        summary.unseen_in_epoch_names = sorted(unseen)[:_NAMES_MAX]
+        return edges, summary
 
     def _leads(self) -> bool:
         with self._replica.view() as view:
@@ -255,6 +265,29 @@ class EdgeSurvey:
                 return
             self._forgotten += len(some)
             _LOG.info("edges_forgotten", names=" ".join(some))
+
+
+def _unseen_in_epoch(
+    txn: ReadTransaction, directory: Directory, reported: Container[str]
+) -> set[str]:
+    """Return the edges that may queue writes, and have shown no sign of life in a new epoch.
+
+    An edge with a later signing key ends each handshake before it names itself. Members lose the
+    reports at a restart, so a row that was written in this epoch counts as a sign too.
+    """
+    epoch = txn.epoch
+
+    def has_new_row(name: str, edge: KnownEdge) -> bool:
+        sessions = txn.row(SYSTEM_NAMESPACE, sessions_key(name))
+        versions = [edge.version, row_version(sessions)] if sessions else [edge.version]
+        return epoch.id in map(version_epoch, versions)
+
+    return {
+        name
+        for name, edge in directory.edges.items()
+        if epoch.forks and edge.rights.queue and name not in reported
+        if not (directory.awaits_adoption(name) or has_new_row(name, edge))
+    }
 
 
 def _describe(
@@ -437,12 +470,12 @@ class AdminEdges:
 
     async def rewind(self, request: Request) -> Response:
         """Let the edges that are beyond the fork of an epoch drop their data."""
-        epoch = await self._named_epoch(request)
-        return empty_response(await self._write(request, edge_rewind(epoch)))
+        epoch, resends = await self._named_epoch(request)
+        return empty_response(await self._write(request, edge_rewind(epoch, resends=resends)))
 
     async def adopt(self, request: Request) -> Response:
         """Let the edges of the original cluster follow this restored cluster."""
-        epoch = await self._named_epoch(request)
+        epoch, resends = await self._named_epoch(request)
         await self._node.read_index()  # this node may lack the latest signing key
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             row = view.stored_row(SYSTEM_NAMESPACE, SIGNING_KEY)
@@ -453,22 +486,26 @@ class AdminEdges:
                 "this cluster was not restored from an archive, or has adopted its edges already; "
                 "nothing was changed. See `kvp2p edge list`",
             )
-        writes = edge_adoption(signing, row_version(row), epoch)
+        writes = edge_adoption(signing, row_version(row), epoch, resends=resends)
         return empty_response(await self._write(request, writes))
 
-    async def _named_epoch(self, request: Request) -> EpochId:
-        """Return the present epoch. Raises RequestError unless the request names it."""
+    async def _named_epoch(self, request: Request) -> tuple[EpochId, bool]:
+        """Return the present epoch, and `resends`. Raises RequestError for another epoch."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        wanted = (await read_request(request, EpochRequest)).epoch
+        wanted = await read_request(request, RewindRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id
-        if wanted != epoch.hex():
+            if not wanted.resends:
+                require_cluster_version(
+                    view.transaction, IDEMPOTENCY_CLUSTER_VERSION, "--no-resend"
+                )
+        if wanted.epoch != epoch.hex():
             raise RequestError(
                 "bad_request",
                 f"epoch must be the present epoch of this node, {epoch.hex()}; nothing was changed",
             )
-        guarded(request).subject = epoch.hex()
-        return epoch
+        guarded(request).subject = epoch.hex() + ("" if wanted.resends else ", no resending")
+        return epoch, wanted.resends
 
     async def _find(self, request: Request, name: str) -> KnownEdge:
         await self._node.read_index()  # this node may lack the edge, or its latest row

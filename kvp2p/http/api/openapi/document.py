@@ -20,7 +20,7 @@ import msgspec
 from kvp2p.client import admin_documents as admin
 from kvp2p.client import admin_requests as bodies
 from kvp2p.client.documents import Arrival, NamespaceSites
-from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
+from kvp2p.client.outbox_documents import OutboxImportResult, OutboxPage, Queued, QueuedWrite
 from kvp2p.http.api.admin.other_nodes import PROXIED
 from kvp2p.http.api.openapi import schemas
 from kvp2p.http.api.openapi.schemas import PARAMETERS, Fields
@@ -175,8 +175,11 @@ _ADMIN: Final = {
     "GET edges": RequestForm("List edges", admin.EdgeList, None, "site search limit.edges"),
     "PUT edges/{edge}": RequestForm("Set edge", admin.EdgeSettings, bodies.EdgeChangeRequest),
     "DELETE edges/{edge}": RequestForm("Remove edge"),
-    "POST rewind-edges": RequestForm("Rewind edges", None, bodies.EpochRequest),
-    "POST adopt-edges": RequestForm("Adopt edges", None, bodies.EpochRequest),
+    "POST edges/{edge}/import": RequestForm(
+        "Import queued writes", OutboxImportResult, bodies.OutboxImportRequest
+    ),
+    "POST rewind-edges": RequestForm("Rewind edges", None, bodies.RewindRequest),
+    "POST adopt-edges": RequestForm("Adopt edges", None, bodies.RewindRequest),
     "GET leader": RequestForm("Get leader", admin.LeaderInfo),
     "POST leader/move": RequestForm("Move leader", None, bodies.NodeRequest),
     "POST leader/force": RequestForm("Force leader"),

@@ -1,0 +1,208 @@
+"""Each sale counts once after a recovery that follows the guides."""
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvp2p.client.status.lost_edges import RESEND_NOTE
+from kvp2p.server.offline.data_directory import create_edge
+from kvp2p.store.tables import meta
+from kvp2p.store.tables.layout import META
+from scripts.programs.cluster.bit_flips import Flip, flip_bit
+from scripts.programs.cluster.node import Node
+from tests.system.cluster.rig import free_ports, kvp2p_at
+from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.long]
+SALE = b'[{"op": "increment", "key": "sold"}]'
+
+
+@pytest.fixture
+def cluster() -> Iterator[EdgeCluster]:
+    with edge_cluster({"audit.keys": "writes", "replication.first_contact_ms": 500}) as cluster:
+        cluster.admin.set_site("shop", queue=["menu"])
+        yield cluster
+
+
+def sell(till: Node, count: int, **headers: Any) -> None:
+    for _ in range(count):
+        assert till.ask("POST", "/v1/menu", SALE, Prefer="respond-async", **headers).status == 202
+
+
+def sold(node: Node) -> int:
+    answer = node.ask("GET", "/v1/menu/sold")
+    return int(answer.body) if answer.status == 200 else 0
+
+
+def drain(till: Node, total: int) -> None:
+    """Wait until nothing is left to send, and the till shows this total."""
+    wait_until(lambda: sold(till) == total and not till.status()["outbox"]["waiting"])
+
+
+def start_leader(member: Node) -> None:
+    member.start()
+    wait_until(lambda: member.ask("GET", "/readyz?for=writes").status == 200)
+
+
+def restore(member: Node, backup: Path) -> str:
+    """Replace the only member by a backup, and return what `restore` says."""
+    assert member.stop() == 0
+    shutil.rmtree(member.directory)
+    said = kvp2p_at(member, "restore", backup, member.directory, "--lead-alone").stderr
+    start_leader(member)
+    return said
+
+
+def export(till: Node, file: Path) -> Path:
+    file.write_text(kvp2p_at(till, "outbox", "export", "--dir", till.directory).stdout)
+    return file
+
+
+def imported(member: Node, *arguments: object, status: int = 0) -> str:
+    return kvp2p_at(member, "outbox", "import", *arguments, status=status).stderr
+
+
+def test_till_sends_again_what_a_restore_has_lost_unless_that_is_switched_off(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    sell(till, 20)
+    drain(till, 20)
+    kvp2p_at(member, "backup", member.directory, tmp_path / "night")
+    sell(till, 10)
+    drain(till, 30)
+    assert RESEND_NOTE in restore(member, tmp_path / "night")
+    assert sold(member) == 20
+    assert RESEND_NOTE in kvp2p_at(member, "edge", "rewind", "--yes").stderr
+    wait_until(lambda: sold(member) >= 30)
+    drain(till, 30)
+    wait_until(lambda: "not been seen" not in member.command("status").stderr)
+
+    restore(member, tmp_path / "night")
+    kvp2p_at(member, "edge", "rewind", "--no-resend", "--yes")
+    drain(till, 20)
+    sell(till, 1)
+    drain(till, 21)
+
+
+def test_printed_import_of_a_journal_adds_no_sale_a_second_time(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    first, second = cluster.member, cluster.add_member()
+    till = cluster.join_edge("till", site="shop")
+    sell(till, 5)
+    drain(till, 5)
+    wait_until(lambda: sold(second) == 5)
+    assert (second.stop(), first.stop()) == (0, 0)
+    sell(till, 20)
+    assert till.stop() == 0
+    start_leader(first)
+    imported(first, "till", export(till, tmp_path / "batch"))  # the till never gets this answer
+    cluster.admin.put("secrets", "direct", "lost")
+    assert (sold(first), first.stop()) == (25, 0)
+
+    second.start()
+    assert RESEND_NOTE in kvp2p_at(second, "leader", "force", "n2", "--yes").stderr
+    first.start()
+    kvp2p_at(first, "leader", "rejoin", "n1", "--with", "n2", "--yes")
+    printed = kvp2p_at(second, "leader", "journal", "--export", tmp_path / "lost").stdout
+    assert "# Edges may queue writes to 'menu'" in printed
+    for line in printed.splitlines():
+        if words := shlex.split(line, comments=True):
+            kvp2p_at(second, *words[1:])
+    assert (sold(second), second.ask("GET", "/v1/secrets/direct").body) == (5, b"lost")
+    till.start()
+    kvp2p_at(second, "edge", "rewind", "--yes")
+    drain(till, 25)
+
+
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_outbox_on_the_damaged_disk_of_a_removed_till_counts_once(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    assert member.stop() == 0
+    sell(till, 19)
+    sell(till, 1, KV_Idempotency_Key="receipt-20")
+    (early := tmp_path / "early").write_text(kvp2p_at(till, "outbox", "export").stdout)
+    sell(till, 5)
+    assert till.ask("PUT", "/v1/menu/receipt", b"", Prefer="respond-async").status == 202
+    sell(till, 5)
+    assert till.stop() == 0
+    start_leader(member)
+    assert "20 applied now" in imported(member, "till", early)  # the till never learns of that
+    assert member.ask("POST", "/v1/menu", SALE, KV_Idempotency_Key="receipt-20").status == 200
+    kvp2p_at(member, "edge", "remove", "till", "--yes")
+
+    flip_bit(till.directory / "store", Flip(META, meta.IDENTITY.name, 200))
+    (till.directory / "store/lock.mdb").unlink()  # a full or read-only disk could not make one
+    before = files_in(till.directory)
+    file = export(till, tmp_path / "outbox.json")
+    assert files_in(till.directory) == before
+
+    assert "not of kiosk" in imported(member, "kiosk", file, status=2)
+    cluster.admin.set_site("shop", read=["menu"], queue=[])
+    assert "lacks a right in 'menu'" in imported(member, "till", file, status=3)
+    cluster.admin.set_site("shop", queue=["menu"])
+    kvp2p_at(member, "namespace", "quota", "menu", "--keys", "1")
+    assert "5 applied now, 20 already applied, 6 still" in imported(member, "till", file, status=3)
+    kvp2p_at(member, "namespace", "quota", "menu", "--keys", "2")
+    assert "6 applied now, 25 already applied." in imported(member, "till", file)
+    assert "31 writes of till: 31 already applied." in imported(member, "till", file)
+    assert sold(member) == 30
+
+    audit = member.directory / "audit.log"
+    wait_until(lambda: '"edge till, 31 already_applied"' in audit.read_text())
+    assert audit.read_text().count('"subject":"edge till, imported"') == 31
+
+
+def test_tills_that_cannot_follow_a_restore_are_named_and_imported(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    sell(till, 5)
+    drain(till, 5)
+    kvp2p_at(member, "backup", member.directory, tmp_path / "night")
+    cluster.admin.admin("POST", "/authority/rotate", {})
+    wait_until(lambda: "signing_key_changed" in till.log.read_text())
+    late = cluster.join_edge("late", site="shop")
+    sell(till, 3)
+    sell(late, 2)
+    for edge in (till, late):
+        drain(edge, 10)
+
+    said = restore(member, tmp_path / "night")
+    sell(till, 4)
+    wait_until(
+        lambda: "outbox import till outbox.json --site shop" in till.command("status").stderr
+    )
+    for text in (said, member.command("status").stderr):
+        assert re.search(r"(may queue writes|in this epoch): till\.", text)
+        assert "`kvp2p outbox export --dir DIR > outbox.json`" in text
+        assert "`kvp2p outbox import NAME outbox.json`" in text
+
+    assert (till.stop(), late.stop()) == (0, 0)
+    file = export(till, tmp_path / "till.json")
+    assert "7 applied now, 5 already applied." in imported(member, "till", file)
+    file = export(late, tmp_path / "late.json")
+    assert "name its site with --site" in imported(member, "late", file, status=3)
+    assert "2 applied now." in imported(member, "late", file, "--site", "shop")
+    assert "2 already applied." in imported(member, "late", file, "--site", "shop")
+
+    join_token = member.administer("POST", "join-tokens", site="shop")["join_token"]
+    create_edge(cluster.directory / "new", "till", join_token, free_ports(), replaces=True)
+    new = cluster.adopt("new", is_edge=True).with_token(till.token)
+    new.start()
+    assert "12 already applied." in imported(member, "till", tmp_path / "till.json")
+    sell(new, 1)
+    drain(new, 15)
+    assert "not been seen" not in member.command("status").stderr
