@@ -62,7 +62,7 @@ from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Se
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.ids import LOOKS_LIKE_ID
-from kvp2p.core.limits import ATOMIC_BYTES_MAX, BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, BUCKET_THRESHOLD_BYTES_DEFAULT, VALUE_BYTES_MAX
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change
@@ -237,7 +237,7 @@ class Calls:
         them, and a browser gets them with it.
 
         `idempotency_key` works as in `write`, and limits the value to 192 KiB. The client makes one
-        only if the put has a condition, and its value has at most 1 KiB.
+        only if the put has a condition, and its value has at most 16 KiB.
         """
         sent = put_headers(metadata, if_version, if_exists, expires_in_s, expires_at)
         for name, text in (headers or {}).items():
@@ -250,7 +250,7 @@ class Calls:
             raise RequestFailed("value_too_large", f"the value has {len(body)} bytes; {limit}")
         keyed = None
         # A key would keep a larger value out of the bucket, if its namespace uses that.
-        if idempotency_key is not None or len(body) <= BUCKET_THRESHOLD_BYTES_MIN:
+        if idempotency_key is not None or len(body) <= BUCKET_THRESHOLD_BYTES_DEFAULT:
             keyed = _keyed_write(idempotency_key, if_version, if_exists)
         if keyed and isinstance(body, FileBody):  # a file may change between two attempts
             body = b"".join(body)

@@ -51,12 +51,12 @@ CALLS: dict[str, tuple[Callable[[Client], object], str]] = {
         "put('n', 'k', new Uint8Array(2000), {idempotencyKey: 'mine'})",
     ),
     "create": (
-        lambda kv: kv.put("n", "k", bytes(1024), if_exists=False),
-        "put('n', 'k', new Uint8Array(1024), {ifExists: false})",
+        lambda kv: kv.put("n", "k", bytes(16384), if_exists=False),
+        "put('n', 'k', new Uint8Array(16384), {ifExists: false})",
     ),
     "large create": (
-        lambda kv: kv.put("n", "k", bytes(1025), if_exists=False),
-        "put('n', 'k', new Uint8Array(1025), {ifExists: false})",
+        lambda kv: kv.put("n", "k", bytes(16385), if_exists=False),
+        "put('n', 'k', new Uint8Array(16385), {ifExists: false})",
     ),
     "delete version": (
         lambda kv: kv.delete("n", "k", if_version=V1),
