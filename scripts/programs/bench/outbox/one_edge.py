@@ -13,9 +13,10 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Final
 
+import lmdb
+
 from kvp2p import Client
-from kvp2p.core.edges.outbox.store import outbox_state
-from kvp2p.store.reads.replica import Replica
+from kvp2p.core.edges.outbox.store import FAILED, WAITING
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.clients import PREFIX, output_of
 from scripts.programs.bench.outbox.writes import (
@@ -79,15 +80,19 @@ class Shop:
             self._running.control.wait_for_leader()
 
     def wait_for_outbox(self, waiting_max: int) -> None:
-        """Wait until at most this many writes wait. This reads the store, and disturbs no node."""
+        """Wait until at most this many writes wait. This reads the store, and disturbs no node.
+
+        It uses LMDB directly, because another commit may have other tables.
+        """
         deadline = time.monotonic() + DRAIN_SECONDS_MAX
-        with Replica(self.edge.directory) as replica:
+        with lmdb.open(str(self.edge.data_file.parent), readonly=True, max_dbs=2) as store:
+            tables = [store.open_db(name.encode(), create=False) for name in (WAITING, FAILED)]
             while True:
-                with replica.store.read() as txn:
-                    state = outbox_state(txn)
-                if state.failed or time.monotonic() > deadline:
-                    raise CannotMeasure(f"{state.waiting} writes wait, and {state.failed} failed")
-                if state.waiting <= waiting_max:
+                with store.begin() as txn:
+                    waiting, failed = (txn.stat(table)["entries"] for table in tables)
+                if failed or time.monotonic() > deadline:
+                    raise CannotMeasure(f"{waiting} writes wait, and {failed} failed")
+                if waiting <= waiting_max:
                     return
                 time.sleep(_POLL_SECONDS)
 
