@@ -211,6 +211,11 @@ class StoreWriteTransaction(StoreReadTransaction):
             for full_key, row in rows.items():
                 self.put_row(*layout.split_key(full_key), row)
 
+    def add_expiring_rows(self, rows: Mapping[bytes, bytes]) -> None:
+        self.put_plain_rows(rows)
+        places = [(row[ROW_EXPIRY] + short_hash(key), key) for key, row in rows.items()]
+        self.tables.put_many(layout.EXPIRY, sorted(places))
+
     def delete_row(self, namespace: NamespaceId, key: bytes) -> None:
         full_key = namespace + key
         before = self._row_at(full_key)

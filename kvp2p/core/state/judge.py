@@ -18,8 +18,8 @@ In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from functools import lru_cache, partial
+from collections.abc import Iterable, Sequence
+from functools import cached_property, lru_cache, partial
 from itertools import starmap
 from typing import Final, NamedTuple, assert_never, cast
 
@@ -102,7 +102,13 @@ from kvp2p.core.limits import (
 from kvp2p.core.state.apply_purge import plan_purge
 from kvp2p.core.state.batches import PurgeLimits
 from kvp2p.core.state.judge_idempotent import AtomicWrite, RecordJudge, RecordMaker
-from kvp2p.core.state.judge_queued import JudgedState, attempt_write, judge_queued, kept_sessions
+from kvp2p.core.state.judge_queued import (
+    JudgedState,
+    attempt_write,
+    is_simple_put,
+    judge_queued,
+    kept_sessions,
+)
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.namespace_table import NamespaceCache
 from kvp2p.core.state.quotas import QuotaJudge, is_system_put
@@ -203,6 +209,7 @@ class _Judge:
             for entry in group.tail.entries
             for namespace, key, row in entry.rows
         }
+        self._system_rows_read: dict[bytes, bytes | None] = {}  # from the store
         self._quotas = QuotaJudge(self._txn, group.tail, self._rows)
         self._last = self._after = group.tail.last
         self._stamp = next_stamp(self._last, group.term, group.wall_ms)
@@ -233,7 +240,7 @@ class _Judge:
             size = write_bytes(operations) + RECORDED_SUM_BYTES * len(operations)
             if self._entry_bytes + size > ENTRY_BYTES_MAX:
                 self._end_entry()
-            return self._group.no_room or judge_queued(self._state(), first, operations)
+            return self._group.no_room or judge_queued(self._state, first, operations)
         for token_hash, revoked in zip(tokens, _REVOKED, strict=False):
             row = self._row(SYSTEM_NAMESPACE, system_rows.token_key(token_hash))
             if row is None or not is_value(row):
@@ -244,15 +251,24 @@ class _Judge:
 
     def _idempotent(self, write: AtomicWrite, key: IdempotencyKey) -> Outcome:
         """Judge a direct write with an idempotency key."""
+        state = self._state
+        is_simple = is_simple_put(write) and self._group.no_room is None
+        puts = cast("tuple[Put, ...]", write)
+        if is_simple and state.records.accept_puts(puts, (key,), self._accept_puts):
+            return Outcome(Ending.ACKED, version=self._last)
         # The caller's node looks up a changed title again, so that refusal needs no record.
         refusal = self._title_refusal(write) or (self._group.no_room if key.is_queued else None)
-        state = self._state()
         return refusal or state.records.judge(write, key, partial(attempt_write, state, write))[0]
 
+    @cached_property
     def _state(self) -> JudgedState:
         wall_ms = self._group.wall_ms
-        has_lost = partial(is_lost, self._txn, IDEMPOTENCY_NAMESPACE)
-        self._records = self._records or RecordJudge(self._row, self._accept, has_lost, wall_ms)
+        has_losses = bool(self._txn.lost_ranges)
+
+        def has_lost(key: bytes) -> bool:
+            return has_losses and is_lost(self._txn, IDEMPOTENCY_NAMESPACE, key)
+
+        self._records = RecordJudge(self._row, self._accept, has_lost, wall_ms)
         return JudgedState(
             first_account=self._txn.identity.account,
             epoch=self._epoch,
@@ -270,14 +286,37 @@ class _Judge:
         self._rows[keyed_row[:2]] = keyed_row[2]
         self._add([keyed_row])
 
-    def _accept_puts(self, puts: tuple[Put, ...]) -> bool:
-        """Accept queued puts together, unless a rule could refuse only some of them."""
-        key = system_rows.namespace_key(puts[0].namespace)
-        has_flags = _has_flags(key, self._row(SYSTEM_NAMESPACE, key) or b"")
-        if has_flags or self._group.key_interval_ms or self._quotas.has_quota(puts[0].namespace):
+    def _accept_puts(self, puts: tuple[Put, ...], records: Sequence[Put]) -> bool:
+        """Accept simple puts together, unless a rule could refuse only some of them."""
+        namespace = puts[0].namespace
+        key = system_rows.namespace_key(namespace)
+        row = self._row(SYSTEM_NAMESPACE, key)
+        if (
+            not system_rows.shows_namespace(row)
+            or _has_flags(key, row)
+            or self._group.key_interval_ms
+            or self._title_refusal(puts[:1])
+            or not self._quotas.has_room_for(puts)
+            or self._quotas.admit(puts, (namespace,), ())
+        ):
             return False
-        outcome = self._title_refusal(puts[:1]) or self._write_simple_puts(puts, ())
-        return outcome.ending is Ending.ACKED
+        if records:
+            self._add_atomic(zip(records, puts, strict=True))
+        else:
+            self._add_simple_puts(puts)
+        return True
+
+    def _add_atomic(self, writes: Iterable[Sequence[Put | Delete]]) -> None:
+        """Add atomic writes that are accepted, and change no system row."""
+        wall_ms = self._group.wall_ms
+        rows: list[KeyedRow] = []
+        for write in writes:
+            version = self._version(len(rows) + len(write) - 1)
+            for operation in write:
+                namespace, key, row = keyed_row = self._row_of(operation, version, wall_ms)
+                self._rows[namespace, key] = row
+                rows.append(keyed_row)
+        self._add(rows)
 
     def _write(
         self, operations: tuple[RowOperation, ...], record: RecordMaker | None, tokens: Tokens = ()
@@ -310,7 +349,8 @@ class _Judge:
         if SYSTEM_NAMESPACE in namespaces:
             self._keep_sessions(operations)
         if record is not None:  # first, because an edge looks only at the last 256 positions
-            operations = (record(tuple(sums)), *operations)
+            self._add_atomic([(record(tuple(sums)), *cast("AtomicWrite", operations))])
+            return Outcome(Ending.ACKED, version=self._last, sums=tuple(sums))
         rows: list[KeyedRow] = []
         greatest = VERSION_ZERO
         namespace, created = None, False  # the result of the last CreateNamespace
@@ -334,7 +374,7 @@ class _Judge:
         )
 
     def _keep_sessions(self, operations: tuple[Operation, ...]) -> None:
-        state = self._state()
+        state = self._state
         for put in kept_sessions(state.system_row, operations):
             if state.records.is_finalized:
                 self._accept(put)
@@ -480,6 +520,12 @@ class _Judge:
                 return _no_namespace(namespace)
         if (refusal := self._limit_refusal(puts, namespaces, tokens)) is not None:
             return refusal
+        self._add_simple_puts(puts)
+        for put in puts if SYSTEM_NAMESPACE in namespaces else ():
+            self._quotas.on_row(put.namespace, put.key)
+        return Outcome(Ending.ACKED, version=self._last)
+
+    def _add_simple_puts(self, puts: tuple[Put, ...]) -> None:
         versions = with_stamps(self._version(0), range(self._stamp, self._stamp + len(puts)))
         rows = [
             (
@@ -492,10 +538,7 @@ class _Judge:
             for put, version in zip(puts, versions, strict=True)
         ]
         self._rows.update({(namespace, key): row for namespace, key, row in rows})
-        for put in puts if SYSTEM_NAMESPACE in namespaces else ():
-            self._quotas.on_row(put.namespace, put.key)
         self._add(rows)
-        return Outcome(Ending.ACKED, version=self._last)
 
     def _version(self, ahead: int) -> Version:
         """Return the next free position, or the one that is `ahead` stamps later."""
@@ -522,7 +565,13 @@ class _Judge:
             self._entry_bytes = 0
 
     def _row(self, namespace: NamespaceId, key: bytes) -> bytes | None:
-        return self._rows.get((namespace, key)) or self._txn.row(namespace, key)
+        row = self._rows.get((namespace, key))
+        if row is not None or namespace != SYSTEM_NAMESPACE:
+            return row or self._txn.row(namespace, key)
+        read = self._system_rows_read  # most writes of a group need the same few
+        if key not in read:
+            read[key] = self._txn.row(namespace, key)
+        return read[key]
 
     def _is_live(self, namespace: NamespaceId) -> bool:
         return namespace == SYSTEM_NAMESPACE or system_rows.shows_namespace(

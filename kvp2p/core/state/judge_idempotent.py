@@ -13,7 +13,7 @@ In and out: a write and its `IdempotencyKey` in, a `Ruling` out. `judge.py` judg
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -138,7 +138,7 @@ class RecordJudge:
             return self._repeated(write, key, name, first)
         elif not key.is_retry:
             return Ruling(not_applied(first.code, _REFUSED_BEFORE))
-        if key.since_ms and self._clock_ms > key.since_ms + self._kept_ms(key):
+        if self._is_too_old(key):
             return Ruling(_AWAY_TOO_LONG)
         share = self._share_of(write, key)
         if (refusal := self._share_refusal(share, key)) is not None:
@@ -155,8 +155,38 @@ class RecordJudge:
             self._add(self._put(share, name, refused))
         return ruling
 
-    def _kept_ms(self, key: IdempotencyKey) -> int:
-        return 1_000 * self._settings.kept_s(key.since_ms)
+    def accept_puts(
+        self,
+        puts: tuple[Put, ...],
+        keys: Sequence[IdempotencyKey],
+        accept: Callable[[tuple[Put, ...], Sequence[Put]], bool],
+    ) -> bool:
+        """Let `accept` take simple puts with their records, if all idempotency keys are new.
+
+        This is faster than `judge`. The puts have one namespace, and the keys one share.
+        """
+        key = keys[0]
+        names = [record_key((put,), own.text) for put, own in zip(puts, keys, strict=True)]
+        share = self._share_of(puts, key)
+        if (
+            not self.is_finalized
+            or len(set(names)) < len(names)
+            or any(map(self._is_too_old, keys))
+            or any(self._is_lost(name) or self._row(IDEMPOTENCY_NAMESPACE, name) for name in names)
+            or self._share_refusal(share, key, len(puts))
+        ):
+            return False
+        records = [
+            self._record_put(name, IdempotencyRecord(fingerprint_of((put,)), key.is_queued))
+            for name, put in zip(names, puts, strict=True)
+        ]
+        if is_accepted := accept(puts, records):
+            self._use(share, len(puts), is_queued=key.is_queued)
+        return is_accepted
+
+    def _is_too_old(self, key: IdempotencyKey) -> bool:
+        since_ms = key.since_ms
+        return 0 < since_ms < self._clock_ms - 1_000 * self._settings.kept_s(since_ms)
 
     def _repeated(
         self, write: AtomicWrite, key: IdempotencyKey, name: bytes, first: IdempotencyRecord
@@ -171,15 +201,20 @@ class RecordJudge:
 
     def _put(self, share: bytes, name: bytes, record: IdempotencyRecord) -> Put:
         """Return the write of a record, which the caller must accept. It counts for the share."""
-        _, lifetime_s = self._terms(is_queued=record.is_queued)
-        self._used[share] += 1 + len(record.sums) // _SUMS_PER_RECORD
-        self._lifetimes_s[share] = lifetime_s
+        self._use(share, 1 + len(record.sums) // _SUMS_PER_RECORD, is_queued=record.is_queued)
+        return self._record_put(name, record)
+
+    def _record_put(self, name: bytes, record: IdempotencyRecord) -> Put:
         # A client may queue a copy some minutes after the first one was applied.
-        lifetime_s += IDEMPOTENCY_DIRECT_S if record.is_queued else 0
+        lifetime_s = IDEMPOTENCY_DIRECT_S + (self._settings.keep_s if record.is_queued else 0)
         value = encode_record(record)
         return Put(IDEMPOTENCY_NAMESPACE, name, value, expires_in=lifetime_s, is_atomic=True)
 
     # --- shares
+
+    def _use(self, share: bytes, records: int, *, is_queued: bool) -> None:
+        self._used[share] += records
+        _, self._lifetimes_s[share] = self._terms(is_queued=is_queued)
 
     def _terms(self, *, is_queued: bool) -> tuple[int, int]:
         """Return the size of a share, and the lifetime of its records in seconds."""
@@ -195,14 +230,14 @@ class RecordJudge:
             self._accounts[namespace] = owner_in(row) or _NO_ACCOUNT
         return share_key(key, self._accounts[namespace])
 
-    def _share_refusal(self, share: bytes, key: IdempotencyKey) -> Outcome | None:
+    def _share_refusal(self, share: bytes, key: IdempotencyKey, records: int = 1) -> Outcome | None:
         limit, lifetime_s = self._terms(is_queued=key.is_queued)
         if share not in self._used:
             use = decode_record(self._row(IDEMPOTENCY_NAMESPACE, share), ShareUse) or ShareUse(0, 0)
             # After the correction of a clock that was ahead, the owner must not wait for that time.
             freed = abs(self._clock_ms - use.at_ms) * limit / (1_000 * lifetime_s)
             self._used[share] = max(0.0, min(use.records, limit) - freed)
-        if self._used[share] + 1 <= limit:
+        if self._used[share] + records <= limit:
             return None
         owner = f"the site {key.site}" if key.site else "the account"
         kind = "queued" if key.is_queued else "direct"

@@ -12,7 +12,7 @@ each queued write like any other.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import groupby
 from typing import Final, NamedTuple, cast
@@ -87,7 +87,8 @@ class JudgedState(NamedTuple):
     """The state after the earlier writes of a group. `write` judges a write, and changes it.
 
     `accept_puts` is faster for simple puts with one namespace and title. It accepts each as a write
-    of its own, or changes nothing and returns False. `could_fit` is that of `QuotaJudge`.
+    of its own, with its record if they have records. Or it changes nothing, and returns False.
+    `could_fit` is that of `QuotaJudge`.
     """
 
     first_account: AccountId
@@ -95,7 +96,7 @@ class JudgedState(NamedTuple):
     clock_ms: int
     system_row: Callable[[bytes], bytes | None]
     write: Callable[[AtomicWrite, RecordMaker | None], Outcome]
-    accept_puts: Callable[[tuple[Put, ...]], bool]
+    accept_puts: Callable[[tuple[Put, ...], Sequence[Put]], bool]
     could_fit: Callable[[AtomicWrite], bool]
     records: RecordJudge
 
@@ -192,16 +193,13 @@ class _SiteJudge(NamedTuple):
         namespaces = {write[0].namespace for write, _ in writes}
         rows = {namespace: state.system_row(namespace_key(namespace)) for namespace in namespaces}
         for target, (*run,) in groupby(writes, _target_of_simple_put):
-            if target:
-                puts = cast("tuple[Put, ...]", tuple(put for (put,), _ in run))
-                if self._refusal(puts, rows[target[0]]) is None and state.accept_puts(puts):
-                    session.add_applied(len(puts))
-                    continue
+            if target and self._accept_run(run, rows[target[0]]):
+                session.add_applied(len(run))
+                continue
             for write, key in run:
                 attempt = partial(self._attempt, write, rows[write[0].namespace])
                 if key.text:
-                    own = structs.replace(key, is_queued=True, site=self.site)
-                    outcome, has_to_wait = state.records.judge(write, own, attempt)
+                    outcome, has_to_wait = state.records.judge(write, self._own(key), attempt)
                 else:
                     outcome, has_to_wait = attempt(None)
                 if outcome.ending is Ending.ACKED:
@@ -209,6 +207,22 @@ class _SiteJudge(NamedTuple):
                 elif has_to_wait or not session.add_refusal(outcome):
                     return outcome
         return None
+
+    def _own(self, key: IdempotencyKey) -> IdempotencyKey:
+        return structs.replace(key, is_queued=True, site=self.site)
+
+    def _accept_run(
+        self, run: list[tuple[AtomicWrite, IdempotencyKey]], namespace_row: bytes | None
+    ) -> bool:
+        """Accept simple puts together, or change nothing. All have idempotency keys, or none."""
+        state = self.state
+        puts = cast("tuple[Put, ...]", tuple([put for (put,), _ in run]))
+        if self._refusal(puts, namespace_row) is not None:
+            return False
+        keys = [self._own(key) for _, key in run if key.text]
+        if keys:
+            return state.records.accept_puts(puts, keys, state.accept_puts)
+        return state.accept_puts(puts, ())
 
     def _refusal(self, write: AtomicWrite, namespace_row: bytes | None) -> Outcome | None:
         refusal = site_refusal(write, namespace_row, self.rights, self.state.first_account)
@@ -235,13 +249,17 @@ def attempt_write(state: JudgedState, write: AtomicWrite, record: RecordMaker | 
     return Ruling(outcome, outcome.code in _TEMPORARY)
 
 
+def is_simple_put(write: AtomicWrite) -> bool:
+    """Return whether an atomic write is one put without expiry, condition and increment."""
+    return len(write) == 1 and structs.astuple(write[0])[4:-1] == _SIMPLE_REST
+
+
 def _target_of_simple_put(
     queued: tuple[AtomicWrite, IdempotencyKey],
-) -> tuple[NamespaceId, str] | None:
-    """Return the namespace and the title of a write that is one simple put, or else None."""
-    (first, *others), key = queued
-    is_simple = not (others or key.text) and structs.astuple(first)[4:-1] == _SIMPLE_REST
-    return (first.namespace, first.by_title) if is_simple else None
+) -> tuple[NamespaceId, str, bool] | None:
+    """Return the namespace and the title of a simple put, and whether it has an idempotency key."""
+    write, key = queued
+    return (write[0].namespace, write[0].by_title, bool(key.text)) if is_simple_put(write) else None
 
 
 def site_refusal(

@@ -43,7 +43,13 @@ from kvp2p.core.data.row import (
     row_state_hash,
     row_version,
 )
-from kvp2p.core.ids import RESERVED_NAMESPACES, SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.ids import (
+    IDEMPOTENCY_NAMESPACE,
+    RESERVED_NAMESPACES,
+    SYSTEM_NAMESPACE,
+    AccountId,
+    NamespaceId,
+)
 from kvp2p.core.limits import NAMESPACE_SWEEP_ROWS_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.lost_ranges import end_lost_ranges
@@ -195,13 +201,15 @@ class RowJoiner:
 
         Most rows are values without expiry, and replace such a row or none. They are joined in one
         loop, which takes a third of the time. With `are_new`, the caller knows that the keys
-        differ, and that none has a row yet.
+        differ, and that none has a row yet. The records of idempotency keys have a loop of their
+        own. They have no history, so their order does not matter.
         """
         if self._is_recounting:
             for keyed_row in rows:
                 self.join(*keyed_row)
             return
         run: list[KeyedRow] = []
+        records: list[KeyedRow] = []
         for keyed_row in rows:
             row = keyed_row[2]
             if (
@@ -211,11 +219,37 @@ class RowJoiner:
             ):
                 run.append(keyed_row)
                 continue
+            if keyed_row[0] == IDEMPOTENCY_NAMESPACE and row[ROW_KIND] == _VALUE:
+                records.append(keyed_row)
+                continue
             if run:  # the history is fastest if the rows keep their order
                 self._join_plain(run, are_new=are_new)
                 run = []
             self.join(*keyed_row)
         self._join_plain(run, are_new=are_new)
+        if records:
+            self._join_records(records)
+
+    def _join_records(self, rows: list[KeyedRow]) -> None:
+        """Join values that expire. Most of them have a key that is new."""
+        full_keys = [namespace + key for namespace, key, _ in rows]
+        stored = self._txn.stored_rows(full_keys)
+        state, seed = self._state_of(IDEMPOTENCY_NAMESPACE), self._seed
+        added: dict[bytes, bytes] = {}
+        others: list[KeyedRow] = []
+        for full_key, (namespace, key, row) in zip(full_keys, rows, strict=True):
+            if full_key in stored or full_key in added:
+                others.append((namespace, key, row))
+            else:
+                added[full_key] = row
+                state.live_bytes += len(key) + len(row)
+                state.state_hash += xxh3_128_intdigest(full_key + row[ROW_HASHED], seed)
+                state.is_changed = True
+        state.rows += len(added)
+        state.live += len(added)
+        self._txn.add_expiring_rows(added)
+        for keyed_row in others:
+            self.join(*keyed_row)
 
     def _join_plain(self, rows: list[KeyedRow], *, are_new: bool) -> None:
         full_keys = [namespace + key for namespace, key, _ in rows]

@@ -242,9 +242,13 @@ class QuotaJudge:
 
     # --- bytes and keys
 
-    def has_quota(self, namespace: NamespaceId) -> bool:
-        """Return whether a namespace or its account has a quota of bytes or keys."""
-        return bool(self._limits(namespace))
+    def has_room_for(self, puts: Sequence[Put]) -> bool:
+        """Return whether the quotas of their namespace would certainly admit each of some puts."""
+        if not (limits := self._limits(puts[0].namespace)):
+            return True
+        bound = _bound(list(map(_counted_bytes, puts)))
+        excesses = (limited.excess(bound, adds_row=True) for limited in limits)
+        return not (self._has_changed or any(excesses))
 
     def could_fit(self, write: Sequence[Put | Delete]) -> bool:
         """Return whether the quotas of its namespace would admit a write if they were unused."""

@@ -429,6 +429,9 @@ class WriteTransaction(ReadTransaction, Protocol):
         So neither these rows nor those that they replace may be tombstones or expire.
         """
 
+    def add_expiring_rows(self, rows: Mapping[bytes, bytes]) -> None:
+        """Store many values that expire, by full keys that have no row yet. Update their index."""
+
     def delete_row(self, namespace: NamespaceId, key: bytes) -> None:
         """Remove a row if it exists. Update the same indexes as `put_row`, but not the totals."""
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import Kind, encode_row
-from kvp2p.core.ids import LAST_POSITION, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, LAST_POSITION, SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import CACHED_ROWS_MAX
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, META, TABLE_NAMES
@@ -19,7 +19,7 @@ from tests.core.harness import SPACE, all_rows, recounted_hash, version
 from tests.core.logs import state, store_with_space
 from tests.simulator.world.memory_store import MemoryStore
 
-NAMESPACES = (SPACE, NamespaceId(b"p" * 16), SYSTEM_NAMESPACE)
+NAMESPACES = (SPACE, NamespaceId(b"p" * 16), SYSTEM_NAMESPACE, IDEMPOTENCY_NAMESPACE)
 KEYS = (b"a", b"b", b"k" * 500, b"k" * 499 + b"l")  # the rows of long keys are in another table
 
 
@@ -35,7 +35,8 @@ def keyed_rows(draw: st.DrawFn) -> KeyedRow:
         row = encode_row(Kind.TOMBSTONE, b"", None, 0, own)
     else:
         metadata = b"{}" if stamp == 4 else None
-        row = encode_row(Kind.VALUE, b"%d" % stamp, metadata, stamp * (stamp > 6), own)
+        expires = stamp > 6 or namespace == IDEMPOTENCY_NAMESPACE
+        row = encode_row(Kind.VALUE, b"%d" % stamp, metadata, stamp * expires, own)
     return namespace, key, row
 
 

@@ -17,6 +17,7 @@ import lmdb
 
 from kvp2p import Client
 from kvp2p.core.edges.outbox.store import FAILED, WAITING
+from kvp2p.store.lmdb_environment import MAP_BYTES_DEFAULT
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures.clients import PREFIX, output_of
 from scripts.programs.bench.outbox.writes import (
@@ -85,7 +86,8 @@ class Shop:
         It uses LMDB directly, because another commit may have other tables.
         """
         deadline = time.monotonic() + DRAIN_SECONDS_MAX
-        with lmdb.open(str(self.edge.data_file.parent), readonly=True, max_dbs=2) as store:
+        path = str(self.edge.data_file.parent)
+        with lmdb.open(path, MAP_BYTES_DEFAULT, readonly=True, max_dbs=2) as store:
             tables = [store.open_db(name.encode(), create=False) for name in (WAITING, FAILED)]
             while True:
                 with store.begin() as txn:
