@@ -124,6 +124,10 @@ def test_edge_that_keeps_nothing_forgets_the_values_and_still_counts_once(
     exported = kvp2p_at(kiosk, "outbox", "export", "--dir", kiosk.directory)
     assert json.loads(exported.stdout)["writes"] == []
 
+    shop.settled(shop.queue("PUT", "/v1/sales/card", b"for a thief"))  # this edge keeps it
+    exported = kvp2p_at(shop.till, "outbox", "export", "--dir", shop.till.directory)
+    assert "for a thief" in exported.stdout
+
 
 def test_retry_keeps_the_key_of_a_write_that_was_away_for_too_long(shop: QueuingShop) -> None:
     member, till, sale = shop.cluster.member, shop.till, [{"op": "increment", "key": "late"}]
