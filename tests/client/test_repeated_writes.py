@@ -94,7 +94,7 @@ class Case(NamedTuple):
 CASES = [
     # Which writes have a key, and are repeated.
     Case("put", "a-lost", "unknown 10"),
-    Case("large create", "a-lost", "unknown 10"),
+    Case("large create", "a-lost", "unknown 15"),  # a thin line takes 5 s for its value
     Case("named put", "a+lost b+ok", "ok"),
     Case("create", "a+proxy b+ok", "ok"),
     Case("delete version", "a+504 b+ok", "ok"),
@@ -121,8 +121,8 @@ CASES = [
     Case("increment", "a+504 b+text", "not_a_counter"),
     Case("named put", "a+504 b+reused", "idempotency_key_reused"),
     Case("delete version", "a+lost b+unmet", "precondition_failed"),
-    Case("create", "a+lost b+unmet", "unknown 10 with key"),
-    Case("create", "a+lost a+504 a+unmet", "unknown 10 with key", "a", retry_s=60),
+    Case("create", "a+lost b+unmet", "unknown 15 with key"),
+    Case("create", "a+lost a+504 a+unmet", "unknown 15 with key", "a", retry_s=60),
     Case("two conditions", "a+proxy b+unmet", "unknown 10 with key"),
     Case("increment", "a+lost b+text", "unknown 10 with key"),
     Case("increment", "a+504 b+revoked", "unknown 0 with key"),
