@@ -118,6 +118,7 @@ class Exemption(Enum):
     NO_PROBE_ON_A_SLOW_LINE = "On a full or very long line, a write has no time for two trips."
     NO_DRAIN_WITHOUT_TRUST = "After a new signing key or epoch, older links are not believed."
     COPIED_OUTBOX = "A copy of a directory may ask for more than the cluster remembers."
+    OUTBOX_ON_A_FULL_DISK = "So may an edge that has lost the receipts that it could not store."
     TWO_THIN_LINES = "An uplink is not timed while its member may be behind a thin line, too."
 
     # --- Runs that no seed draws (`run_plan.py`)

@@ -521,7 +521,7 @@ class EdgeMachine:
             outbox=self.outbox.report(),
             is_shut_down=self._is_shut_down,
             obstacle=self.outbox.obstacle(),
-            failure=self.outbox.stored.failure,
+            failure=self.outbox.known.failure,
         )
         covered = context(Purpose.REPORT, state.cluster)
         state.send(link, PassReport(state.private_key.sign(covered, messages.encode_body(report))))

@@ -16,7 +16,7 @@ from msgspec import structs
 
 from kvp2p.core.data.outbox import WriteId, write_id
 from kvp2p.core.data.outbox_sessions import OutboxReceipt
-from kvp2p.core.edges.messages import OutboxRequest
+from kvp2p.core.edges.messages import OutboxReason, OutboxRequest
 from kvp2p.core.edges.outbox.store import OutboxState
 from kvp2p.core.ids import EpochId
 from kvp2p.core.limits import OUTBOX_UNSTORED_RECEIPTS_MAX
@@ -38,6 +38,7 @@ class UnstoredReceipts:
         self.receipts: deque[UnstoredReceipt] = deque()
         self.writes = self.oldest_ms = 0
         self._failed = 0
+        self._failure: OutboxReason | None = None  # the last one, if `_failed` is not 0
         self._epoch: EpochId | None = None
 
     @property
@@ -53,7 +54,10 @@ class UnstoredReceipts:
         self.keep_only(request.epoch)
         sent = range(request.first, request.first + len(request.writes))
         writes = sum(map(receipt.settles, sent))
-        failed = sum(receipt.failure_of(number) is not None for number in sent[:writes])
+        failures = list(filter(None, map(receipt.failure_of, sent[:writes])))
+        failed = len(failures)
+        if failures:
+            self._failure = OutboxReason.of(*failures[-1])
         refusals = tuple(run for run in receipt.refusals if run.last >= request.first)
         last = write_id(request.session, request.first + writes - 1)
         added = UnstoredReceipt(structs.replace(receipt, refusals=refusals), last, writes, failed)
@@ -83,4 +87,5 @@ class UnstoredReceipts:
             waiting=max(0, stored.waiting - self.writes),
             failed=stored.failed + self._failed,
             oldest_ms=max(stored.oldest_ms, self.oldest_ms),
+            failure=self._failure if self._failed else stored.failure,
         )

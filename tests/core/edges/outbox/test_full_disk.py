@@ -65,8 +65,9 @@ def test_edge_drains_without_the_reserve_and_stores_the_receipts_later(till: Edg
     world.run(15)
     sent = sum(len(request.writes) for request in world.member.got(OutboxRequest))
     assert (sold(till), sent) == (3, len(writes))
-    reported = world.member.machine.contacts["till"].report.outbox
-    assert (reported.waiting, reported.failed) == (0, 1)
+    report = world.member.machine.contacts["till"].report
+    assert (report.outbox.waiting, report.outbox.failed) == (0, 1)
+    assert "precondition_failed" in repr(report.failure)
     assert {state(till, write) for write in writes} == {"waiting"}
     assert "outcomes of 7 queued writes" in till.machine.outbox.problems()[0]
 

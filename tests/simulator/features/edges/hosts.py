@@ -187,6 +187,7 @@ class EdgeHost(_Process):
     sync_ms = 2.0
     is_later_release = False
     has_reserve = True  # while its disk is full
+    unstored_in: int | None = None  # the first life in which its disk was too full for a receipt
 
     def __init__(
         self,
@@ -286,6 +287,7 @@ class EdgeHost(_Process):
                 if len(self._unsynced) == 1:
                     self._sync_soon()
             case events.ReadOutbox(bytes_max=bytes_max, after=after):
+                self.unstored_in = self.unstored_in or self.life
                 with on_damage(lambda: setattr(self, "_has_met_damage", True)):
                     with self.store.read_as_node() as txn:
                         writes = next_writes(txn, bytes_max, after)

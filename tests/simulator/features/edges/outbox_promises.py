@@ -359,7 +359,10 @@ class OutboxPromises:
         refusals += sum(x.edge.public_key == key and bool(x.rejections) for x in copies)
         has_gap = self._ledger.may_fork or any(x.has_had_damage for x in self._copies[key])
         is_beyond = max(len(self._sessions[key]), refusals) > REMEMBERED
-        return Exemption.COPIED_OUTBOX.applies(self._copies[key] and (is_beyond or has_gap))
+        if Exemption.COPIED_OUTBOX.applies(self._copies[key] and (is_beyond or has_gap)):
+            return True
+        has_lost = edge.unstored_in and (edge.unstored_in < edge.life or self._ledger.may_fork)
+        return Exemption.OUTBOX_ON_A_FULL_DISK.applies(has_lost and is_beyond)
 
     # --- the history
 
