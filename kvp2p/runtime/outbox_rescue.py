@@ -1,7 +1,7 @@
 """Reads the outbox in the data directory of an edge, for `kvp2p outbox export --dir`.
 
 Keeps true
-* Unless the edge runs, no file is written. So the disk may be full, or mounted read-only.
+* Unless the edge runs, no file has to be written. So the disk may be full, or read-only.
 * Damage costs only the records that it has hit. No search is made, because a damaged key could
   mislead it. The name and the key of the edge are each in two records, and one is enough.
 In and out: a directory in, an `OutboxExport` out. Raises StoreError.

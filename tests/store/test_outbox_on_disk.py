@@ -11,7 +11,6 @@ from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, write_id
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.outbox.store import (
-    FAILED,
     WAITING,
     EnqueueBatch,
     NewEntry,
@@ -63,7 +62,7 @@ def test_salvage_leaves_an_unknown_entry_for_a_damaged_write(store: LmdbStore, b
     assert ([write.id[-1] for write in rescued], damaged) == (["1", "3"], 1)
     assert salvage(store, DISK) == {WAITING: 1}
     with store.read() as txn:
-        ((lost, entry),) = entries_in(txn, [FAILED])
+        ((lost, entry),) = entries_in(txn, ["unknown"])
         assert (lost != flip.key, entry.code) == (flip.is_in_key, UNKNOWN_CODE)
         assert (txn.outbox_count(WAITING), txn.outbox_totals.size) == (2, 2 * ENTRY.size)
 

@@ -1,5 +1,6 @@
 """Each sale counts once after a recovery that follows the guides."""
 
+import json
 import re
 import shlex
 import shutil
@@ -10,9 +11,11 @@ from typing import Any
 import pytest
 
 from kvp2p.client.status.lost_edges import RESEND_NOTE
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
 from kvp2p.server.offline.data_directory import create_edge
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import META
+from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import free_ports, kvp2p_at
@@ -206,3 +209,65 @@ def test_tills_that_cannot_follow_a_restore_are_named_and_imported(
     sell(new, 1)
     drain(new, 15)
     assert "not been seen" not in member.command("status").stderr
+
+
+def test_import_checks_the_whole_file_before_it_uses_any_id(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    sell(till, 1)
+    drain(till, 1)
+    assert till.stop() == 0
+    file = export(till, tmp_path / "outbox.json")
+    document = json.loads(file.read_text())
+    sale = document.pop("applied")[0] | {"state": "waiting"}
+    del sale["min_version"]
+    count = OUTBOX_BATCH_WRITES_MAX + 5  # for two requests
+    *first, last = [sale | {"id": f"{int(sale['id'], 16) + n:048x}"} for n in range(1, count)]
+
+    def send(writes: list[Any], *options: str, status: int = 3, **fields: Any) -> str:
+        file.write_text(json.dumps(document | {"writes": writes} | fields))
+        return imported(member, "till", file, *options, status=status)
+
+    elsewhere = document["origin"] | {"cluster_id": "ab" * 16}
+    moved = last | {"namespace_id": "ab" * 16}
+    assert "export of kvp2p 0.2" in send(first, origin=None, status=2)
+    assert "another cluster" in send(first, origin=elsewhere)
+    assert "lacks 1 write " in send([*first[:-1], last])
+    assert "add --by-title" in send([*first, moved])
+    assert "is invalid: the operation" in send([*first, last | {"operations": [{"op": "put"}]}])
+    assert sold(member) == 1
+
+    largest = {"op": "put", "key": "k", "value": "\0" * (ATOMIC_BYTES_MAX - 1)}
+    first[1] = first[1] | {"operations": [largest]}
+    first[2] = first[2] | {"namespace": "secrets", "namespace_id": cluster.secrets}
+    said = send([*first[1:], moved], "--by-title", "--force")
+    assert f"{count - 3} applied now, 1 rejected" in said
+    assert (sold(member), member.ask("GET", "/v1/secrets/sold").status) == (count - 3, 404)
+    assert "1 cannot be judged" in send(first[:1], status=4)
+
+
+@pytest.mark.exhaustive
+def test_till_with_a_later_key_is_imported_into_a_cluster_from_an_archive(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    url, key = (tmp_path / "bucket").as_uri(), ("--key", f"file:{tmp_path}/key")
+    kvp2p_at(member, "archive", "start", url, *key)
+    kvp2p_at(member, "archive", "stop", "--yes")
+    cluster.admin.admin("POST", "/authority/rotate", {})
+    wait_until(lambda: "signing_key_changed" in till.log.read_text())
+    sell(till, 3)
+    drain(till, 3)
+    assert member.stop() == 0
+
+    ports = ("--data-port", *choose_ports(1), "--mesh-port", member.mesh_port)
+    said = kvp2p_at(member, "restore", url, cluster.directory / "r1", *key, *ports).stderr
+    assert "These edges may queue writes: till." in said
+    start_leader(restored := cluster.adopt("r1"))
+    assert RESEND_NOTE in kvp2p_at(restored, "edge", "adopt", "--yes").stderr
+    assert "not been seen in this epoch: till." in restored.command("status").stderr
+    sell(till, 1)
+    wait_until(lambda: "kvp2p outbox import till" in till.command("status").stderr)
+    assert till.stop() == 0
+    assert "4 applied now." in imported(restored, "till", export(till, tmp_path / "till.json"))

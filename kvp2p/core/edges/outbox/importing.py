@@ -112,13 +112,13 @@ class OutboxImport:
         """Address each write that has a title to the namespace that has this title now."""
         directory = self._directory
         directory.update(txn)
-        by_title = {
-            known.title: known.namespace
-            for known in directory.namespaces.values()
-            if known.account == txn.identity.account
-        }
-        for write, entry in self.entries.items():
-            if entry.operations and (namespace := by_title.get(entry.operations[0].by_title)):
+        known = directory.namespaces.values()
+        accounts = {stored.namespace: stored.account for stored in known}
+        by_title = {(stored.account, stored.title): stored.namespace for stored in known}
+        for write in [write for write, entry in self.entries.items() if entry.operations]:
+            entry = self.entries[write]
+            account = accounts.get(entry.operations[0].namespace, txn.identity.account)
+            if namespace := by_title.get((account, entry.operations[0].by_title)):
                 moved = (structs.replace(part, namespace=namespace) for part in entry.operations)
                 self.entries[write] = structs.replace(entry, operations=tuple(moved))
 
