@@ -242,20 +242,19 @@ class EdgeChangeRequest(ChangeRequest, frozen=True):
 
 
 class EpochRequest(AdminRequest, frozen=True):
-    """The present epoch. The request fails if the node is in another one."""
+    """The present epoch. The request fails if the node is in another one.
+
+    Without `resends`, edges do not send the queued writes again that this epoch has lost.
+    """
 
     epoch: Annotated[str, _hex_digits(8)] = field(name="epoch")
-
-
-class RewindRequest(EpochRequest, frozen=True):
-    """The present epoch. Without `resends`, edges do not send its lost queued writes again."""
-
     resends: bool = field(name="resends", default=True)
 
 
-class DiscardRequest(EpochRequest, frozen=True):
+class DiscardRequest(AdminRequest, frozen=True):
     """Removes the journal's rows up to the version `upto`, if the node is still in this epoch."""
 
+    epoch: Annotated[str, _hex_digits(8)] = field(name="epoch")
     upto: Annotated[str, _hex_digits(40)] = field(name="upto")
 
 

@@ -30,7 +30,7 @@ from kvp2p.client.admin_documents import (
     SiteList,
     SiteSettings,
 )
-from kvp2p.client.admin_requests import EdgeChangeRequest, RewindRequest, SiteRequest
+from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
 from kvp2p.client.documents import (
     Arrival,
     Change,
@@ -804,7 +804,7 @@ class Calls:
         `epoch` must be that of `edges()`. Without `resends`, the edges do not send the queued
         writes again that this epoch has lost. This needs an admin token.
         """
-        yield from self.admin("POST", "/rewind-edges", RewindRequest(epoch, resends))
+        yield from self.admin("POST", "/rewind-edges", EpochRequest(epoch, resends))
 
     def adopt_edges(self, epoch: str, *, resends: bool = True) -> Plan[None]:
         """Let the edges of the original follow this cluster, which was restored from an archive.
@@ -812,7 +812,7 @@ class Calls:
         `epoch` must be that of `edges()`. Without `resends`, the edges do not send the queued
         writes again that this epoch has lost. This needs an admin token.
         """
-        yield from self.admin("POST", "/adopt-edges", RewindRequest(epoch, resends))
+        yield from self.admin("POST", "/adopt-edges", EpochRequest(epoch, resends))
 
     def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.

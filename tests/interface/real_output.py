@@ -263,7 +263,7 @@ def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     run("outbox list", at_edge)
     run("outbox export", at_edge)
     (folder / "outbox.json").write_text(
-        edge.command("outbox", "export", "--state", "rejected").stdout
+        edge.command("outbox", "export", "--state", "unknown").stdout
     )
     run("outbox import", f"till {folder}/outbox.json")
     run("edge set", "till --forget-after 3600")

@@ -28,7 +28,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
-from kvp2p.client.admin_requests import EdgeChangeRequest, RewindRequest
+from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
 from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
@@ -492,7 +492,7 @@ class AdminEdges:
     async def _named_epoch(self, request: Request) -> tuple[EpochId, bool]:
         """Return the present epoch, and `resends`. Raises RequestError for another epoch."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
-        wanted = await read_request(request, RewindRequest)
+        wanted = await read_request(request, EpochRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id
             if not wanted.resends:

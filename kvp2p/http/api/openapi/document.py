@@ -178,8 +178,8 @@ _ADMIN: Final = {
     "POST edges/{edge}/import": RequestForm(
         "Import queued writes", OutboxImportResult, bodies.OutboxImportRequest
     ),
-    "POST rewind-edges": RequestForm("Rewind edges", None, bodies.RewindRequest),
-    "POST adopt-edges": RequestForm("Adopt edges", None, bodies.RewindRequest),
+    "POST rewind-edges": RequestForm("Rewind edges", None, bodies.EpochRequest),
+    "POST adopt-edges": RequestForm("Adopt edges", None, bodies.EpochRequest),
     "GET leader": RequestForm("Get leader", admin.LeaderInfo),
     "POST leader/move": RequestForm("Move leader", None, bodies.NodeRequest),
     "POST leader/force": RequestForm("Force leader"),
