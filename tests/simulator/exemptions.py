@@ -60,6 +60,7 @@ class Exemption(Enum):
         "An edge cannot send a write again after `outbox_keep_s`, after damage, if it needed the "
         "room, or if it was applied before `finalize`."
     )
+    IMPORT_CANNOT_JUDGE = "A new epoch, or a removal 30 days ago, may leave no sessions of an edge."
     NO_RESEND = "The operator has rewound or adopted the edges with `--no-resend`."
 
     RECOVERY_NEEDS_ALL_MEMBERS = (
@@ -117,8 +118,9 @@ class Exemption(Enum):
     MEMBER_WITH_AN_OLD_KEY = "A member that lacks the newest signing key looks like a removed one."
     NO_PROBE_ON_A_SLOW_LINE = "On a full or very long line, a write has no time for two trips."
     NO_DRAIN_WITHOUT_TRUST = "After a new signing key or epoch, older links are not believed."
-    COPIED_OUTBOX = "A copy of a directory may ask for more than the cluster remembers."
+    COPIED_OUTBOX = "A copy or an export of a directory may ask for more than the cluster knows."
     OUTBOX_ON_A_FULL_DISK = "So may an edge that has lost the receipts that it could not store."
+    OLD_WRITE_IS_RESENT = "So may an edge that sends a kept write again, after a rewind."
     TWO_THIN_LINES = "An uplink is not timed while its member may be behind a thin line, too."
 
     # --- Runs that no seed draws (`run_plan.py`)

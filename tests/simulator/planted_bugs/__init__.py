@@ -138,6 +138,11 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "dropped session taken as new": outbox_bugs.DroppedSessionIsNew,
     "session reused after a put-back": outbox_bugs.SessionReused,
     "leader ignores write prefixes": outbox_bugs.PrefixLeftToEdge,
+    "leader ignores the record": outbox_bugs.RecordIgnored,
+    "leader forgets a final refusal": outbox_bugs.RefusalForgotten,
+    "edge does not resend": outbox_bugs.NothingResent,
+    "waiting writes pass resent ones": outbox_bugs.ResentWritesPassed,
+    "import without sessions": outbox_bugs.ImportWithoutSessions,
 }
 
 # With one of these, every seed has an archive.
@@ -221,6 +226,11 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
     "dropped session taken as new": ("put_edge_back",),
     "session reused after a put-back": ("put_edge_back",),
     "leader ignores write prefixes": ("limit_prefixes",),
+    "leader ignores the record": ("sales",),
+    "leader forgets a final refusal": ("sales",),
+    "edge does not resend": ("sales", "force_leader"),
+    "waiting writes pass resent ones": ("force_leader",),
+    "import without sessions": ("import_outbox",),
     "hold by the wall clock": ("clock",),
     "copy removes its source": ("force_leader",),
     "move without a condition": ("bucket_slow",),

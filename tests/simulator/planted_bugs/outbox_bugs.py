@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 from msgspec import structs
 
 from kvp2p.core.data.edges import SESSIONS_PREFIX, decode_row_value
+from kvp2p.core.data.idempotency import IdempotencyRecord, decode_record
+from kvp2p.core.data.operations import Operation, OutboxHeadV3, Put
 from kvp2p.core.data.outbox import NO_WRITE_ID, split_write_id
 from kvp2p.core.data.outbox_sessions import SessionsRow
 from kvp2p.core.data.row import ROW_HEAD_BYTES
 from kvp2p.core.data.sites import SITE_PREFIX, SiteRow
 from kvp2p.core.data.system_rows import encode_value
+from kvp2p.core.edges.edge.store import RewindBatch
 from kvp2p.core.edges.messages import EdgeMessage, OutboxRequest
-from kvp2p.core.edges.outbox.store import WAITING, EnqueueBatch, SettleBatch, rebuild_outbox
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.edges.outbox.store import (
+    WAITING,
+    EnqueueBatch,
+    OutboxResult,
+    SettleBatch,
+    rebuild_outbox,
+)
+from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, NamespaceId
+from kvp2p.core.state import judge_queued
 from kvp2p.core.state.judge import Judgement, WriteGroup
 from kvp2p.core.state.store_port import ReadTransaction
 from tests.simulator.features.edges.hosts import AnyBatch, AnyResult, EdgeHost
+from tests.simulator.features.edges.outbox_promises import entries_of
 from tests.simulator.planted_bugs.bucket_bugs import changed_view
 from tests.simulator.world.host import Host
 
@@ -98,3 +110,68 @@ class PrefixLeftToEdge(Host):
             return row
 
         return super().judge(changed_view(txn, row=read), group)
+
+
+class RecordIgnored(Host):
+    """A leader ignores the record of an idempotency key [O4]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        def read(namespace: NamespaceId, key: bytes) -> bytes | None:
+            row = txn.ignoring_losses().row(namespace, key)
+            return row and (None if self.ignores(namespace, row) else row)
+
+        return super().judge(changed_view(txn, row=read), group)
+
+    def ignores(self, namespace: NamespaceId, _row: bytes) -> bool:
+        return namespace == IDEMPOTENCY_NAMESPACE
+
+
+class RefusalForgotten(RecordIgnored):
+    """A leader forgets the final refusal of a queued write, so a copy passes later [O4]."""
+
+    def ignores(self, namespace: NamespaceId, _row: bytes) -> bool:
+        record = namespace == IDEMPOTENCY_NAMESPACE and decode_record(_row, IdempotencyRecord)
+        return bool(record and record.code)
+
+
+class NothingResent(EdgeHost):
+    """An edge that rewinds does not send its lost writes again [O1]."""
+
+    def apply(self, batch: AnyBatch) -> AnyResult:
+        return super().apply(
+            replace(batch, resends=False) if isinstance(batch, RewindBatch) else batch
+        )
+
+
+class ResentWritesPassed(EdgeHost):
+    """An edge sends its newest waiting write before those that it sends again [O1]."""
+
+    _has_rewound = False
+
+    def apply(self, batch: AnyBatch) -> AnyResult:
+        result = super().apply(batch)
+        if isinstance(batch, RewindBatch):
+            self._has_rewound = True
+        elif isinstance(result, OutboxResult) and self._has_rewound and result.state.waiting > 1:
+            with self.store.read() as txn:
+                newest = max(entries_of(txn, WAITING).items())
+            self._has_rewound = not result.next_writes
+            return result._replace(next_writes=(newest,) if result.next_writes else ())
+        return result
+
+
+class ImportWithoutSessions(Host):
+    """A leader forgets the sessions of an edge when it removes or replaces the edge [O2]."""
+
+    def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
+        def keep_nothing(name: str, row: SessionsRow) -> Put:
+            is_removal = row.site and not any(map(_is_import, group.writes))
+            return keep(name, SessionsRow(row.public_key, site=row.site) if is_removal else row)
+
+        keep = judge_queued._sessions_put
+        with patch.object(judge_queued, "_sessions_put", keep_nothing):
+            return super().judge(txn, group)
+
+
+def _is_import(write: tuple[Operation, ...]) -> bool:
+    return any(isinstance(head, OutboxHeadV3) and head.imported for head in write[:1])

@@ -7,6 +7,7 @@ from itertools import product
 
 from kvp2p.core.member.settings import ReplicaSettings
 from tests.simulator.clients.workload import WorkloadPlan
+from tests.simulator.faults.nemesis import FaultPlan
 from tests.simulator.features.edges.hosts import EdgeHost
 from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Part, Report, Simulation
@@ -25,4 +26,8 @@ def short_run(seed: int, kinds: tuple[str, ...], bug: type = EdgeHost) -> Report
     """Run edges with these faults and lies."""
     part = Part(SECONDS, frozenset(), frozenset(product((1,), range(1_000))))
     plan = replace(PLAN, features=("edges", *kinds))
+    if "force_leader" in kinds:  # it needs a second member, and a whole run
+        faults = (FaultPlan("force_leader", 8.0),)
+        plan = replace(plan, cluster=replace(plan.cluster, nodes=2), faults=faults)
+        return Simulation(seed, plan=plan, host_type=bug).run()
     return Simulation(seed, plan=plan, part=part, host_type=bug).run()

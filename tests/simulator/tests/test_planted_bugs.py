@@ -248,7 +248,11 @@ def test_every_planted_bug_has_a_seed_or_a_scenario() -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "name", sample(PLANTED_EDGE_BUGS, in_ci=["edge ignores a gap", "batch sent in reverse order"])
+    "name",
+    sample(
+        PLANTED_EDGE_BUGS,
+        in_ci=["edge ignores a gap", "batch sent in reverse order", "leader ignores the record"],
+    ),
 )
 def test_planted_bug_of_edges_breaks_its_promise(name: str) -> None:
     bug = PLANTED_EDGE_BUGS[name]

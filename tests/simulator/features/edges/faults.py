@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -46,6 +47,7 @@ from tests.simulator.features.edges.inspector import Inspector
 from tests.simulator.features.edges.lies import LIES, Liar, Loot
 from tests.simulator.features.edges.network import End, uplink_of
 from tests.simulator.features.edges.outbox_clients import OutboxClients
+from tests.simulator.features.edges.outbox_imports import Importer
 from tests.simulator.features.edges.outbox_promises import REMEMBERED
 from tests.simulator.features.edges.thin_lines import RATES, ROUND_TRIP_MS
 from tests.simulator.observers.commit_ledger import Problem
@@ -94,6 +96,7 @@ class EdgeNemesis:
     ) -> None:
         self.inspector = inspector
         self.callers = callers
+        self.importer = Importer(inspector, callers.promises, Random(random.random()))
         self.mesh = inspector.mesh
         self.cluster = inspector.mesh.cluster
         self.random = random
@@ -124,7 +127,7 @@ class EdgeNemesis:
 
     def stop(self) -> None:
         """End all faults but the lies."""
-        self._is_stopped = True
+        self._is_stopped = self.importer.is_stopped = True
         while self._repairs:
             self._repairs.pop()()
 
@@ -438,6 +441,23 @@ def put_edge_back(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     nemesis.after_sync(edge, take_copy)
 
 
+def import_outbox(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
+    """Export an outbox in which writes wait. The edge may send them too, and then be removed."""
+    random, network, url = nemesis.random, nemesis.mesh.network, edge.url
+
+    def export() -> None:
+        nemesis.importer.export_and_import(edge)
+        if nemesis.fired["import_outbox"] <= 2 and random.random() < 0.7:
+            end = partial(random.choice((remove_edge, replace_edge)), nemesis, edge)
+            edge.later(random.random() * SECOND, lambda: nemesis.after_sync(edge, end))
+
+    network.cut(url)
+    cut_ms = random.choice((_SYNCED_MS, 5_000))
+    nemesis.cluster.schedule.after(cut_ms * MS, lambda: network.heal(url))
+    nemesis.callers.queue(edge, 4)
+    nemesis.after_sync(edge, export)
+
+
 def draw_rights(grant: Grant, random: Random) -> Rights:
     """Return rights that let edges get this, and write and queue most of it."""
     share = random.choice((0.0, 0.5, 1.0, 1.0, 1.0))
@@ -500,7 +520,8 @@ def change_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
 def replace_edge(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
     """Let a new machine take the name of an edge. The old one goes on, like a stolen one."""
-    if (count := nemesis.fired["replace_edge"]) <= 2:
+    if nemesis.fired["replace_edge"] <= 2:
+        count = nemesis.fired.total()
         new = nemesis.mesh.add_host(edge.name, edge.lan, Random(nemesis.random.random()))
         new.url = f"wss://new-{count}.{edge.name}:8789"
         new.tls_key = new.public_key
@@ -570,5 +591,6 @@ EDGE_FAULTS: Final[dict[str, Callable[[EdgeNemesis, EdgeHost], None]]] = {
         withdraw_queue,
         limit_prefixes,
         damage_outbox,
+        import_outbox,
     )
 }

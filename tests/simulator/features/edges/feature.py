@@ -20,6 +20,7 @@ from msgspec import structs
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.edges import REVOKED_PREFIX
+from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     CreateNamespace,
@@ -28,7 +29,6 @@ from kvp2p.core.data.operations import (
     Put,
     UndeleteNamespace,
 )
-from kvp2p.core.data.outbox import OutboxEntry
 from kvp2p.core.data.row import (
     ROW_HEAD_BYTES,
     ROW_VERSION,
@@ -47,7 +47,7 @@ from kvp2p.core.edges.edge.shared_state import SLOW_RELAY_NS
 from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.outbox.store import WAITING
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
-from kvp2p.core.limits import CACHE_WAIT_SECONDS, RUN_ROWS_MAX
+from kvp2p.core.limits import CACHE_WAIT_SECONDS, OUTBOX_REMOVED_S, RUN_ROWS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.exemptions import Exemption
@@ -69,6 +69,7 @@ from tests.simulator.features.edges.link_promises import LinkPromises
 from tests.simulator.features.edges.mesh import Mesh
 from tests.simulator.features.edges.network import uplink_of
 from tests.simulator.features.edges.outbox_clients import OutboxClients
+from tests.simulator.features.edges.outbox_imports import Export
 from tests.simulator.features.edges.outbox_promises import Queued, entries_of
 from tests.simulator.features.edges.thin_lines import ThinTransfer
 from tests.simulator.features.edges.value_readers import ValueReaders
@@ -133,6 +134,7 @@ class Edges(Feature):
         self._random = seeds.random("sites")
         self._run_lengths = seeds.random("runs")
         self._releases = seeds.random("releases")
+        self._exports: list[Export] = []  # of the edges that the cluster has lost
         self._recovery = seeds.random("recovery")
         self.callers.promises.resends = self._recovery.random() >= _NO_RESEND_CHANCE
         self._has_later_release = self._releases.random() < _LATER_RELEASE_CHANCE
@@ -197,7 +199,7 @@ class Edges(Feature):
         self.counts["waits"] = self.waiters.completed
 
     def is_idle(self) -> bool:
-        return not self.clients.waiting
+        return not (self.clients.waiting or self.edge_nemesis.importer.waiting)
 
     def recover(self) -> None:
         self._end_waits()
@@ -209,6 +211,7 @@ class Edges(Feature):
         self._reach_none("no write waits", CURRENT_S_MAX, self._queues)
         self.reach_current("without lies")
         self._reach_none("no write waits after the rewinds", CURRENT_S_MAX, self._queues)
+        self._import_lost_edges()
         self._wait_for_a_write()
         self._reach_none("each site has one uplink", ONE_UPLINK_S_MAX, self._extra_uplinks)
         if "thin_uplink" in self.kinds:
@@ -226,7 +229,38 @@ class Edges(Feature):
 
     def applied_writes(self) -> set[Queued]:
         """Return the queued writes that the final log must have."""
-        return set(self.callers.promises.applied_writes(self._served(), self._last_position()))
+        imported = [write for export in self._exports for write in export.applied]
+        promises = self.callers.promises
+        return set(promises.applied_writes(self._served(), imported, self._last_position()))
+
+    def _import_lost_edges(self) -> None:
+        """Export each edge that the cluster no longer feeds, and import its outbox."""
+        promises, importer = self.callers.promises, self.edge_nemesis.importer
+        for edge in [edge for edge in self.mesh.edges if edge not in self._served()]:
+            export = Export(edge, promises)
+            site = promises.with_former_edge(edge, self._last_position()).edges[edge.name].site
+            export.edge = export.edge._replace(site=site)
+            self._exports.append(export)
+
+        def unfinished() -> Iterator[str]:
+            leader = self.cluster.running_leader()
+            for export in self._exports:
+                if export.result is None:
+                    if leader is not None and not importer.waiting:
+                        importer.start(export, leader)
+                    yield f"the import of {export.edge.name} has not ended"
+
+        self._reach_none("all lost edges are imported", CURRENT_S_MAX, unfinished)
+        may_forget = self.cluster.recorder.ledger.may_fork or promises.has_lasted(OUTBOX_REMOVED_S)
+        for export in self._exports:
+            is_finalized = export.edge.store_format >= IDEMPOTENCY_CLUSTER_VERSION
+            if (
+                export.result
+                and is_finalized
+                and not Exemption.IMPORT_CANNOT_JUDGE.applies(may_forget)
+            ):
+                problem = Problem("O2", f"cannot be imported: {export.result}")
+                self.inspector.alarm(export.edge.name, [problem])
 
     def _end_waits(self) -> None:
         """Undelete each namespace that holds up a queue, or delete it forever."""
@@ -234,14 +268,18 @@ class Edges(Feature):
         cluster.schedule.after(2 * SECOND, self._end_waits)
         if (leader := cluster.running_leader()) is None:
             return
+        unfinished = (export for export in self._exports if export.result is None)
+        entries = [entry for export in unfinished for entry in export.entries.values()]
         for edge in self._served():
             with edge.store.read() as txn:
-                first = next(iter(entries_of(txn, WAITING).values()), None)
-            if first is not None and (operation := self._end_of_wait(first)) is not None:
+                entries += [*entries_of(txn, WAITING).values()][:1]
+        awaited = {operation.namespace for entry in entries for operation in entry.operations}
+        for namespace in sorted(awaited):
+            if (operation := self._end_of_wait(namespace)) is not None:
                 cluster.write(leader, operation)
 
-    def _end_of_wait(self, entry: OutboxEntry) -> Operation | None:
-        key = namespace_key(entry.operations[0].namespace)
+    def _end_of_wait(self, namespace: NamespaceId) -> Operation | None:
+        key = namespace_key(namespace)
         row = self.mesh.system_row(key)
         if row is None or not is_value(row) or not row_expires_at(row):
             return None
@@ -255,6 +293,7 @@ class Edges(Feature):
         for edge in self.mesh.edges:
             promises.look(edge)
         self.counts.update(self.callers.answers)
+        self.counts.update(self.edge_nemesis.importer.counts)
         self.counts.update(x for write in promises.writes.values() for x in sorted(write.states))
         return promises.endings(self._last_position())
 

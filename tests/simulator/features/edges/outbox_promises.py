@@ -170,7 +170,7 @@ class OutboxPromises:
         return copy
 
     def on_exported(self, edge: EdgeHost) -> None:
-        """Note that an import may send the writes of an edge. It acts like a copy of the edge."""
+        """Note that an import may send the writes of an edge, and get their receipts."""
         self._imported.add(edge.public_key)
         self._copies[edge.public_key].append(edge.store)
 
@@ -202,11 +202,11 @@ class OutboxPromises:
                 yield Problem("O2", f"{text}, behind {later}")
         state = self._log.states[version]
         if write.edge.public_key in self._imported:
-            state = self._with_former_edge(write.edge, version)
+            state = self.with_former_edge(write.edge, version)
         if not (self._ledger.is_state_unknown() or _is_permitted(write, state)):
             yield Problem("E6", f"{text}, but its site may not queue it")
 
-    def _with_former_edge(self, edge: EdgeHost, version: Version) -> State:
+    def with_former_edge(self, edge: EdgeHost, version: Version) -> State:
         """Return a state in which an edge has the last site that it had up to there."""
         states = (state for _, state in reversed(self._log.between(VERSION_ZERO, version)))
         rows = (state.edges[edge.name] for state in states if edge.name in state.edges)
@@ -277,7 +277,7 @@ class OutboxPromises:
             else:
                 yield Problem("O1", f"has lost {write}, which was {before}")
 
-    def _has_lasted(self, seconds: int) -> bool:
+    def has_lasted(self, seconds: int) -> bool:
         """Return whether the run may have lasted so long, by the cluster's clock."""
         began_ms = EPOCH_MS + min(self._cluster.plan.clock_offsets_ms, default=0)
         return self._cluster.latest_leader_clock_ms() - began_ms >= seconds * 1_000
@@ -287,23 +287,27 @@ class OutboxPromises:
         is_small = edge.outbox_bytes_max < OUTBOX_BYTES_DEFAULT
         is_early = not txn.keeps_applied
         has_reason = is_small or is_early or edge.store.has_had_damage or not self.resends
-        return has_reason or self._has_lasted(edge.outbox_keep_s)
+        return has_reason or self.has_lasted(edge.outbox_keep_s)
 
-    def applied_writes(self, edges: Iterable[EdgeHost], last: Version) -> Iterator[Queued]:
-        """Yield the writes that edges call applied, and that the final log must therefore have."""
+    def applied_writes(
+        self, edges: Iterable[EdgeHost], imported: Iterable[Queued], last: Version
+    ) -> Iterator[Queued]:
+        """Yield the writes that edges or the last imports call applied. The log must have them."""
         ledger = self._ledger
         final = set(ledger.branch(last))
+        states = [(write, "kept") for write in imported]
         for edge in edges:
             self.look(edge)
-            for write, state in self.directories[edge.store].items():
-                is_lost = ledger.may_fork and final.isdisjoint(write.commits)
-                has_two_logs = any(ledger.may_branch(version_epoch(at)) for at in write.commits)
-                if state in ("applied", "kept") and not (
-                    Exemption.NO_RESEND.applies(is_lost and not self.resends)
-                    or Exemption.WRITE_WAS_NOT_KEPT.applies(is_lost and state == "applied")
-                    or Exemption.EPOCH_WITH_TWO_LOGS.applies(is_lost and has_two_logs)
-                ):
-                    yield write
+            states += self.directories[edge.store].items()
+        for write, state in states:
+            is_lost = ledger.may_fork and final.isdisjoint(write.commits)
+            has_two_logs = any(ledger.may_branch(version_epoch(at)) for at in write.commits)
+            if state in ("applied", "kept") and not (
+                Exemption.NO_RESEND.applies(is_lost and not self.resends)
+                or Exemption.WRITE_WAS_NOT_KEPT.applies(is_lost and state == "applied")
+                or Exemption.EPOCH_WITH_TWO_LOGS.applies(is_lost and has_two_logs)
+            ):
+                yield write
 
     def check_applied(self, write: Queued, min_version: Version) -> Iterator[Problem]:
         """Check the claim that a write is committed by a version."""
@@ -319,8 +323,10 @@ class OutboxPromises:
         self, edge: EdgeHost, write: Queued, entry: OutboxEntry, receipt: Version
     ) -> Iterator[Problem]:
         if state_of_entry(entry) == "unknown":
-            has_reason = self._may_forget(edge) if entry.operations else edge.store.has_had_damage
-            has_reason |= write.key is not None and self._has_lasted(self.record_keep_s)
+            has_reason = (
+                self._may_forget(edge, write) if entry.operations else edge.store.has_had_damage
+            )
+            has_reason |= write.key is not None and self.has_lasted(self.record_keep_s)
         else:
             write.rejections[receipt] = (self._cluster.schedule.now_ns, entry.code)
             if not write.key and any(self._share_a_log(receipt, at) for at in write.commits):
@@ -351,8 +357,8 @@ class OutboxPromises:
                 titles[hidden] = decode_namespace(key, row_body(row)).title
         return replace(state, titles=titles)
 
-    def _may_forget(self, edge: EdgeHost) -> bool:
-        """Return whether a copy of a directory may ask for more than the cluster remembers."""
+    def _may_forget(self, edge: EdgeHost, write: Queued) -> bool:
+        """Return whether a directory may ask for more than the cluster remembers."""
         key = edge.public_key
         copies = (copy for sale in self._sales.values() for copy in sale)
         refusals = sum(x.edge.public_key == key and not x.commits for x in self.writes.values())
@@ -360,6 +366,8 @@ class OutboxPromises:
         has_gap = self._ledger.may_fork or any(x.has_had_damage for x in self._copies[key])
         is_beyond = max(len(self._sessions[key]), refusals) > REMEMBERED
         if Exemption.COPIED_OUTBOX.applies(self._copies[key] and (is_beyond or has_gap)):
+            return True
+        if Exemption.OLD_WRITE_IS_RESENT.applies("kept" in write.states and is_beyond):
             return True
         has_lost = edge.unstored_in and (edge.unstored_in < edge.life or self._ledger.may_fork)
         return Exemption.OUTBOX_ON_A_FULL_DISK.applies(has_lost and is_beyond)
