@@ -222,6 +222,10 @@ class _Judge:
     def judge(self) -> Judgement:
         group = self._group
         tokens = group.tokens or ((),) * len(group.writes)
+        for lost in self._txn.lost_ranges:  # no operator can write these keys, and end their loss
+            is_record = lost.namespace == IDEMPOTENCY_NAMESPACE and lost.is_one_key
+            if is_record and len(self._txn.members) == 1:
+                self._state.records.give_up(lost.start)
         outcomes = tuple(starmap(self._submitted, zip(group.writes, tokens, strict=True)))
         for share in () if self._records is None else self._records.share_puts():
             self._accept(share)

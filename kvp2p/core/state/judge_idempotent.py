@@ -61,6 +61,10 @@ _REUSED: Final = not_applied(
 _RECORD_LOST: Final = not_applied(
     "unavailable", "the leader's records of idempotency keys are damaged, and not repaired yet"
 )
+_RECORD_DESTROYED: Final = unknown(
+    "damage has destroyed the record of this idempotency key, so the write may have been applied. "
+    "Check its keys"
+)
 _REFUSED_BEFORE: Final = (
     "a queued write with this idempotency key was rejected for this reason. Only `kvp2p outbox "
     "retry` at its edge sends it again"
@@ -69,6 +73,8 @@ _AWAY_TOO_LONG: Final = unknown(
     "the edge was away for longer than the cluster keeps idempotency keys, so a copy of this write "
     "may have been applied. Check its keys, and then retry or drop it"
 )
+
+_DESTROYED: Final = IdempotencyRecord(fingerprint=b"", is_queued=True)
 
 AtomicWrite = tuple[Put | Delete, ...]
 # Returns the record of a write, from the sums of its increments.
@@ -131,6 +137,9 @@ class RecordJudge:
         # A site without the right to write these keys must not block the writes of another one.
         if row is None or first is None or first.site not in ("", key.site):
             first = None
+        elif first == _DESTROYED:
+            if not key.is_retry:
+                return Ruling(_RECORD_DESTROYED)
         elif first.fingerprint != fingerprint:
             return Ruling(_REUSED)
         elif not first.code:
@@ -183,6 +192,11 @@ class RecordJudge:
         if is_accepted := accept(puts, records):
             self._use(share, len(puts), is_queued=key.is_queued)
         return is_accepted
+
+    def give_up(self, name: bytes) -> None:
+        """Replace a lost record that no member can repair. A repetition then ends as unknown."""
+        if self._row(IDEMPOTENCY_NAMESPACE, name) is None:
+            self._add(self._record_put(name, _DESTROYED))
 
     def _is_too_old(self, key: IdempotencyKey) -> bool:
         since_ms = key.since_ms

@@ -228,6 +228,7 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_to
     """Derive totals and indexes again, and make lost ranges of the gaps."""
     before = dict(writer.all_totals())
     was_repairing = writer.recount is not None
+    gaps = [*gaps, *_gaps_of_records(writer, gaps)]
     batch: RecountBatch | None = RecountBatch()
     while batch is not None:
         _, batch = recount(writer, RowJoiner(writer), batch)
@@ -250,6 +251,15 @@ def _recount(writer: StoreWriteTransaction, gaps: Sequence[_Gap], *, has_lost_to
     writer.set_lost_ranges(tuple(sorted(ranges)))
     if ranges or was_repairing:
         writer.set_recount(RECOUNT_DUE)
+
+
+def _gaps_of_records(writer: StoreWriteTransaction, gaps: Sequence[_Gap]) -> Iterator[_Gap]:
+    """Yield a gap for each lost record of an idempotency key. The index of expiries has its key."""
+    for _, (namespace, key) in writer.expiring() if gaps else ():
+        full_key = namespace + key
+        is_in_gap = any(start <= full_key < end for start, end in gaps)
+        if namespace == IDEMPOTENCY_NAMESPACE and is_in_gap and writer.row(namespace, key) is None:
+            yield full_key, full_key + b"\0"
 
 
 def _ranges_in(namespace: NamespaceId, gaps: Sequence[_Gap], lost_hash: int) -> Iterator[LostRange]:

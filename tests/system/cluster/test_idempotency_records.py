@@ -169,6 +169,19 @@ def test_damaged_record_doubles_no_write_and_is_repaired(byte: int) -> None:
         assert (records_at(n1), damage_of(n1)) == ([record], [])
 
 
+@pytest.mark.parametrize("byte", [17, -1], ids=["value", "key"])
+def test_only_member_gives_up_a_damaged_record_and_doubles_no_write(byte: int) -> None:
+    with cluster_with_things(1) as cluster:
+        n1 = cluster.node("n1")
+        assert sell(n1, "first", "things") == (200, False)
+        flip_record(n1, *records_at(n1), byte)
+        assert scrub(n1)[0] == 1
+        wait_until(lambda: n1.ask("PUT", "/v1/things/other", b"").status == 200)
+        assert damage_of(n1) == []
+        assert sell(n1, "first", "things") == (504, False)
+        assert n1.ask("GET", "/v1/things/sold").body == b"1"
+
+
 def test_journal_has_the_lost_write_and_not_its_record() -> None:
     with cluster_with_things(2) as cluster:
         n1, n2 = cluster.members

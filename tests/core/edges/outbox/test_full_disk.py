@@ -4,11 +4,11 @@ import pytest
 
 from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.outbox import UNKNOWN_CODE, WriteId
+from kvp2p.core.data.outbox import NO_WRITE_ID, UNKNOWN_CODE, WriteId
 from kvp2p.core.data.row import row_body
 from kvp2p.core.edges.messages import OutboxRequest
 from kvp2p.core.edges.outbox import unstored
-from kvp2p.core.edges.outbox.store import KEPT
+from kvp2p.core.edges.outbox.store import KEPT, free_kept
 from kvp2p.core.ids import EpochId
 from kvp2p.core.limits import OUTBOX_REFUSALS_MAX
 from tests.core.edges.outbox.test_edge import LARGE, begin, drain, new_till, queue, restart, state
@@ -83,17 +83,17 @@ def test_edge_drains_without_the_reserve_and_stores_the_receipts_later(till: Edg
 
 
 def test_restart_on_a_full_disk_doubles_no_write(till: EdgeNode) -> None:
-    writes = sell(till, 3)
+    writes = [queue(till) for _ in range(150)]  # they need two batches
     fill(till)
     for _ in range(2):
         till.world.run_until(lambda: counts(till) == (0, 0), 90)
         restart(till)
     till.world.run_until(lambda: counts(till) == (0, 0), 90)
     till.is_full = False
-    for left in range(len(writes), 0, -1):  # each receipt could settle all writes
-        till.world.run_until(lambda left=left: till.machine.outbox.stored.waiting < left, 5)  # type: ignore[misc]
-        assert counts(till) == (0, 0)
-    assert drain(till) == b"3"
+    till.disk_ns = SECOND
+    till.world.run_until(lambda: till.machine.outbox.stored.waiting < len(writes), 5)
+    assert till.machine.outbox.stored.waiting == till.machine.outbox.unstored.writes > 0
+    assert drain(till) == b"150"
     assert {state(till, write) for write in writes} == {"applied"}
 
 
@@ -159,3 +159,12 @@ def test_kept_writes_give_way_to_a_new_one_only_if_that_makes_room(till: EdgeNod
     till.world.run_until(lambda: kept() < 4, 5)
     till.is_full = False
     assert (till.outcome(request).code, kept()) == ("", 2)
+    with till.store.write() as txn:
+        free_kept(txn, 5 * len(LARGE.value))
+    assert kept() == 0
+
+
+def test_receipt_that_was_stored_after_it_was_forgotten_changes_no_count() -> None:
+    receipts = unstored.UnstoredReceipts()
+    receipts.remove(NO_WRITE_ID)
+    assert receipts.writes == 0

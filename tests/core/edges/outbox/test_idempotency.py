@@ -22,6 +22,7 @@ from kvp2p.core.data.idempotency import (
     decode_record,
     record_key,
 )
+from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     NO_IDEMPOTENCY_KEY,
     CreateNamespace,
@@ -51,8 +52,10 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     EpochId,
     NamespaceId,
+    NodeId,
 )
 from kvp2p.core.state.batches import JournalBatch
+from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.serving.snapshots import rows_of_snapshot
 from kvp2p.core.state.store_port import LostRange
 from tests.core.edges.outbox.test_leader import FAILED, KEY, SALE, LeaderOfTill, doomed, session_id
@@ -232,13 +235,26 @@ def test_no_record_is_written_before_finalize() -> None:
     assert leader.system_row(CLUSTER_VERSION_KEY) is None
 
 
-def test_write_whose_record_may_be_lost_has_to_wait(leader: Leader) -> None:
+def test_write_whose_record_is_lost_waits_or_is_unknown_at_an_only_member(leader: Leader) -> None:
     leader.write(SALE, RECEIPT)
     name = record_key([SALE], RECEIPT.text)
     with leader.store.write() as txn:
         txn.delete_row(IDEMPOTENCY_NAMESPACE, name)
         txn.set_lost_ranges((LostRange(IDEMPOTENCY_NAMESPACE, name, name + b"\0", 1),))
     assert (leader.queue("till"), leader.last.code, leader.sold()) == (WAITS, "unavailable", 1)
+
+    with leader.store.write() as txn:
+        txn.set_members((Member(NodeId(bytes(16)), 0, "only", "", ""),))
+        txn.set_lost_ranges((*txn.lost_ranges, LostRange(MENU, b"a", b"b")))
+        (entry,) = judge(txn, WriteGroup(1, txn.tail, (), leader.now().wall_ms)).entries
+        tail = txn.tail.appended(entry)
+        assert not judge(txn, WriteGroup(1, tail, (), leader.now().wall_ms)).entries
+    leader.put(b"other")
+    assert (leader.queue("till"), leader.sold()) == ("outcome_unknown", 1)
+    assert (leader.queue("till", key=structs.replace(RECEIPT, is_retry=True)), leader.sold()) == (
+        "",
+        2,
+    )
 
 
 def test_full_disk_takes_a_direct_delete_but_no_long_record(leader: Leader) -> None:
