@@ -174,7 +174,7 @@ def test_only_member_gives_up_a_damaged_record_and_doubles_no_write(byte: int) -
     with cluster_with_things(1) as cluster:
         n1 = cluster.node("n1")
         assert sell(n1, "first", "things") == (200, False)
-        flip_record(n1, *records_at(n1), byte)
+        flip_record(n1, records_at(n1)[0], byte)
         assert scrub(n1)[0] == 1
         wait_until(lambda: n1.ask("PUT", "/v1/things/other", b"").status == 200)
         assert damage_of(n1) == []
