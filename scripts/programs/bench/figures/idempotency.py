@@ -6,6 +6,7 @@ by more than the effect.
 
 from __future__ import annotations
 
+import random
 import time
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -92,7 +93,7 @@ def _take_turns(loads: Mapping[str, Load], connections: int, seconds: float) -> 
     with ExitStack() as stack:
         clients = {name: stack.enter_context(loads[name].client(connections)) for name in loads}
         while min(took_s.values()) < seconds:
-            for name, client in clients.items():
+            for name, client in random.sample([*clients.items()], len(clients)):
                 began, before = time.perf_counter(), cpu_seconds(loads[name].processes)
                 counts[name] += len(client.run(BURST_SECONDS[connections]))
                 took_s[name] += time.perf_counter() - began

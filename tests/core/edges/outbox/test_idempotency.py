@@ -22,7 +22,6 @@ from kvp2p.core.data.idempotency import (
     decode_record,
     record_key,
 )
-from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import (
     NO_IDEMPOTENCY_KEY,
     CreateNamespace,
@@ -239,22 +238,23 @@ def test_write_whose_record_is_lost_waits_or_is_unknown_at_an_only_member(leader
     leader.write(SALE, RECEIPT)
     name = record_key([SALE], RECEIPT.text)
     with leader.store.write() as txn:
+        (only,) = txn.members
+        txn.set_members((only, structs.replace(only, node=NodeId(bytes(16)))))
         txn.delete_row(IDEMPOTENCY_NAMESPACE, name)
         txn.set_lost_ranges((LostRange(IDEMPOTENCY_NAMESPACE, name, name + b"\0", 1),))
     assert (leader.queue("till"), leader.last.code, leader.sold()) == (WAITS, "unavailable", 1)
 
     with leader.store.write() as txn:
-        txn.set_members((Member(NodeId(bytes(16)), 0, "only", "", ""),))
+        txn.set_members((only,))
         txn.set_lost_ranges((*txn.lost_ranges, LostRange(MENU, b"a", b"b")))
-        (entry,) = judge(txn, WriteGroup(1, txn.tail, (), leader.now().wall_ms)).entries
-        tail = txn.tail.appended(entry)
-        assert not judge(txn, WriteGroup(1, tail, (), leader.now().wall_ms)).entries
+    with leader.store.read() as reader:
+        (entry,) = judge(reader, WriteGroup(1, reader.tail, (), leader.now().wall_ms)).entries
+        tail = reader.tail.appended(entry)
+        assert not judge(reader, WriteGroup(1, tail, (), leader.now().wall_ms)).entries
     leader.put(b"other")
     assert (leader.queue("till"), leader.sold()) == ("outcome_unknown", 1)
-    assert (leader.queue("till", key=structs.replace(RECEIPT, is_retry=True)), leader.sold()) == (
-        "",
-        2,
-    )
+    retry = structs.replace(RECEIPT, is_retry=True)
+    assert (leader.queue("till", key=retry), leader.sold()) == ("", 2)
 
 
 def test_full_disk_takes_a_direct_delete_but_no_long_record(leader: Leader) -> None:
