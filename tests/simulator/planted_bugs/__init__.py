@@ -143,6 +143,7 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "edge does not resend": outbox_bugs.NothingResent,
     "waiting writes pass resent ones": outbox_bugs.ResentWritesPassed,
     "import without sessions": outbox_bugs.ImportWithoutSessions,
+    "copy outlives its record": outbox_bugs.AbsenceIgnored,
 }
 
 # With one of these, every seed has an archive.
@@ -231,6 +232,7 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
     "edge does not resend": ("sales", "force_leader"),
     "waiting writes pass resent ones": ("force_leader",),
     "import without sessions": ("import_outbox",),
+    "copy outlives its record": ("sales", "short_records", "cut_edge"),
     "hold by the wall clock": ("clock",),
     "copy removes its source": ("force_leader",),
     "move without a condition": ("bucket_slow",),

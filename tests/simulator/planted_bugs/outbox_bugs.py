@@ -175,3 +175,13 @@ class ImportWithoutSessions(Host):
 
 def _is_import(write: tuple[Operation, ...]) -> bool:
     return any(isinstance(head, OutboxHeadV3) and head.imported for head in write[:1])
+
+
+class AbsenceIgnored(EdgeHost):
+    """An edge does not say how long a write with an idempotency key has waited [O4]."""
+
+    def transmit(self, links: tuple[int, ...], message: EdgeMessage) -> None:
+        if isinstance(message, OutboxRequest):
+            keys = tuple(structs.replace(key, since_ms=0) for key in message.keys)
+            message = structs.replace(message, keys=keys)
+        super().transmit(links, message)

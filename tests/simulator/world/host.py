@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
+from unittest.mock import patch
 
 from msgspec import structs
 
@@ -25,7 +26,7 @@ from kvp2p.core.data.messages import ChunkPull, Member, Message, Pull, SnapshotR
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.errors import RowsLost, StoreCorrupt
 from kvp2p.core.ids import DISK_BYTES, DiskId, NamespaceId, NodeId, Now
-from kvp2p.core.limits import CHUNK_PART_BYTES
+from kvp2p.core.limits import CHUNK_PART_BYTES, IDEMPOTENCY_DIRECT_S
 from kvp2p.core.member.events import (
     Connect,
     Disconnect,
@@ -49,6 +50,7 @@ from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.member.shared_state import SharedState
+from kvp2p.core.state import judge_idempotent
 from kvp2p.core.state.apply import summarize
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.chunk_rows import shown_row
@@ -166,6 +168,7 @@ class Host:
         self.clock_offset_ms = 0
         self.oscillator = Oscillator()
         self.chunk_part_bytes = CHUNK_PART_BYTES
+        self.direct_record_s = IDEMPOTENCY_DIRECT_S  # with less, records expire during a run
         self.queue_messages_max = world.network.profile.queue_messages_max
         self.life = 0
         self.worked_at_ns = 0  # when it last handled an event while its disk took writes
@@ -420,7 +423,10 @@ class Host:
 
     def judge(self, txn: ReadTransaction, group: WriteGroup) -> Judgement:
         """Judge a group of writes. `txn` is an open transaction."""
-        return judge(txn, group, self._namespaces)
+        if self.direct_record_s == IDEMPOTENCY_DIRECT_S:
+            return judge(txn, group, self._namespaces)
+        with patch.object(judge_idempotent, "IDEMPOTENCY_DIRECT_S", self.direct_record_s):
+            return judge(txn, group, self._namespaces)
 
     def _serve(self, peer: NodeId, request: Pull | SnapshotRequest | ChunkPull) -> None:
         link = self.world.network.link_number(self, peer)

@@ -19,7 +19,7 @@ from typing import Final
 
 from kvp2p.core.data.operations import Ending, IdempotencyKey, Outcome, Put
 from kvp2p.core.ids import Version
-from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
+from kvp2p.core.limits import WRITE_DEADLINE_MS
 from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.outbox_promises import Queued
 from tests.simulator.history import Issued, Purged
@@ -27,9 +27,11 @@ from tests.simulator.observers.commit_ledger import Problem
 from tests.simulator.observers.recorder import to_requested
 from tests.simulator.trace import show_version
 from tests.simulator.world.cluster import Cluster
+from tests.simulator.world.virtual_time import MS
 
 DIGITS: Final = 16  # of one counter
 REUSED: Final = "idempotency_key_reused"
+_DEADLINE_NS: Final = WRITE_DEADLINE_MS * MS
 _REMEMBERED: Final = "precondition_failed"
 
 
@@ -68,14 +70,15 @@ class Sale:
 
 
 class Books:
-    """Judges sales. The final log ends at `last`, and a queued write's record lasts `keep_s`."""
+    """Judges sales. The final log ends at `last`, and the other two are lifetimes of records."""
 
-    def __init__(self, cluster: Cluster, last: Version, keep_s: int) -> None:
+    def __init__(self, cluster: Cluster, last: Version, direct_s: int, keep_s: int) -> None:
         self._cluster = cluster
         self._ledger = cluster.recorder.ledger
         self._committed_ns = cluster.recorder.committed_ns
         self._final = set(self._ledger.branch(last))
-        self._keep_s = keep_s + IDEMPOTENCY_DIRECT_S  # for a caller's own repetitions
+        self._direct_s = direct_s
+        self._keep_s = keep_s + direct_s  # for a caller's own repetitions
         self._clocks_ms = {
             bytes.fromhex(record.version): record.clock_ms
             for record in cluster.history
@@ -130,19 +133,22 @@ class Books:
             if answer.seen and answer.outcome and answer.outcome.code == _REMEMBERED
         ]
         commit = min(self.final_commits_of(sale), default=None)
-        if commit is None or not self._final.intersection(refusals):
+        refusal = min(self._final.intersection(refusals), default=None)
+        if commit is None or refusal is None:
             return ""
         # A refusal is no write, so only the start of the log bounds the age of its record.
-        is_over = self._is_over(min(self._final), commit, self._keep_s)
+        is_over = self._is_over(min(self._final), max(commit, refusal), self._keep_s)
         return "" if Exemption.RECORD_HAS_EXPIRED.applies(is_over) else "it was refused for good"
 
     def _has_outlived_its_record(self, sale: Sale, count: int) -> bool:
         sales = [sale, sale.twin] if sale.twin else [sale]
         commits = sorted(at for one_sale in sales for at in self.final_commits_of(one_sale))
-        life_s = self._keep_s if sale.key.is_queued else IDEMPOTENCY_DIRECT_S
+        life_s = self._keep_s if sale.key.is_queued else self._direct_s
         is_over = all(self._is_over(first, second, life_s) for first, second in pairwise(commits))
         # A copy that has waited since before the first commit must end as unknown instead.
-        sent_ns = [answer.sent_ns for one_sale in sales for answer in one_sale.answers]
+        sent_ns = [
+            answer.sent_ns + _DEADLINE_NS for one_sale in sales for answer in one_sale.answers
+        ]
         sent_ns += [copy.sent_ns for one_sale in sales for copy in one_sale.copies]
         is_late = len(commits) == count and max(sent_ns) >= self._committed_ns[commits[0]]
         return Exemption.RECORD_HAS_EXPIRED.applies(is_over and is_late)
@@ -172,7 +178,7 @@ class Books:
 
     def _check_late_refusals(self, sale: Sale) -> Iterator[Problem]:
         """Report a repetition that the leader has judged anew, and so refused for its condition."""
-        life_s = self._keep_s if sale.key.is_queued else IDEMPOTENCY_DIRECT_S
+        life_s = self._keep_s if sale.key.is_queued else self._direct_s
         for commit in () if self._ledger.may_fork else self.commits_of(sale):
             for answer in sale.answers:
                 is_refused = answer.outcome and answer.outcome.code == _REMEMBERED

@@ -38,7 +38,7 @@ from kvp2p.core.data.row import decode_row
 from kvp2p.core.data.system_rows import Permission, Token, encode_token, encode_value, hash_token
 from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
-from kvp2p.core.limits import WRITE_DEADLINE_MS
+from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S, WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Write
 from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.version import CLUSTER_VERSIONS
@@ -73,8 +73,10 @@ class Sales(Feature):
         self._sales: list[Sale] = []
         self._invoked: dict[Sale, Invoked] = {}
         self._settings = IdempotencySettings()
+        self._direct_s = IDEMPOTENCY_DIRECT_S
         if "short_records" in self.kinds:
-            self._settings = self._settings.changed(self._random.choice((5, 20)), 0)
+            self._direct_s = self._random.choice((3, 10))
+            self._settings = self._settings.changed(self._random.choice((3, 20)), 0)
         self._waiting = 0
         self._is_stopped = False
 
@@ -85,6 +87,7 @@ class Sales(Feature):
 
     def boot(self) -> None:
         cluster = self.cluster
+        cluster.for_each_host(lambda host: setattr(host, "direct_record_s", self._direct_s))
         cluster.commit(CreateNamespace(KEPT, cluster.account, "kept"))
         token_hash = hash_token(_TOKEN)
         token = Token(
@@ -233,7 +236,7 @@ class Sales(Feature):
 
     def _books(self) -> Books:
         with (self.cluster.leader() or self.cluster.hosts[0]).disk.store.read() as txn:
-            return Books(self.cluster, txn.position, self._settings.keep_s)
+            return Books(self.cluster, txn.position, self._direct_s, self._settings.keep_s)
 
     def last_records(self) -> Iterator[Record]:
         """Each commit after the first one of a sale enters the history as a further write."""
