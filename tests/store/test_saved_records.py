@@ -244,7 +244,7 @@ SYSTEM_ROWS = {
         )
     ),
     "idempotency": system_row(IdempotencySettings(1, 2, 3, changed_ms=4, earlier_keep_s=5)),
-    "idempotency_record": record_row(IdempotencyRecord(b"f", True, (-1,), LATER, "code", "shop")),
+    "idempotency_record": record_row(IdempotencyRecord(b"f", True, (-1,), LATER, "code", b"shop")),
     "share": record_row(ShareUse(1.5, at_ms=2)),
     "signing": system_row(edges.SigningRow(KEY, (SUCCESSION,), occasion=b"occasion", withheld=1)),
     "archive": system_row(

@@ -102,7 +102,8 @@ def import_writes(
 def _read_export(file: Path, edge: str) -> OutboxExport:
     with open_input(file) as stream:
         try:
-            export = msgspec.json.decode(stream.read(), type=OutboxExport)
+            # Metadata may have half a surrogate pair, which the decoder of msgspec refuses.
+            export = msgspec.convert(json.loads(stream.read()), OutboxExport)
         except (ValueError, RecursionError) as error:
             usage(f"{file} is not the output of `kvp2p outbox export`: {error}")
     if export.edge != edge:
@@ -205,7 +206,10 @@ def _report(
     if counts["unknown"]:
         advice = "A write that cannot be judged may have been applied. Check its keys."
         raise Failure(UNKNOWN, "outcome_unknown", summary, advice, document)
-    advice = "A rejected write has changed nothing. Repeat it by hand if you still want it."
+    advice = (
+        "A rejected write has changed nothing. If another edge has a copy, retry it there. "
+        "Otherwise repeat it by hand, if you still want it."
+    )
     raise Failure(REFUSED, "refused", summary, advice, document)
 
 

@@ -13,8 +13,8 @@ In and out: typed values in, writes and (key, compact JSON) out. An invalid row 
                      The row expires after them. All edges get it.
     rewind           the id of an epoch, in hex. An edge that is beyond the fork of this epoch may
                      drop its data.
-    no-resend        any value. If it has the version of `rewind`, such an edge must not send the
-                     queued writes again that the epoch lacks.
+    no-resend        the same. An edge from before this epoch must not send its lost queued writes
+                     again. A later `rewind` in the same epoch ends that.
     tls/signing      a `SigningRow`. Only members have it.
 """
 

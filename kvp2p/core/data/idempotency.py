@@ -2,8 +2,8 @@
 
 Decides: the keys and values of the rows in IDEMPOTENCY_NAMESPACE. They are ordinary rows that
 expire, so snapshots, repair, backups and the archive treat them like any other.
-Keeps true: a record belongs to a namespace and the written keys. So a caller can neither read nor
-occupy the record of a write that it may not make.
+Keeps true: a record belongs to a namespace and the written keys. So a caller cannot occupy the
+record of a write that it may not make.
 In and out: the values are Structs in MessagePack. An invalid row counts as missing.
 Source: *The Idempotency-Key HTTP Header Field* (IETF draft, 2020 to 2025).
 
@@ -21,6 +21,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta, field, structs
+from xxhash import xxh32_digest
 
 from kvp2p.core.data.edges import decode_row_value
 from kvp2p.core.data.operations import Delete, IdempotencyKey, Put
@@ -55,11 +56,11 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class IdempotencySettings(Record, frozen=True, omit_defaults=True):
     """How long the records of queued writes last, and the share of each account and site.
 
-    keep_s          the lifetime of the record of a queued write
+    keep_s          for so long a caller may repeat a queued write, and an edge may be away
     direct_max      the records of direct writes that one owner may add within their lifetime
-    queued_max      the same for queued writes
+    queued_max      the same for queued writes, within `keep_s`
     changed_ms      when `keep_s` was last changed
-    earlier_keep_s  the shortest lifetime of the records from before that
+    earlier_keep_s  the shortest `keep_s` of the records from before that
     """
 
     keep_s: _KeepSeconds = field(name="keep_s", default=IDEMPOTENCY_QUEUED_S)
@@ -69,7 +70,7 @@ class IdempotencySettings(Record, frozen=True, omit_defaults=True):
     earlier_keep_s: _KeepSeconds = field(name="earlier_keep_s", default=IDEMPOTENCY_QUEUED_S)
 
     def kept_s(self, since_ms: int) -> int:
-        """Return how long each record lasts that was written at this time or later."""
+        """Return the shortest `keep_s` of the records that were written at this time or later."""
         return min(self.keep_s, self.earlier_keep_s) if since_ms < self.changed_ms else self.keep_s
 
     def changed(self, keep_s: int, clock_ms: int) -> IdempotencySettings:
@@ -88,7 +89,7 @@ class IdempotencyRecord(ArrayStruct, frozen=True):
     sums         those of its outcome
     version      that of the write, unless the row of the record has the same
     code         why it was refused, or "" if it was applied
-    site         the refusal holds only for this site, because it lacks a right
+    site         the `site_mark` of the edge that has queued it
     """
 
     fingerprint: bytes
@@ -96,7 +97,7 @@ class IdempotencyRecord(ArrayStruct, frozen=True):
     sums: Annotated[tuple[_Sum, ...], length(0, ATOMIC_OPERATIONS_MAX)] = ()
     version: VersionField | None = None
     code: Annotated[str, length(0, CODE_CHARS_MAX)] = ""
-    site: str = ""
+    site: bytes = b""
 
 
 class ShareUse(ArrayStruct, frozen=True):
@@ -131,6 +132,11 @@ def _stored_by(operation: Put | Delete) -> tuple[object, ...]:
         return ()
     put = operation
     return put.value, put.metadata, put.expires_at, put.expires_in, put.is_increment
+
+
+def site_mark(key: IdempotencyKey) -> bytes:
+    """Return a short hash of the site of a queued write, or b"". Only admins name sites."""
+    return xxh32_digest(key.site.encode()) if key.site and key.is_queued else b""
 
 
 def share_key(key: IdempotencyKey, account: AccountId) -> bytes:

@@ -299,8 +299,8 @@ class Renewal(_Growing, frozen=True, tag=4):
     """A member's answer to an EdgeProof or a Renew. `mono_ns` is its monotonic clock.
 
     `rewind` is the version of an administrator's permission to go back to this epoch.
-    `lacks_address` says that the cluster has not stored the URL of the edge yet. With `resends`, an
-    edge that goes back sends the queued writes again that this epoch lacks.
+    `lacks_address` says that the cluster has not stored the URL of the edge yet. `no_resend` is the
+    version of an administrator's order not to send the queued writes again that its epoch lacks.
     """
 
     certificate: bytes
@@ -313,7 +313,7 @@ class Renewal(_Growing, frozen=True, tag=4):
     mono_ns: Count
     forget_after_s: Count = 0
     lacks_address: bool = False
-    resends: bool = True
+    no_resend: VersionField | None = None
 
 
 class Goodbye(_Growing, frozen=True, tag=5):

@@ -5,9 +5,12 @@ of its account or site has room for that.
 Keeps true
 * O4: a write and its record are one atomic write. So every state that has one has the other, also
   after a restore. A record counts for as long as it is stored.
-* O4: a queued write is applied only if the record of an earlier copy cannot have expired.
-* I9: an owner can add its share of records at once, and as many again within their lifetime. No
-  record is dropped early.
+* O4: a caller may repeat a queued write for `keep_s`, and that copy may wait for as long again. So
+  the record lasts for twice that time. A copy that has waited longer ends as unknown.
+* E3: a site without the right to write some keys learns nothing from the records of other callers,
+  and changes none.
+* I9: an owner can add its share of records at once, and time frees it evenly. No record is dropped
+  early.
 In and out: a write and its `IdempotencyKey` in, a `Ruling` out. `judge.py` judges the write.
 """
 
@@ -33,6 +36,7 @@ from kvp2p.core.data.idempotency import (
     record_key,
     settings_in,
     share_key,
+    site_mark,
 )
 from kvp2p.core.data.operations import (
     REPETITION,
@@ -66,8 +70,8 @@ _RECORD_DESTROYED: Final = unknown(
     "Check its keys"
 )
 _REFUSED_BEFORE: Final = (
-    "a queued write with this idempotency key was rejected for this reason. Only `kvp2p outbox "
-    "retry` at its edge sends it again"
+    "a queued write with this idempotency key was rejected for this reason. Use `kvp2p outbox "
+    "retry` at its edge. If a member has refused it, use a new idempotency key"
 )
 _AWAY_TOO_LONG: Final = unknown(
     "the edge was away for longer than the cluster keeps idempotency keys, so a copy of this write "
@@ -124,9 +128,14 @@ class RecordJudge:
         self,
         write: AtomicWrite,
         key: IdempotencyKey,
-        attempt: Callable[[RecordMaker], Ruling],
+        attempt: Callable[[RecordMaker | None], Ruling],
+        *,
+        is_permitted: bool = True,
     ) -> Ruling:
-        """Return the outcome of an earlier copy of a write, or else that of `attempt`."""
+        """Return the outcome of an earlier copy of a write, or else that of `attempt`.
+
+        Without `is_permitted`, the site lacks a right, so `attempt` will refuse the write.
+        """
         if not self.is_finalized:
             return Ruling(NOT_FINALIZED, has_to_wait=True)
         name, fingerprint = record_key(write, key.text), fingerprint_of(write)
@@ -134,9 +143,13 @@ class RecordJudge:
             return Ruling(_RECORD_LOST, has_to_wait=True)
         row = self._row(IDEMPOTENCY_NAMESPACE, name)
         first = decode_record(row, IdempotencyRecord)
-        # A site without the right to write these keys must not block the writes of another one.
-        if row is None or first is None or first.site not in ("", key.site):
+        site = site_mark(key)
+        if row is None or first is None:
             first = None
+        elif first.site != site and not is_permitted:
+            return attempt(None)
+        elif first.site != site and first.code == "forbidden":
+            first = None  # that site must not block the writes of others
         elif first == _DESTROYED:
             if not key.is_retry:
                 return Ruling(_RECORD_DESTROYED)
@@ -154,12 +167,12 @@ class RecordJudge:
             return Ruling(refusal, has_to_wait=True)
 
         def make_record(sums: tuple[int, ...]) -> Put:
-            return self._put(share, name, IdempotencyRecord(fingerprint, key.is_queued, sums))
+            record = IdempotencyRecord(fingerprint, key.is_queued, sums, site=site)
+            return self._put(share, name, record)
 
         ruling = attempt(make_record)
         code = ruling.outcome.code
         if code and key.is_queued and not ruling.has_to_wait and first is None:
-            site = key.site if code == "forbidden" else ""
             refused = IdempotencyRecord(fingerprint, is_queued=True, code=code, site=site)
             self._add(self._put(share, name, refused))
         return ruling
@@ -185,8 +198,11 @@ class RecordJudge:
             or self._share_refusal(share, key, len(puts))
         ):
             return False
+        site = site_mark(key)
         records = [
-            self._record_put(name, IdempotencyRecord(fingerprint_of((put,)), key.is_queued))
+            self._record_put(
+                name, IdempotencyRecord(fingerprint_of((put,)), key.is_queued, site=site)
+            )
             for name, put in zip(names, puts, strict=True)
         ]
         if is_accepted := accept(puts, records):
@@ -205,12 +221,13 @@ class RecordJudge:
     def _repeated(
         self, write: AtomicWrite, key: IdempotencyKey, name: bytes, first: IdempotencyRecord
     ) -> Ruling:
-        """Return the first outcome. A further queued copy needs the record for longer."""
+        """Return the first outcome. A queued copy of a direct write makes its record last."""
         if key.is_queued and not first.is_queued:
             share = self._share_of(write, key)
             if (refusal := self._share_refusal(share, key)) is not None:
                 return Ruling(refusal, has_to_wait=True)
-            self._add(self._put(share, name, structs.replace(first, is_queued=True)))
+            lasting = structs.replace(first, is_queued=True, site=site_mark(key))
+            self._add(self._put(share, name, lasting))
         return Ruling(Outcome(Ending.ACKED, "", REPETITION, first.version, sums=first.sums))
 
     def _put(self, share: bytes, name: bytes, record: IdempotencyRecord) -> Put:
@@ -219,8 +236,7 @@ class RecordJudge:
         return self._record_put(name, record)
 
     def _record_put(self, name: bytes, record: IdempotencyRecord) -> Put:
-        # A client may queue a copy some minutes after the first one was applied.
-        lifetime_s = IDEMPOTENCY_DIRECT_S + (self._settings.keep_s if record.is_queued else 0)
+        lifetime_s = IDEMPOTENCY_DIRECT_S + (2 * self._settings.keep_s if record.is_queued else 0)
         value = encode_record(record)
         return Put(IDEMPOTENCY_NAMESPACE, name, value, expires_in=lifetime_s, is_atomic=True)
 
@@ -231,7 +247,7 @@ class RecordJudge:
         _, self._lifetimes_s[share] = self._terms(is_queued=is_queued)
 
     def _terms(self, *, is_queued: bool) -> tuple[int, int]:
-        """Return the size of a share, and the lifetime of its records in seconds."""
+        """Return the size of a share, and the seconds in which time frees all of it."""
         settings = self._settings
         if is_queued:
             return settings.queued_max, settings.keep_s

@@ -197,9 +197,13 @@ class _SiteJudge(NamedTuple):
                 session.add_applied(len(run))
                 continue
             for write, key in run:
-                attempt = partial(self._attempt, write, rows[write[0].namespace])
+                row = rows[write[0].namespace]
+                refusal = self._refusal(write, row)
+                attempt = partial(self._attempt, write, row, refusal)
                 if key.text:
-                    outcome, has_to_wait = state.records.judge(write, self._own(key), attempt)
+                    outcome, has_to_wait = state.records.judge(
+                        write, self._own(key), attempt, is_permitted=refusal is None
+                    )
                 else:
                     outcome, has_to_wait = attempt(None)
                 if outcome.ending is Ending.ACKED:
@@ -229,9 +233,13 @@ class _SiteJudge(NamedTuple):
         return refusal and structs.replace(refusal, code="forbidden")
 
     def _attempt(
-        self, write: AtomicWrite, namespace_row: bytes | None, record: RecordMaker | None
+        self,
+        write: AtomicWrite,
+        namespace_row: bytes | None,
+        refusal: Outcome | None,
+        record: RecordMaker | None,
     ) -> Ruling:
-        if (refusal := self._refusal(write, namespace_row)) is not None:
+        if refusal is not None:
             return Ruling(refusal)
         if hides_namespace(namespace_row):
             return Ruling(_MAY_BE_UNDELETED, has_to_wait=True)

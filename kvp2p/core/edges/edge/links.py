@@ -708,7 +708,9 @@ class Links:
             if is_beyond_fork:
                 self._revoked = {}
                 self._void_before = VERSION_ZERO
-                self._on_rewind(RewindBatch(epoch, renewal.resends))
+                order = renewal.no_resend  # one that this edge has seen was for an earlier fork
+                resends = order is None or state.epoch.includes(epoch, order)
+                self._on_rewind(RewindBatch(epoch, resends))
             else:
                 state.epoch = epoch
         self._enrol(link, renewal)

@@ -228,8 +228,8 @@ class EdgeMachine:
         if len(state.links) < links:
             state.wake_at_ns = state.now_ns  # the other parts must see that a link has ended
         change_ms = abs(state.clock_ms() - state.now.wall_ms - state.stored_offset_ms)
-        is_rewinding = state.paused_until_ns == NEVER  # the store may have another epoch soon
-        if state.clock.is_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_rewinding:
+        is_halted = state.paused_until_ns == NEVER  # the store may have another epoch soon
+        if state.clock.is_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_halted:
             state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
         if state.is_due(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + self._trim_ns

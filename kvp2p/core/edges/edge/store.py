@@ -1,4 +1,4 @@
-"""Every change of an edge's store, except for its outbox. A batch is one transaction [I4].
+"""Every change of the rows and the log of an edge. A batch is one transaction [I4].
 
 Decides: how deltas and the parts of a snapshot change rows, log and position.
 Keeps true

@@ -59,6 +59,7 @@ from kvp2p.core.formats import INT64_MAX
 from kvp2p.core.ids import VERSION_ZERO, EpochId
 from kvp2p.core.limits import EDGE_WRITES_MAX, OUTBOX_BATCH_BYTES_MAX
 from kvp2p.core.member.events import Reply
+from kvp2p.core.state.judge_queued import OTHER_EPOCH
 
 # All of these are guesses.
 _FIRST_BATCH_BYTES: Final = 8 * 1024  # 2 s at 32 kbit/s
@@ -352,6 +353,8 @@ class OutboxSender:
             if is_long or response.code == "overloaded":  # handshakes would only add to the load
                 self._served_ns = now_ns
             reason = f"the member {link.name} says: {response.message}"
+            if self.state.disk_full_reason and response.message == OTHER_EPOCH.message:
+                reason = f"the edge cannot follow the new epoch, because {_DISK_FULL}"
             self.on_failure(reason, _LONG_RETRY_NS if is_long else _RETRY_NS)
             self.obstacle_code = response.code
             return

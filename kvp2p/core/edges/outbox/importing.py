@@ -25,7 +25,13 @@ from kvp2p.core.data.edges import (
     removed_sessions_key,
     sessions_key,
 )
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
+from kvp2p.core.data.idempotency import (
+    IDEMPOTENCY_CLUSTER_VERSION,
+    IdempotencyRecord,
+    decode_record,
+    fingerprint_of,
+    record_key,
+)
 from kvp2p.core.data.operations import (
     NO_IDEMPOTENCY_KEY,
     ImportedEdge,
@@ -37,7 +43,7 @@ from kvp2p.core.data.outbox_sessions import SessionsRow, sessions_in
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.core.ids import FIRST_EPOCH, IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX, OUTBOX_REMOVED_S
 from kvp2p.core.state.judge_queued import site_refusal
 from kvp2p.core.state.store_port import ReadTransaction
@@ -118,7 +124,8 @@ class OutboxImport:
         for write in [write for write, entry in self.entries.items() if entry.operations]:
             entry = self.entries[write]
             account = accounts.get(entry.operations[0].namespace, txn.identity.account)
-            if namespace := by_title.get((account, entry.operations[0].by_title)):
+            namespace = by_title.get((account, entry.operations[0].by_title))
+            if namespace and not _has_applied_copy(txn, entry):
                 moved = (structs.replace(part, namespace=namespace) for part in entry.operations)
                 self.entries[write] = structs.replace(entry, operations=tuple(moved))
 
@@ -174,6 +181,8 @@ class OutboxImport:
         directory = self._directory
         directory.update(txn)
         for write in self._waiting():
+            if _has_applied_copy(txn, self.entries[write]):
+                continue
             operations = self.entries[write].operations
             key, title = namespace_key(operations[0].namespace), operations[0].by_title
             name = repr(title[:80] or operations[0].namespace.hex())
@@ -203,6 +212,8 @@ class OutboxImport:
 
     def _result(self, txn: ReadTransaction, row: SessionsRow, write: WriteId) -> ImportResult:
         entry = self.entries[write]
+        if entry.code and _has_applied_copy(txn, entry):  # such as by a retry at another edge
+            return ImportResult(Result.ALREADY_APPLIED)
         if entry.code:
             return ImportResult(Result.UNKNOWN if entry.code == UNKNOWN_CODE else Result.REJECTED)
         if entry.applied is not None and not txn.epoch.excludes(entry.applied):
@@ -247,3 +258,14 @@ class OutboxImport:
             imported=ImportedEdge(edge.site, edge.contact_ms),
         )
         return head, *(operation for entry in entries for operation in entry.operations)
+
+
+def _has_applied_copy(txn: ReadTransaction, entry: OutboxEntry) -> bool:
+    """Return whether a write with the same idempotency key and values was applied."""
+    if entry.idempotency_key is None or not entry.operations:
+        return False
+    name = record_key(entry.operations, entry.idempotency_key.text)
+    record = decode_record(txn.row(IDEMPOTENCY_NAMESPACE, name), IdempotencyRecord)
+    if record is None or record.code:
+        return False
+    return record.fingerprint == fingerprint_of(entry.operations)

@@ -68,7 +68,15 @@ from kvp2p.core.edges.publisher.streams import StreamChanges, read_changes, read
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.edges.slices import serve_slice
 from kvp2p.core.errors import RemoteProtocolError, RowsLost
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, Now, Version, version_ms
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NodeId,
+    Now,
+    Version,
+    version_epoch,
+    version_ms,
+)
 from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
     PUBLISHER_LINKS_MAX,
@@ -500,7 +508,6 @@ class PublisherMachine:
         neighbours = self.directory.neighbours_of(session.name, self._random)
         rewind = txn.row(SYSTEM_NAMESPACE, REWIND_KEY) or b""
         is_for_this_epoch = row_body(rewind) == txn.epoch.id.hex().encode()
-        no_resend = txn.row(SYSTEM_NAMESPACE, NO_RESEND_KEY)
         renewal = messages.Renewal(
             certificate=self._sign(context(Purpose.CERTIFICATE, self._cluster), certificate),
             members=members,
@@ -512,7 +519,7 @@ class PublisherMachine:
             mono_ns=self._now_ns,
             forget_after_s=row.forget_after_s,
             lacks_address=session.url != row.url,
-            resends=no_resend is None or row_version(no_resend) != row_version(rewind),
+            no_resend=_no_resend_order(txn, row_version(rewind)),
         )
         self._send(session, renewal)
 
@@ -646,3 +653,11 @@ class PublisherMachine:
         self._send(session, request.answer(signed, has_next=rest is not None))
         if rest is not None:  # it takes its turn like a new request
             self._queued[session.number, PartRequest] = rest
+
+
+def _no_resend_order(txn: ReadTransaction, rewind: Version) -> Version | None:
+    """Return the version of the last `--no-resend`, unless its epoch has a later rewind."""
+    row = txn.row(SYSTEM_NAMESPACE, NO_RESEND_KEY)
+    order = None if row is None else row_version(row)
+    is_replaced = order and order < rewind and version_epoch(order) == version_epoch(rewind)
+    return None if is_replaced else order

@@ -12,6 +12,7 @@ from kvp2p.core.edges.outbox.store import KEPT, free_kept
 from kvp2p.core.ids import EpochId
 from kvp2p.core.limits import OUTBOX_REFUSALS_MAX
 from tests.core.edges.outbox.test_edge import LARGE, begin, drain, new_till, queue, restart, state
+from tests.core.edges.outbox.test_kept_writes import restore
 from tests.core.edges.outbox.test_leader import SALE, doomed
 from tests.core.edges.world import EdgeNode, World
 from tests.simulator.world.virtual_time import SECOND
@@ -168,3 +169,13 @@ def test_receipt_that_was_stored_after_it_was_forgotten_changes_no_count() -> No
     receipts = unstored.UnstoredReceipts()
     receipts.remove(NO_WRITE_ID)
     assert receipts.writes == 0
+
+
+def test_edge_that_cannot_store_a_new_epoch_names_its_disk_and_drains_later(till: EdgeNode) -> None:
+    queue(till)
+    restore(till.world, till.world.store.copy())
+    fill(till)
+    till.world.run(60)
+    assert "new epoch, because the disk" in till.machine.outbox.sender.obstacle
+    till.is_full = False
+    assert drain(till) == b"1"

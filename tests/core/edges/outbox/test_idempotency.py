@@ -170,6 +170,26 @@ def test_site_without_the_right_blocks_only_its_own_copies(leader: Leader) -> No
     assert (leader.queue("till"), leader.sold()) == ("", 1)
 
 
+def test_site_without_the_right_neither_reads_nor_replaces_a_record(leader: Leader) -> None:
+    assert leader.queue("till") == ""
+    guesses = [structs.replace(SALE, value=encode_amount(amount)) for amount in (1, 2)]
+    assert [leader.queue("thief", guess) for guess in guesses] == ["forbidden"] * 2
+    leader.set_site("shop", Rights(read=("menu",)))
+    assert leader.queue("till", doomed()) == leader.queue("thief", doomed()) == "forbidden"
+    leader.set_site("shop", Rights(queue=("menu",)))
+    leader.put(doomed().key)
+    assert leader.queue("twin", doomed()) == "forbidden"
+
+
+def test_record_outlasts_the_latest_repetition_that_waits_longest(leader: Leader) -> None:
+    assert leader.queue("till", key=leader.since_now()) == ""
+    leader.skip(limits.IDEMPOTENCY_QUEUED_S)
+    repetition = leader.since_now()
+    leader.skip(limits.IDEMPOTENCY_QUEUED_S)
+    assert leader.queue("twin", key=structs.replace(repetition, text=b"other")) == ""
+    assert leader.lifetime_s() > 0
+
+
 def test_copy_of_an_applied_write_is_applied_although_the_right_has_ended(leader: Leader) -> None:
     assert leader.queue("till") == ""
     leader.set_site("shop", Rights(read=("menu",)))

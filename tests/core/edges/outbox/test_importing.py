@@ -6,8 +6,15 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.cluster_version import cluster_version_put
-from kvp2p.core.data.edges import edge_key, sessions_removal
-from kvp2p.core.data.operations import Delete, Ending, IdempotencyKey, Put, check_write
+from kvp2p.core.data.edges import EdgeRow, edge_key, edge_put, sessions_removal
+from kvp2p.core.data.operations import (
+    Delete,
+    Ending,
+    IdempotencyKey,
+    Put,
+    RenameNamespace,
+    check_write,
+)
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, WriteId, write_id
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.outbox.importing import ExportedEdge, Objections, OutboxImport
@@ -143,3 +150,21 @@ def test_unknown_edge_needs_a_site_a_recent_contact_and_a_new_store(office: Offi
 def test_import_waits_for_finalize() -> None:
     with pytest.raises(RequestError, match="cluster version 3"):
         Office().run_import(export(entry()))
+
+
+def test_write_whose_copy_was_applied_does_not_follow_its_title(office: Office) -> None:
+    key, sale = IdempotencyKey(b"receipt"), structs.replace(SALE, by_title="menu")
+    office.write(edge_put("twin", EdgeRow(KEY, "shop"), None))
+    office.run_import(export(entry(sale, idempotency_key=key)), name="twin")
+    office.write(RenameNamespace(MENU, "old menu"))
+    office.write(RenameNamespace(SECRETS, "menu"))
+    copies = entry(sale, idempotency_key=key), entry(sale, idempotency_key=key, code="forbidden")
+    work = office.begin(export(*copies))
+    with office.store.read() as txn:
+        work.follow_titles(txn)
+    assert office.check(work).problems == []
+    assert office.finish(work) == ["applied", "already_applied"]
+    with office.store.read() as txn:
+        assert (office.sold(), txn.row(SECRETS, SALE.key)) == (1, None)
+    other = entry(doomed(), idempotency_key=key, code="forbidden")
+    assert office.run_import(export(other, first=3)) == ["rejected"]

@@ -11,7 +11,7 @@ from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, WriteId
 from kvp2p.core.edges.events import QueueWrite
 from kvp2p.core.edges.messages import OutboxRequest, OutboxResponse, Push
 from kvp2p.core.edges.outbox.store import KEPT, find_run, rebuild_outbox
-from kvp2p.core.ids import EpochId
+from kvp2p.core.ids import FIRST_EPOCH, EpochId
 from kvp2p.core.limits import IDEMPOTENCY_QUEUED_S, OUTBOX_KEEP_S
 from kvp2p.version import VersionRange
 from tests.core.edges.outbox.test_edge import drain, new_till, queue, restart, state
@@ -107,6 +107,43 @@ def test_rewind_can_leave_the_lost_writes_lost(till: EdgeNode) -> None:
     till.world.write(*edge_rewind(NEXT, resends=False))
     till.world.run(60)
     assert (till.value(b"sold"), kept(till)) == (b"1", [saved])
+
+
+def begin_epoch(world: World, epoch: bytes) -> None:
+    with world.store.write() as txn:
+        txn.set_epoch(txn.epoch.forked(EpochId(epoch), txn.position))
+    world.put(b"first of the epoch")
+
+
+@pytest.mark.parametrize(("has_new_epoch", "sold"), [(True, None), (False, b"1")])
+def test_only_a_rewind_in_the_same_epoch_ends_the_order_not_to_resend(
+    till: EdgeNode, has_new_epoch: bool, sold: bytes | None
+) -> None:
+    world, backup = till.world, till.world.store.copy()
+    queue(till)
+    drain(till)
+    till.stop()
+    restore(world, backup)
+    world.write(*edge_rewind(NEXT, resends=False))
+    if has_new_epoch:
+        begin_epoch(world, b"last")
+    world.write(*edge_rewind(EpochId(b"last") if has_new_epoch else NEXT))
+    till.start()
+    world.run(60)
+    assert till.noticed("edge_rewinds")
+    assert till.value(b"sold") == sold
+
+
+def test_order_not_to_resend_does_not_hold_for_later_writes(till: EdgeNode) -> None:
+    world = till.world
+    world.write(*edge_rewind(FIRST_EPOCH, resends=False))
+    backup = world.store.copy()
+    queue(till)
+    drain(till)
+    restore(world, backup)
+    world.write(*edge_rewind(NEXT))
+    world.run(60)
+    assert (till.machine.state.epoch.id, till.value(b"sold")) == (NEXT, b"1")
 
 
 def test_applied_write_is_kept_for_its_time_by_the_clock_of_the_cluster(till: EdgeNode) -> None:
