@@ -28,6 +28,7 @@ REQUIRED: dict[str, object] = {
     "issuer": "https://a",
     "claims": {"sub": "a"},
     "keys": "{}",
+    "public_key": "a" * 64,
 }
 
 

@@ -138,7 +138,8 @@ def test_outbox_on_the_damaged_disk_of_a_removed_till_counts_once(
     sell(till, 1, KV_Idempotency_Key="receipt-20")
     (early := tmp_path / "early").write_text(kvp2p_at(till, "outbox", "export").stdout)
     sell(till, 5)
-    assert till.ask("PUT", "/v1/menu/receipt", b"", Prefer="respond-async").status == 202
+    cut_emoji: Any = {"KV-Metadata": r'"\ud83d"', "Prefer": "respond-async"}
+    assert till.ask("PUT", "/v1/menu/receipt", b"", **cut_emoji).status == 202
     sell(till, 5)
     assert till.stop() == 0
     start_leader(member)
