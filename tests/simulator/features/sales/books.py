@@ -78,7 +78,7 @@ class Books:
         self._committed_ns = cluster.recorder.committed_ns
         self._final = set(self._ledger.branch(last))
         self._direct_s = direct_s
-        self._keep_s = keep_s + direct_s  # for a caller's own repetitions
+        self._keep_s = 2 * keep_s + direct_s  # a late repetition may wait for as long again
         self._clocks_ms = {
             bytes.fromhex(record.version): record.clock_ms
             for record in cluster.history
