@@ -21,9 +21,13 @@ def book(kv: kvp2p.Client, namespace: str, books: sqlite3.Connection) -> None:
     for change in kv.watch(namespace, "receipt/", values=True):
         if change.event != "put" or change.value is None:
             continue
-        _, till, receipt = change.key.split("/", 2)
-        with books:  # commits
+        try:
+            _, till, receipt = change.key.split("/", 2)
             row = (receipt, till, int(change.value))
+        except ValueError:  # one faulty till must not stop the books
+            print(f"Skipped {change.key!r}, which is no receipt", file=sys.stderr)
+            continue
+        with books:  # commits
             is_new = books.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?, ?)", row).rowcount
         (total,) = books.execute("SELECT sum(cents) FROM receipts").fetchone()
         print("Booked" if is_new else "Already had", f"{receipt}: {total} cents in all", flush=True)

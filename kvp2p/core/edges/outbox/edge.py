@@ -115,8 +115,13 @@ class Outbox:
             self.trim()
 
     def _applied_by_ms(self) -> int:
-        """The time stands still without an uplink, so a long loss of the cluster loses no write."""
-        return self.state.current_ms - 1_000 * self.keep_s if self.keep_s else INT64_MAX
+        """Return the time up to which applied writes are old.
+
+        It stands still without an uplink, so a long loss of the cluster loses no write. The clock
+        of this edge must agree, because that of a lone leader may be wrong.
+        """
+        clock_ms = min(self.state.current_ms, self.state.now.wall_ms)
+        return clock_ms - 1_000 * self.keep_s if self.keep_s else INT64_MAX
 
     def trim(self) -> None:
         self._trim_at_ns = self.state.now_ns + _TRIM_NS
