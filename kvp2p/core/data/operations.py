@@ -243,12 +243,15 @@ class IdempotencyKey(ArrayStruct, frozen=True, tag=12):
 
     It is the last operation of a direct write. Those of a batch are in its head.
 
-    text       it is empty only in a head, for a write without an idempotency key
-    is_queued  a copy of the write may wait at an edge. So its record lasts long
-    since_ms   by the cluster's clock, an edge has queued the write at this time or later. 0: the
-               write has not waited
-    is_retry   a caller has retried the write, so an earlier refusal no longer counts
-    site       that of the edge that has taken the write. A member sets it, and never trusts it
+    text           it is empty only in a head, for a write without an idempotency key
+    is_queued      a copy of the write may wait at an edge. So its record lasts long
+    since_ms       by the cluster's clock, an edge has queued the write at this time or later. 0:
+                   the write has not waited
+    is_retry       a caller has retried the write, so an earlier refusal no longer counts
+    site           the site of the edge that has taken the write
+    may_be_queued  the write is direct, but its caller could queue a copy at that site
+
+    A member sets the last two, and does not trust those of an edge.
     """
 
     text: Annotated[bytes, length(0, limits.IDEMPOTENCY_KEY_BYTES_MAX)]
@@ -256,6 +259,7 @@ class IdempotencyKey(ArrayStruct, frozen=True, tag=12):
     since_ms: Count = 0
     is_retry: bool = False
     site: _SiteOrEmpty = ""
+    may_be_queued: bool = False
 
     @property
     def namespace(self) -> NamespaceId:

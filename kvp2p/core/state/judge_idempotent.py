@@ -162,12 +162,14 @@ class RecordJudge:
             return Ruling(not_applied(first.code, _REFUSED_BEFORE))
         if self._is_too_old(key):
             return Ruling(_AWAY_TOO_LONG)
-        share = self._share_of(write, key)
-        if (refusal := self._share_refusal(share, key)) is not None:
+        share, charged = self._charge(write, key)
+        if (refusal := self._share_refusal(share, charged)) is not None:
             return Ruling(refusal, has_to_wait=True)
 
         def make_record(sums: tuple[int, ...]) -> Put:
-            record = IdempotencyRecord(fingerprint, key.is_queued, sums, site=site)
+            record = IdempotencyRecord(
+                fingerprint, charged.is_queued, sums, site=site_mark(charged)
+            )
             return self._put(share, name, record)
 
         ruling = attempt(make_record)
@@ -252,6 +254,19 @@ class RecordJudge:
         if is_queued:
             return settings.queued_max, settings.keep_s
         return settings.direct_max, IDEMPOTENCY_DIRECT_S
+
+    def _charge(self, write: AtomicWrite, key: IdempotencyKey) -> tuple[bytes, IdempotencyKey]:
+        """Return the share for a new record, and the idempotency key as which it counts.
+
+        A till whose direct write gets no answer will queue it. So that record lasts long, too. It
+        has a share of its own, because direct writes must never make the queue wait.
+        """
+        if key.may_be_queued:
+            lasting = structs.replace(key, is_queued=True)
+            share = self._share_of(write, lasting) + b"/direct"
+            if self._share_refusal(share, lasting) is None:
+                return share, lasting
+        return self._share_of(write, key), key
 
     def _share_of(self, write: AtomicWrite, key: IdempotencyKey) -> bytes:
         namespace = write[0].namespace

@@ -213,7 +213,7 @@ class _SiteJudge(NamedTuple):
         return None
 
     def _own(self, key: IdempotencyKey) -> IdempotencyKey:
-        return structs.replace(key, is_queued=True, site=self.site)
+        return structs.replace(key, is_queued=True, site=self.site, may_be_queued=False)
 
     def _accept_run(
         self, run: list[tuple[AtomicWrite, IdempotencyKey]], namespace_row: bytes | None

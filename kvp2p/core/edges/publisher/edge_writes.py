@@ -159,7 +159,7 @@ class EdgeWrites:
                 for row in rows:
                     require_supported(row, "this edge or its site")
                 token = _token_of(txn, message.token, clock_ms)
-                operations, named = _split_key(txn, operations, site)
+                operations, named = _split_key(txn, operations, site, rights)
                 is_write_only = _check(txn, operations, token, rights, writer)
                 deadline_ns = min(message.deadline_ns, now_ns + WRITE_TIMEOUT_MS_MAX * MS)
                 effect = Submit(
@@ -247,7 +247,7 @@ def _operations_in(request: WriteRequest) -> tuple[Operation, ...]:
 
 
 def _split_key(
-    txn: ReadTransaction, operations: tuple[Operation, ...], site: str
+    txn: ReadTransaction, operations: tuple[Operation, ...], site: str, rights: Rights
 ) -> tuple[tuple[Operation, ...], tuple[IdempotencyKey, ...]]:
     """Return a write without its idempotency key, and that key if it has one, for this site."""
     last = operations[-1]
@@ -255,7 +255,9 @@ def _split_key(
         return operations, ()
     if cluster_version_of(txn) < IDEMPOTENCY_CLUSTER_VERSION:
         raise RequestError("upgrade_required", NEEDS_FINALIZE)
-    return operations[:-1], (IdempotencyKey(last.text, site=site),)
+    namespace = _writable_namespace(txn, operations[0].namespace, rights)
+    may_be_queued = rights.may_queue(namespace, txn.identity.account)
+    return operations[:-1], (IdempotencyKey(last.text, site=site, may_be_queued=may_be_queued),)
 
 
 def _token_of(txn: ReadTransaction, text: bytes, clock_ms: int) -> Token:

@@ -99,9 +99,9 @@ class Leader(LeaderOfTill):
     def skip(self, seconds: int) -> None:
         self.schedule.run_until(self.schedule.now_ns + seconds * SECOND)
 
-    def lifetime_s(self) -> int:
+    def lifetime_s(self, text: bytes = RECEIPT.text) -> int:
         with self.store.read() as txn:
-            row = txn.row(IDEMPOTENCY_NAMESPACE, record_key([SALE], RECEIPT.text)) or b""
+            row = txn.row(IDEMPOTENCY_NAMESPACE, record_key([SALE], text)) or b""
         return row_expires_at(row) - self.now().wall_ms // 1_000
 
     def since_now(self) -> IdempotencyKey:
@@ -201,6 +201,21 @@ def test_queued_copy_of_a_direct_write_makes_its_record_last(leader: Leader) -> 
     assert leader.queue("till") == ""
     assert leader.lifetime_s() > limits.IDEMPOTENCY_QUEUED_S
     assert (leader.judge(SALE, RECEIPT).version, leader.sold()) == (first.version, 1)
+
+
+def test_direct_write_that_may_be_queued_next_gets_a_long_record_while_its_share_lasts(
+    leader: Leader,
+) -> None:
+    leader.configure(IdempotencySettings(queued_max=1))
+    direct = structs.replace(RECEIPT, site="shop", may_be_queued=True)
+    assert leader.judge(doomed(), direct).code == FAILED
+    leader.write(SALE, direct)
+    assert leader.lifetime_s() > limits.IDEMPOTENCY_QUEUED_S
+    leader.write(SALE, structs.replace(direct, text=b"beyond the share"))
+    assert leader.lifetime_s(b"beyond the share") == limits.IDEMPOTENCY_DIRECT_S
+    leader.put(doomed().key)
+    assert [leader.queue("till", write) for write in (SALE, doomed())] == ["", ""]
+    assert leader.sold() == 2
 
 
 def test_write_of_an_edge_that_was_away_too_long_is_unknown_without_its_record(

@@ -157,6 +157,15 @@ def test_applied_write_is_kept_for_its_time_by_the_clock_of_the_cluster(till: Ed
     assert (kept(till), state(till, write)) == ([], "applied")
 
 
+def test_clock_of_the_cluster_alone_removes_no_kept_write(till: EdgeNode) -> None:
+    write = queue(till)
+    drain(till)
+    till.clock_error_ms = -2_000 * OUTBOX_KEEP_S
+    stay_away(till, 2 * OUTBOX_KEEP_S)
+    till.world.run(20)
+    assert (till.lag_ms(), kept(till)) == (0, [write])
+
+
 def test_without_a_time_to_keep_a_write_stays_until_readers_see_it(till: EdgeNode) -> None:
     till.machine.outbox.keep_s = 0
     till.world.member.filter = lambda _, message: None if isinstance(message, Push) else message
@@ -195,7 +204,8 @@ def test_oldest_kept_writes_make_room_for_new_ones(till: EdgeNode) -> None:
 def test_direct_write_and_two_queued_copies_count_once(till: EdgeNode) -> None:
     till.world.add_token("reader", permissions=frozenset({"read", "write"}))
     assert till.outcome(till.write(SALE, RECEIPT, token=b"reader")).sums == (1,)
-    assert till.world.member.submitted[-1].operations[-1] == IdempotencyKey(b"receipt", site="till")
+    passed = IdempotencyKey(b"receipt", site="till", may_be_queued=True)
+    assert till.world.member.submitted[-1].operations[-1] == passed
     copies = [queue_receipt(till), queue_receipt(till)]
     assert (drain(till), kept(till)) == (b"1", copies)
 
