@@ -283,6 +283,7 @@ class ValueGenerator:
             since_ms=self.one_of(0, 0, 1, INT64_MAX),
             is_retry=self.chance(0.2),
             site=self.one_of("", "shop", "/"),
+            may_be_queued=self.chance(0.3),
         )
 
     def _atomic(self, operation: Put | Delete) -> Operation:
