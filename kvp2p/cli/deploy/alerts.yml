@@ -127,7 +127,7 @@ groups:
           description: >-
             All later writes of these edges wait, too. `kvp2p edge list` names the edges and the
             cause. At a member, raise the quota or the share, or undelete the namespace. The queues
-            then go on by themselves. `kvp2p namespace delete --forever` rejects the writes instead.
+            then go on by themselves. `kvp2p namespace delete ID --forever` rejects them instead.
 
       - alert: Kvp2pQueuedWritesFailed
         expr: |
