@@ -101,7 +101,7 @@ def _take_turns(loads: Mapping[str, Load], connections: int, seconds: float) -> 
                 busy_s[name] += cpu_seconds(loads[name].processes) - before
     return {
         name: {"wall_µs": took_s[name] * 1e6 / count, "nodes_µs": busy_s[name] * 1e6 / count}
-        for name, count in counts.items()
+        for name, count in [(name, counts[name]) for name in loads]  # in the order of the sides
     }
 
 
