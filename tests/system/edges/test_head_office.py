@@ -94,6 +94,19 @@ def test_cancellation_waits_behind_its_order_until_the_quota_is_raised(shop: Que
     assert listed(cluster, "till")["arrived_until_ms"] > queued_at_ms
 
 
+def test_queue_waits_until_the_share_of_its_site_is_raised(shop: QueuingShop) -> None:
+    cluster = shop.cluster
+    run(cluster, "cluster idempotency --queued-max 1")
+    writes = [shop.queue("PUT", "/v1/menu/sale", b"1", KV_Idempotency_Key=key) for key in "ab"]
+    wait_for_reason(cluster, "till", "obstacle", "too_many_idempotency_keys")
+    assert states(shop, writes) == ["applied", "waiting"]
+    assert "kvp2p cluster idempotency --queued-max" in cluster.member.command("status").stderr
+
+    run(cluster, "cluster idempotency --queued-max 1000")
+    assert shop.settled(writes[1])["state"] == "applied"
+    wait_for_reason(cluster, "till", "obstacle", None)
+
+
 @pytest.mark.long
 def test_queue_waits_for_an_undelete_or_until_the_namespace_is_deleted_forever(
     shop: QueuingShop,

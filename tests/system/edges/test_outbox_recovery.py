@@ -53,6 +53,15 @@ def start_leader(member: Node) -> None:
     wait_until(lambda: member.ask("GET", "/readyz?for=writes").status == 200)
 
 
+def send_without_answer(till: Node, member: Node, total: int, spare: Path) -> None:
+    """Let a stopped till drain. Then stop it, with its disk as it was before the answer."""
+    shutil.copytree(till.directory / "store", spare)
+    till.start()
+    wait_until(lambda: sold(member) == total)
+    assert till.stop() == 0
+    shutil.copytree(spare, till.directory / "store", dirs_exist_ok=True)
+
+
 def restore(member: Node, backup: Path) -> str:
     """Replace the only member by a backup, and return what `restore` says."""
     assert member.stop() == 0
@@ -106,7 +115,7 @@ def test_printed_import_of_a_journal_adds_no_sale_a_second_time(
     sell(till, 20)
     assert till.stop() == 0
     start_leader(first)
-    imported(first, "till", export(till, tmp_path / "batch"))  # the till never gets this answer
+    send_without_answer(till, first, 25, tmp_path / "spare")
     cluster.admin.put("secrets", "direct", "lost")
     assert (sold(first), first.stop()) == (25, 0)
 
@@ -123,6 +132,25 @@ def test_printed_import_of_a_journal_adds_no_sale_a_second_time(
     till.start()
     kvp2p_at(second, "edge", "rewind", "--yes")
     drain(till, 25)
+
+
+def test_export_of_a_till_that_died_before_its_answer_counts_once(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    assert member.stop() == 0
+    sell(till, 20)
+    assert till.stop() == 0
+    start_leader(member)
+    send_without_answer(till, member, 20, tmp_path / "spare")
+    assert member.stop() == 0
+    till.start()
+    sell(till, 10)
+    assert (till.status()["outbox"]["waiting"], till.stop()) == (30, 0)
+    start_leader(member)
+    file = export(till, tmp_path / "outbox.json")
+    assert "10 applied now, 20 already applied." in imported(member, "till", file)
+    assert sold(member) == 30
 
 
 def files_in(directory: Path) -> dict[Path, bytes]:
