@@ -19,7 +19,6 @@ MODULES: Final[dict[Extra, tuple[str, ...]]] = {
         *_REPLICA,
         *("cbor2", "httptools", "hypercorn", "jwt", "mmh3", "obstore", "prometheus_client"),
         *("semver", "starlette", "structlog", "tomlkit", "trio", "trio_websocket", "wsproto"),
-        "zstandard",
     ),
 }
 

@@ -59,7 +59,8 @@ def reading(kind: str, urls: list[str], token: str) -> Iterator[list[State]]:
         if kind == "javascript":
             command = ["node", "--input-type=module", "-e", READER, f"{PACKAGE}/kvp2p.js", token]
             node = stack.enter_context(running_program([*command, *urls], stdout=subprocess.PIPE))
-            reader: Any = pool.submit(list, map(note, map(json.loads, node.stdout or ())))
+            states = map(note, map(json.loads, node.stdout or ()))
+            reader: Any = pool.submit(lambda: list(states))
         else:
             client = stack.enter_context(client_of_kind(kind, urls, token))
             mirror = stack.enter_context(client.mirror("space"))

@@ -11,14 +11,14 @@ from __future__ import annotations
 import json
 import re
 import socket
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
+from sys import monitoring
 from tempfile import TemporaryDirectory
-from types import FrameType
-from typing import Any, Final
+from threading import get_ident
+from types import CodeType
+from typing import Final
 
 import trio
 
@@ -54,34 +54,26 @@ _SPACE = NamespaceId(b"n" * 16)
 _ACCOUNT = AccountId(b"a" * 16)
 
 
-class _Counter:
-    """Counts the instructions that are executed while it traces."""
+def _instructions_of(work: Callable[[int], None], repetitions: int) -> int:
+    """Return how many instructions of kvp2p's own code this thread executes for some work."""
+    count, thread = 0, get_ident()
 
-    def __init__(self) -> None:
-        self.instructions = 0
+    def on_instruction(code: CodeType, _offset: int) -> object:
+        nonlocal count
+        if not code.co_filename.startswith(_PACKAGE):
+            return monitoring.DISABLE
+        count += get_ident() == thread
+        return None
 
-    def trace(self, frame: FrameType, _event: str, _argument: Any) -> Callable[..., Any] | None:
-        """Trace the instructions of a frame if it runs code of kvp2p."""
-        if not frame.f_code.co_filename.startswith(_PACKAGE):
-            return None
-        frame.f_trace_opcodes = True
-        frame.f_trace_lines = False
-        return self._count
-
-    def _count(self, _frame: FrameType, event: str, _argument: Any) -> Callable[..., Any]:
-        self.instructions += event == "opcode"
-        return self._count
-
-
-@contextmanager
-def _counting() -> Iterator[_Counter]:
-    counter = _Counter()
-    before = sys.gettrace()
-    sys.settrace(counter.trace)
+    tool, event = monitoring.PROFILER_ID, monitoring.events.INSTRUCTION
+    monitoring.use_tool_id(tool, "guard")
+    monitoring.register_callback(tool, event, on_instruction)
+    monitoring.set_events(tool, event)
     try:
-        yield counter
+        work(repetitions)
     finally:
-        sys.settrace(before)
+        monitoring.free_tool_id(tool)
+    return count
 
 
 def count_all() -> dict[str, float]:
@@ -91,12 +83,7 @@ def count_all() -> dict[str, float]:
 
 def _count(work: Callable[[int], None]) -> float:
     work(_FEW)  # fill the caches
-    counts = []
-    for repetitions in (_FEW, _MANY):
-        with _counting() as counter:
-            work(repetitions)
-        counts.append(counter.instructions)
-    return (counts[1] - counts[0]) / (_MANY - _FEW)
+    return (_instructions_of(work, _MANY) - _instructions_of(work, _FEW)) / (_MANY - _FEW)
 
 
 # --- the gateway: all requests come from one client

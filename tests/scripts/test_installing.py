@@ -33,7 +33,7 @@ def test_pinned_node_comes_before_that_of_the_machine(
     }
 
 
-@pytest.mark.parametrize(("version", "is_new"), [("v8.17.0", False), ("v24.0.0", True)])
+@pytest.mark.parametrize(("version", "is_new"), [("v8.17.0", False), ("v26.0.0", True)])
 def test_node_of_the_machine_is_used_without_micromamba(
     tmp_path: Path, version: str, *, is_new: bool
 ) -> None:

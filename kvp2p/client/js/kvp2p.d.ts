@@ -7,7 +7,7 @@ export interface ClientOptions {
   token?: string | (() => string | Promise<string>);
   /**
    * Instead of `token`: a file with a token, which is read again when it changes. Open watches
-   * continue with the new token. This needs Node.js 20.16 or newer.
+   * continue with the new token. This needs Node.js.
    */
   tokenFile?: string;
   /**

@@ -1010,7 +1010,7 @@ class TokenFile {
   #refusedAt = []; // by node, when it has last refused the newest token
 
   constructor(file) {
-    if (!this.#fs) throw new TypeError("tokenFile needs Node.js 20.16 or newer");
+    if (!this.#fs) throw new TypeError("tokenFile needs Node.js");
     this.#path = process.getBuiltinModule("node:path").resolve(file);
     this.#read();
     if (!this.#tokens.length) throw new TypeError(`${file} must contain one token or two`);
@@ -1533,7 +1533,7 @@ class MirrorFile {
   #fs = globalThis.process?.getBuiltinModule?.("node:fs/promises");
 
   constructor(file, namespace, prefix) {
-    if (!this.#fs) throw new TypeError("the file of a mirror needs Node.js 20.16 or newer");
+    if (!this.#fs) throw new TypeError("the file of a mirror needs Node.js");
     const path = process.getBuiltinModule("node:path").resolve(file);
     Object.assign(this, { path, namespace, prefix });
   }

@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import ClassVar, Final, Protocol
+from typing import ClassVar, Final, Protocol, cast
 
 from msgspec import Struct
 
@@ -87,16 +87,15 @@ class TokenSource:
 
         Raises RequestFailed if there is no token, and Unavailable if the node lags and knows none.
         """
-        result: Response | ConnectionLost
         if not self.can_change:
-            result = yield step.with_token(self._held[0].text) if self._held else step
-            return result
+            request = step.with_token(self._held[0].text) if self._held else step
+            return cast("Response | ConnectionLost", (yield request))
         tokens = yield from self.current(nodes)
         refused: set[str] = set()
         began = time.monotonic()
         while True:
             token = self._first_for(step.url, [held for held in tokens if held.text not in refused])
-            result = yield step.with_token(token.text)
+            result: Response | ConnectionLost = yield step.with_token(token.text)
             if not (isinstance(result, Response) and _is_refusal(result, step)):
                 if token is not tokens[0] and tokens[0].text in refused:
                     self._note_fallback(step.url, token, tokens[0])

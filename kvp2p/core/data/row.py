@@ -79,8 +79,7 @@ class Kind(IntEnum):
     OBJECT = 3
 
 
-# Plain integers are faster, and the kind of every row is checked. In Python 3.11, reading a member
-# of an enum takes 0.1 µs, as long as comparing two rows.
+# Plain integers are faster, and the kind of every row is checked.
 _TOMBSTONE = int(Kind.TOMBSTONE)
 _VALUE = int(Kind.VALUE)
 _CHUNKED = int(Kind.CHUNKED)

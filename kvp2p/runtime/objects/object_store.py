@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
-import zstandard
+from compression import zstd
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from obstore.exceptions import BaseError
@@ -266,7 +266,7 @@ def seal(key: bytes, name: str, content: object, version: int = FIRST_CLUSTER_VE
     `version` is the cluster version that a reader must support.
     """
     head = _MARK + version.to_bytes(2, "big") + key_fingerprint(key) + os.urandom(24)
-    compressed = zstandard.compress(msgspec.msgpack.encode(content), 1)
+    compressed = zstd.compress(msgspec.msgpack.encode(content), level=1)
     return head + _cipher(key, head).encrypt(_NONCE, compressed, head + name.encode())
 
 
@@ -285,7 +285,7 @@ def unseal(key: bytes, name: str, sealed: bytes | None, kind: type[_T]) -> _T:
         compressed = _cipher(key, head).decrypt(_NONCE, body, head + name.encode())
         if (version := int.from_bytes(head[_VERSION], "big")) > CLUSTER_VERSIONS.newest:
             raise ObjectTooNew(too_new(f"the object {name}", version))
-        return msgspec.msgpack.decode(zstandard.decompress(compressed), type=kind)
+        return msgspec.msgpack.decode(zstd.decompress(compressed), type=kind)
     except InvalidTag as error:
         raise ObjectDamaged("is truncated, was changed, or is a copy of another one") from error
     except msgspec.DecodeError as error:

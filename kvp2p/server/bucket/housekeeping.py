@@ -139,7 +139,8 @@ class Housekeeping:
             return await self._writes.write((action.put,), deadline_ns)
         bucket = self._objects.bucket_at(url)
         if isinstance(action, CopyObject):
-            return await self._in_thread(partial(bucket.copy, *action))
+            await self._in_thread(partial(bucket.copy, *action))
+            return None
         return await self._in_thread(partial(perform_for_sweep, bucket, self._key, action))
 
     async def _in_thread(self, call: Callable[[], _T]) -> _T:

@@ -42,7 +42,7 @@ async def write_keys(
         summary = await run_closed_loop(
             [write], depth=depth, count_max=len(numbers), duration_s=FILL_SECONDS_MAX
         )
-    except ExceptionGroup as group:  # before CPython 3.11.4, `except*` would wrap the new error
+    except ExceptionGroup as group:
         if isinstance(first := first_error(group), CannotMeasure):
             raise first from None
         raise

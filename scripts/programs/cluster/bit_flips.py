@@ -85,15 +85,13 @@ def _flip(directory: Path, flip: Flip, stored: bytes) -> None:
         at = at - len(key)
         patterns = [stored]
     with (directory / DATA_FILE).open("r+b") as file, mmap.mmap(file.fileno(), 0) as content:
-        # Before CPython 3.11.5, `mmap.find` may read beyond the end of the file, and crash.
-        copy = content[:]
-        starts = [start for pattern in patterns for start in _starts(copy, pattern)]
+        starts = [start for pattern in patterns for start in _starts(content, pattern)]
         assert starts, "the file has the record"
         for start in starts:
             content[start + at] ^= 1 << flip.bit % 8
 
 
-def _starts(content: bytes, pattern: bytes) -> Iterator[int]:
+def _starts(content: mmap.mmap, pattern: bytes) -> Iterator[int]:
     start = -1
     while (start := content.find(pattern, start + 1)) >= 0:
         yield start

@@ -2,7 +2,7 @@
 
 It builds the wheel, the sdist, the SBOM, the npm package and the site twice, and requires the same
 bytes. Changes that are not committed are left out. Then it installs the packages in clean
-environments of CPython 3.11 to 3.14, and runs "Getting started" in each, on the ports 8787 and
+environments of CPython 3.14 and 3.15, and runs "Getting started" in each, on the ports 8787 and
 8789. Only if all this works, the files and their SHA256SUMS go to dist/VERSION.
 
 It needs git, tar, curl, Node.js with npm, and micromamba, and takes about five minutes.

@@ -25,7 +25,7 @@ from scripts.programs.release.building import Build
 from scripts.programs.release.programs import run
 from scripts.programs.release.versions import npm_version
 
-PYTHON_VERSIONS: Final = ("3.11", "3.12", "3.13", "3.14")
+PYTHON_VERSIONS: Final = ("3.14", "3.15")
 _TUTORIAL: Final = "kvp2p/docs/tutorials/getting-started.md"
 _PORTS: Final = (8787, 8789)  # the tutorial uses the defaults
 _START_SECONDS_MAX: Final = 120
@@ -52,11 +52,10 @@ def find_pythons(work: Path) -> Iterator[Path]:
         local = _local_python(version)
         if local is not None:
             yield local
-        if local is None or version in (PYTHON_VERSIONS[0], PYTHON_VERSIONS[-1]):
-            prefix = work / f"conda-forge-{version}"
-            create = ("create", "--quiet", "--yes", "--override-channels", "-c", "conda-forge")
-            run("micromamba", *create, "--prefix", prefix, f"python={version}", cwd=work)
-            yield prefix / "bin/python3"
+        prefix = work / f"conda-forge-{version}"
+        create = ("create", "--quiet", "--yes", "--override-channels", "-c", "conda-forge")
+        run("micromamba", *create, "--prefix", prefix, f"python={version}", cwd=work)
+        yield prefix / "bin/python3"
 
 
 def _local_python(version: str) -> Path | None:

@@ -392,7 +392,7 @@ def test_edge_passes_on_an_outcome_with_a_later_code_and_a_further_field() -> No
         if not isinstance(message, WriteResponse):
             return message
         fields: Any = cbor.decode(message.outcome, EDGE_MESSAGE_BYTES_MAX)
-        later = [fields[0], "closed_today", *fields[2:], [1, b"later"]]
+        later: Any = [fields[0], "closed_today", *fields[2:], [1, b"later"]]
         return structs.replace(message, outcome=cbor.encode(later))
 
     world = World()

@@ -51,7 +51,6 @@ def own_client(ca_file: Path, port: int, name: str) -> bool:
 
 def python(ca_file: Path, port: int, name: str) -> bool:
     context = ssl.create_default_context(cafile=ca_file)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
     return _accepts(context, port, name)
 
 

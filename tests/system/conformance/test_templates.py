@@ -136,7 +136,7 @@ def test_wrangler_sends_its_templates(recorder: Recorder, tmp_path: Path) -> Non
     program = installed(NPM) / "node_modules" / "wrangler" / "bin" / "wrangler.js"
     for words in (("get", KEY), ("put", KEY, VALUE)):
         run(
-            *("node", program, "kv", "key", *words, "--namespace-id", NAMESPACE, "--remote"),
+            *("node", str(program), "kv", "key", *words, "--namespace-id", NAMESPACE, "--remote"),
             cwd=tmp_path,
             CLOUDFLARE_API_BASE_URL=recorder.url,
             **wrangler_variables(tmp_path),

@@ -33,7 +33,8 @@ class Tenant:
         self.write_jwt()
 
     def write_jwt(self, **claims: Any) -> None:
-        self.jwt_file.write_text(signer().sign(AUDIENCE, **({"sub": self.name} | claims)) + "\n")
+        claims.setdefault("sub", self.name)
+        self.jwt_file.write_text(signer().sign(AUDIENCE, **claims) + "\n")
 
     def add_rule(self, **fields: Any) -> None:
         usual = {

@@ -29,9 +29,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from io import BufferedIOBase
 from itertools import groupby
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -427,7 +428,7 @@ def _identity_of(found: os.stat_result) -> str:
 
 def _digest_of(file: IO[bytes]) -> str:
     file.seek(0)
-    return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
+    return hashlib.file_digest(cast("BufferedIOBase", file), "sha256").hexdigest()
 
 
 def _write_to_disk(file: IO[bytes]) -> None:
