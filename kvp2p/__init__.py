@@ -1,5 +1,7 @@
 """An open, self-hosted Workers KV: write anywhere, read everywhere from the local disk."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from kvp2p.version import __version__

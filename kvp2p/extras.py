@@ -4,8 +4,6 @@ Decides: which modules show that an extra of `pyproject.toml` is installed. Only
 commands that talk to a cluster work without an extra.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib.util import find_spec
 from typing import Final, Literal

@@ -6,8 +6,6 @@ In and out: texts in; the types of `kvp2p.client` out. Their `lag_s` is always 0
 does not say how far its node is behind.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each test process gets its own TMPDIR. So the logs in it are those of this proce
 whichever rig has started them. The report of the test names each copy, and shows its end.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

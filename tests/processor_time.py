@@ -4,8 +4,6 @@ Wall time says little: it depends on the cores, and most tests wait. The time of
 the test process and of all its descendants. A process that outlives its parent is not counted.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Generator
@@ -61,7 +59,7 @@ class ProcessorTime:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_teardown(
         self, item: pytest.Item, nextitem: pytest.Item | None
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         try:
             return (yield)
         finally:

@@ -3,8 +3,6 @@
 `options` are those of `subprocess.Popen`.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

@@ -6,27 +6,24 @@ order, the test after it gets a new cluster.
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
-from typing import Generic, TypeVar
-
-_T = TypeVar("_T")
 
 
-class SharedCluster(Generic[_T]):
+class SharedCluster[T]:
     """Starts a cluster with `run` when a test needs one. `close` stops it."""
 
-    def __init__(self, run: Callable[[], AbstractContextManager[_T]]) -> None:
+    def __init__(self, run: Callable[[], AbstractContextManager[T]]) -> None:
         self._run = run
         self._stack = ExitStack()
-        self._usable: _T | None = None
+        self._usable: T | None = None
 
-    def get(self) -> _T:
+    def get(self) -> T:
         """Return the cluster to a test that leaves it usable."""
         if self._usable is None:
             self.close()
             self._usable = self._stack.enter_context(self._run())
         return self._usable
 
-    def use_up(self) -> _T:
+    def use_up(self) -> T:
         """Return the cluster to a test that damages it. No later test gets this cluster."""
         cluster, self._usable = self.get(), None
         return cluster

@@ -339,7 +339,7 @@ def project_files() -> list[str]:
         names = subprocess.run(
             listing, cwd=ROOT, capture_output=True, text=True, check=True
         ).stdout.split("\0")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         hidden = re.compile(r"(^|/)(\.(git|venv|clients|\w+_cache|hypothesis)|__pycache__)(/|$)")
         names = [
             name

@@ -1,7 +1,5 @@
 """The marks that put a test into a tier. `tests/DESIGN.md` says what each tier has."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

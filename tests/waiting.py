@@ -5,13 +5,12 @@ Only a failing test reaches the deadline. So the deadline can be long enough for
 
 import time
 from collections.abc import Callable
-from typing import Literal, TypeVar
+from typing import Literal
 
 import trio
 
 WAIT_S = 50.0  # below the deadline of an async test, so that a failure names the wait
 _POLL_S = 0.005
-_T = TypeVar("_T")
 
 
 async def until(condition: Callable[[], object], seconds: float = WAIT_S) -> None:
@@ -21,7 +20,7 @@ async def until(condition: Callable[[], object], seconds: float = WAIT_S) -> Non
             await trio.sleep(_POLL_S)
 
 
-def wait_until(condition: Callable[[], _T | Literal[False] | None]) -> _T:
+def wait_until[T](condition: Callable[[], T | Literal[False] | None]) -> T:
     """Block until `condition` returns something true, and return that."""
     began = time.monotonic()
     while not (found := condition()):

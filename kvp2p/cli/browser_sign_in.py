@@ -6,8 +6,6 @@ verifier, which goes only to the member.
 Source: OAuth 2.0 for Native Apps (RFC 8252, 2017, section 7.3), and PKCE (RFC 7636, 2015).
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import queue

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from kvp2p.cli.bulk_writes import RETRY_S, batches_of
@@ -22,7 +22,6 @@ from kvp2p.core.limits import BULK_GET_KEYS_MAX, HTTP_URL_BYTES_MAX, INLINE_VALU
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
-PageT = TypeVar("PageT", KeyPage, PageAt)
 _QUERY_BYTES_MAX: Final = HTTP_URL_BYTES_MAX // 2  # the rest is for the path, also of a proxy
 
 
@@ -43,7 +42,7 @@ def unless_forbidden() -> Iterator[None]:
             raise
 
 
-def pages_ahead(read: Callable[[str | None], PageT]) -> Iterator[PageT]:
+def pages_ahead[PageT: (KeyPage, PageAt)](read: Callable[[str | None], PageT]) -> Iterator[PageT]:
     """Yield the page for each cursor. A thread reads the next one while the caller works."""
 
     def run(cursor: str, following: Future[PageT]) -> None:

@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.cli.output import count_progress, say, shown
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from kvp2p.cli.commands.wait import PlannedWait
     from kvp2p.client.client import Client
 
-_Item = TypeVar("_Item")
 
 PARALLEL_DEFAULT: Final = 4  # so many batches fit into the share of a token
 KEYS_SHOWN_MAX: Final = 10  # before a command asks, and of those that have failed
@@ -541,11 +540,11 @@ def say_first_keys(names: Iterable[str], count: int) -> None:
         say(f"  and {count - KEYS_SHOWN_MAX} more")
 
 
-def batches_of(
-    items: Iterable[_Item], size_of: Callable[[_Item], int], *, count_max: int, bytes_max: int
-) -> Iterator[list[_Item]]:
+def batches_of[Item](
+    items: Iterable[Item], size_of: Callable[[Item], int], *, count_max: int, bytes_max: int
+) -> Iterator[list[Item]]:
     """Yield as many items at a time as fit into one request. One that is too large goes alone."""
-    batch: list[_Item] = []
+    batch: list[Item] = []
     batch_bytes = 0
     for item in items:
         size = size_of(item)

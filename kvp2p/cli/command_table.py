@@ -4,8 +4,6 @@ Decides: the name of each command, whether it only reads, and whether it needs t
 A command is named by text, so that only the module of the chosen one is imported.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

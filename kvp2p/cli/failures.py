@@ -5,8 +5,6 @@ After Ctrl-C, it exits with 4 if a write may have been sent, and with 130 otherw
 In and out: commands raise `Failure`; `main.py` prints it.
 """
 
-from __future__ import annotations
-
 from typing import Final, NoReturn
 
 NOT_FOUND: Final = 1

@@ -5,8 +5,6 @@ creates a file with the name `-` by accident.
 In and out: every argument of the type Path has one of the parsers `file_or_dash` and `path_only`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ In and out: a stream in; the document out, with each array of entries replaced b
 `collect`. Errors are ValueError, RecursionError and those of the stream.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

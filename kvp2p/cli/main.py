@@ -8,8 +8,6 @@ In and out: `main` is the entry point. Only the module of the chosen command is 
 module can be imported without an extra, because the help page needs them all.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

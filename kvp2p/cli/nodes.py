@@ -5,11 +5,9 @@ One member lists the members, and gets the status of all. A command for one memb
 advertised address. Behind a proxy, the member that gets the command sends it on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 from urllib.parse import urlsplit
 
 from msgspec import Struct, field
@@ -30,7 +28,6 @@ from kvp2p.net.addresses import is_loopback
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the member may hang; guess
 
-M = TypeVar("M", bound=MemberInfo)
 Node = Annotated[str, Argument(help="Name or id of a member, from `kvp2p status`.")]
 
 
@@ -39,7 +36,7 @@ class _Reports(Struct):
     edges: EdgeTotals = field(default_factory=EdgeTotals)
 
 
-def find_member(members: Sequence[M], text: str) -> M:
+def find_member[M: MemberInfo](members: Sequence[M], text: str) -> M:
     """Return the member with this name or id. The first 8 digits of an id are enough.
 
     Raises Failure if there is no such member, or more than one.

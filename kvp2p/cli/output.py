@@ -6,8 +6,6 @@ Keeps true: if a command cannot print the result of a change, its error says tha
 applied. If it cannot print a new token, it undoes the change.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys
@@ -100,7 +98,7 @@ def print_table(
         if room >= _FOLDED_COLUMNS_MIN:
             widths[folded] = min(widths[folded], room)
     for row in (header, *body):
-        for parts in zip_longest(*map(_wrapped, row, widths), fillvalue=""):
+        for parts in zip_longest(*map(_wrapped, row, widths, strict=False), fillvalue=""):
             padded = (
                 part + " " * (width - _width(part))
                 for part, width in zip(parts, widths, strict=True)

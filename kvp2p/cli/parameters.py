@@ -6,8 +6,6 @@ default is required.
 In and out: `Annotated[int, Option(help="...")]` in; the parameters for `click.Command` out.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass

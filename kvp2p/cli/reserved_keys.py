@@ -9,8 +9,6 @@ Keeps true: `import`, `rollout` and `undo` never treat these keys as data. While
 metadata {"incomplete": true}, `sync` and `run` keep their present state.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 RESERVED_PREFIX: Final = ".kvp2p/"

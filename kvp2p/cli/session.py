@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import click
 from msgspec import ValidationError, convert, to_builtins
@@ -62,8 +62,6 @@ Json = Annotated[bool, Option("--json", help="Print one JSON document, for progr
 Yes = Annotated[bool, Option("--yes", "-y", help="Do not ask.")]
 DryRun = Annotated[bool, Option("--dry-run", help="Only show what would change.")]
 DRY_RUN_REMARK: Final = "This was a dry run: nothing was written."
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -125,7 +123,7 @@ class Session:
                         "seconds. Ask another node for the current state."
                     )
 
-    def perform(self, plan: Callable[[Nodes], Plan[T]]) -> T:
+    def perform[T](self, plan: Callable[[Nodes], Plan[T]]) -> T:
         """Perform a plan for which the client has no call."""
         with self.client() as client:
             return client._perform_plan(plan)  # noqa: SLF001  not for programs
@@ -175,7 +173,7 @@ class Session:
             # A process refuses what has arrived while it was paused. It runs again now.
             return client.admin(method, prefix + path, document)
 
-    def ask(self, kind: type[T], method: str, path: str, document: object = None) -> T:
+    def ask[T](self, kind: type[T], method: str, path: str, document: object = None) -> T:
         """Send a request as `api` does, and return the response as a document of this type."""
         try:
             return convert(self.api(method, path, document), kind)

@@ -5,8 +5,6 @@ In and out: bytes in, a `SpooledValue` out; or items in, and the same items out,
 that is full or fails raises Failure.
 """
 
-from __future__ import annotations
-
 import heapq
 import marshal
 import struct
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from itertools import chain
 from operator import itemgetter
-from typing import IO, Any, Final, Generic, NamedTuple, TypeVar
+from typing import IO, Any, Final, NamedTuple
 
 from kvp2p.cli.failures import REFUSED, Failure
 
@@ -24,8 +22,6 @@ _MEMORY_BYTES_MAX: Final = 4 * 1024 * 1024  # a command with less needs no disk;
 _RUN_BYTES_MAX: Final = 2 * 1024 * 1024
 _BLOCK_BYTES: Final = 16 * 1024
 _LENGTH: Final = struct.Struct("I")
-
-_Item = TypeVar("_Item")
 
 
 class SpooledValue(NamedTuple):
@@ -84,20 +80,20 @@ def open_spool() -> closing[Spool]:
     return closing(Spool())
 
 
-class SpooledList(Generic[_Item]):
+class SpooledList[Item]:
     """A list in a spool. It can only be appended to, and be read from its start.
 
     Items consist of JSON's types and tuples, but not of their subclasses.
     """
 
-    def __init__(self, spool: Spool, items: Iterable[_Item] = ()) -> None:
+    def __init__(self, spool: Spool, items: Iterable[Item] = ()) -> None:
         self._spool = spool
         self._blocks: list[SpooledValue] = []
         self._latest = bytearray()
         self._count = 0
         self.extend(items)
 
-    def append(self, item: _Item) -> None:
+    def append(self, item: Item) -> None:
         encoded = _encoded(item)
         self._latest += _LENGTH.pack(len(encoded))
         self._latest += encoded
@@ -106,14 +102,14 @@ class SpooledList(Generic[_Item]):
             self._blocks.append(self._spool.add(self._latest))
             self._latest = bytearray()
 
-    def extend(self, items: Iterable[_Item]) -> None:
+    def extend(self, items: Iterable[Item]) -> None:
         for item in items:
             self.append(item)
 
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> Iterator[_Item]:
+    def __iter__(self) -> Iterator[Item]:
         for block in chain(map(SpooledValue.read, self._blocks), [bytes(self._latest)]):
             view = memoryview(block)
             end = 0
@@ -123,14 +119,14 @@ class SpooledList(Generic[_Item]):
                 yield marshal.loads(view[start:end])  # noqa: S302  only this process has the file
 
 
-def sorted_on_disk(items: Iterable[_Item], key: Callable[[_Item], str]) -> Iterator[_Item]:
+def sorted_on_disk[Item](items: Iterable[Item], key: Callable[[Item], str]) -> Iterator[Item]:
     """Sort items that a `SpooledList` accepts. Those with equal keys stay in their order."""
     with open_spool() as spool:
-        runs: list[Iterable[_Item]] = []
+        runs: list[Iterable[Item]] = []
         run: list[tuple[str, bytes]] = []  # encoded, because objects may take 30 times as much
         run_bytes = 0
 
-        def in_order() -> Iterator[_Item]:
+        def in_order() -> Iterator[Item]:
             run.sort(key=itemgetter(0))
             return (marshal.loads(encoded) for _, encoded in run)  # noqa: S302  from `_encoded`
 

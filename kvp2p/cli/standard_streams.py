@@ -13,8 +13,6 @@ In and out: a program prints with `print`, `sys.stdout` or a library. A write th
 `NotPrinted`. Catch it only to undo a change, or to report that a change was applied.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -173,7 +171,7 @@ def exiting_on_signals() -> Iterator[None]:
         status = 128 + number
         try:  # trio must cancel its tasks first; an exception from here would abandon them
             sys.modules["trio"].lowlevel.current_trio_token().run_sync_soon(sys.exit)
-        except (KeyError, AttributeError, RuntimeError):  # trio does not run
+        except KeyError, AttributeError, RuntimeError:  # trio does not run
             sys.exit(status)
 
     for signal_number in deadly:

@@ -5,8 +5,6 @@ Keeps true: `parse_time` accepts what `shown_time` returns, and loses no millise
 In and out: text in, unix milliseconds out.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import UTC, datetime, timedelta

@@ -8,8 +8,6 @@ inherit locked: a lost update costs one probe, or one attempt at a worse address
 In and out: the results of requests in; the index of an address, probes and pauses out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ Ids, positions and hashes are hex digits. A field that a node of another version
 its default.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from kvp2p.client.outbox_documents import OutboxSummary

@@ -5,8 +5,6 @@ parses them (`http/api/admin/bodies.py`), and /openapi.json shows their schemas 
 A type has the limits of single fields. The handler of the route checks all other rules.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field, structs

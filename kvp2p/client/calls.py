@@ -5,8 +5,6 @@ In and out: each method is a generator of steps (`steps.py`). `client.py` turns 
 each client, with the same parameters and docstring.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 import math
@@ -58,7 +56,7 @@ from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
 from kvp2p.client.idempotency import KeyedWrite
 from kvp2p.client.many_writes import ManyWrites
 from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
-from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series, T
+from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.ids import LOOKS_LIKE_ID
@@ -963,7 +961,7 @@ def _atomic_version(response: Response) -> WrittenVersion:
     return version
 
 
-def _written(response: Response, kind: type[T]) -> T:
+def _written[T](response: Response, kind: type[T]) -> T:
     """Return the answer to a write. An invalid one leaves the outcome unknown."""
     try:
         return _typed(_document(response), kind)
@@ -979,7 +977,7 @@ def _document(response: Response) -> dict[str, Any]:
     raise RequestFailed("not_a_node", message, response.status)
 
 
-def _typed(document: object, kind: type[T]) -> T:
+def _typed[T](document: object, kind: type[T]) -> T:
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:

@@ -24,7 +24,7 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, get_args
 
 from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
@@ -43,9 +43,6 @@ if TYPE_CHECKING:
     from kvp2p.client.transport.asynchronous import AsyncStream, AsyncTransport
 
 MIRROR_BYTES_MAX: Final = 64 << 20  # guess
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _BlockingTransports:
@@ -177,7 +174,7 @@ def _token_source(
     return default_source(urls) if token is None else TokenSource(token)
 
 
-def _perform(transports: _BlockingTransports, series: Series[T]) -> Generator[T, None, None]:
+def _perform[T](transports: _BlockingTransports, series: Series[T]) -> Generator[T]:
     """Perform the steps of one call, and yield the items that it delivers."""
     stream: BlockingStream | None = None
     result: object = None
@@ -202,7 +199,7 @@ def _perform(transports: _BlockingTransports, series: Series[T]) -> Generator[T,
             stream.close()
 
 
-async def _perform_async(client: AsyncClient, series: Series[T]) -> AsyncGenerator[T, None]:
+async def _perform_async[T](client: AsyncClient, series: Series[T]) -> AsyncGenerator[T]:
     """The same as `_perform`, for trio and asyncio."""
     stream: AsyncStream | None = None
     result: object = None
@@ -227,7 +224,7 @@ async def _perform_async(client: AsyncClient, series: Series[T]) -> AsyncGenerat
             await stream.aclose()
 
 
-def _next_step(series: Series[T], result: object) -> steps.Step | steps.Deliver[T] | None:
+def _next_step[T](series: Series[T], result: object) -> steps.Step | steps.Deliver[T] | None:
     """Give a call the result of its last step. Return its next step, or None at its end."""
     try:
         return series.send(result)
@@ -235,23 +232,23 @@ def _next_step(series: Series[T], result: object) -> steps.Step | steps.Deliver[
         return None
 
 
-def _as_series(plan: Plan[T]) -> Series[T]:
+def _as_series[T](plan: Plan[T]) -> Series[T]:
     """Deliver the result of a plan as the only item."""
     yield steps.Deliver((yield from plan))
 
 
-def _described_as(call: Callable[..., object], method: T, iterator: Any = None) -> T:
+def _described_as[T](call: Callable[..., object], method: T, iterator: Any = None) -> T:
     """Give a method the name, docstring and parameters of its call, and its real result type."""
     signature = inspect.signature(call, eval_str=True)
-    yielded, _, result = get_args(signature.return_annotation)
+    [result] = get_args(signature.return_annotation)  # the T of Plan[T] or Series[T]
     if iterator is not None:
-        result = iterator[get_args(get_args(yielded)[-1])]  # the T of Deliver[T]
+        result = iterator[result]
     functools.update_wrapper(cast("Callable[..., object]", method), call, ("__name__", "__doc__"))
     method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
     return method
 
 
-def _blocking(
+def _blocking[**P, T](
     call: Callable[Concatenate[Calls, P], Plan[T]],
 ) -> Callable[Concatenate[Client, P], T]:
     def method(client: Client, /, *arguments: P.args, **named: P.kwargs) -> T:
@@ -262,7 +259,7 @@ def _blocking(
     return _described_as(call, method)
 
 
-def _awaited(
+def _awaited[**P, T](
     call: Callable[Concatenate[Calls, P], Plan[T]],
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     async def method(client: AsyncClient, /, *arguments: P.args, **named: P.kwargs) -> T:
@@ -273,23 +270,19 @@ def _awaited(
     return _described_as(call, method)
 
 
-def _iterated(
+def _iterated[**P, T](
     call: Callable[Concatenate[Calls, P], Series[T]],
-) -> Callable[Concatenate[Client, P], Generator[T, None, None]]:
-    def method(
-        client: Client, /, *arguments: P.args, **named: P.kwargs
-    ) -> Generator[T, None, None]:
+) -> Callable[Concatenate[Client, P], Generator[T]]:
+    def method(client: Client, /, *arguments: P.args, **named: P.kwargs) -> Generator[T]:
         return _perform(client._blocking_transports, call(client._calls, *arguments, **named))
 
     return _described_as(call, method, Iterator)
 
 
-def _async_iterated(
+def _async_iterated[**P, T](
     call: Callable[Concatenate[Calls, P], Series[T]],
-) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[T, None]]:
-    def method(
-        client: AsyncClient, /, *arguments: P.args, **named: P.kwargs
-    ) -> AsyncGenerator[T, None]:
+) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[T]]:
+    def method(client: AsyncClient, /, *arguments: P.args, **named: P.kwargs) -> AsyncGenerator[T]:
         return _perform_async(client, call(client._calls, *arguments, **named))
 
     return _described_as(call, method, AsyncIterator)
@@ -375,7 +368,7 @@ class Client(_Base):
         source = self._mirror_source(namespace, prefix, file, bytes_max, values=values)
         return self._open_mirror(source)
 
-    def _perform_plan(self, plan: Callable[[Nodes], Plan[T]]) -> T:
+    def _perform_plan[T](self, plan: Callable[[Nodes], Plan[T]]) -> T:
         """Perform a plan that is no public call, for commands."""
         [result] = _perform(self._blocking_transports, _as_series(plan(self._nodes)))
         return result

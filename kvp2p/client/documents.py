@@ -5,8 +5,6 @@ keeps, by their names in lower case: `content-type`, `content-encoding` and `cac
 `lag_s` is for how many seconds the node that answered may have missed writes, or 0 below 10.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping

@@ -14,8 +14,6 @@ Keeps true: only `OutcomeUnknown` and `BatchIncomplete` mean that a write may ha
 A missing key is not an error.
 """
 
-from __future__ import annotations
-
 import json
 from typing import ClassVar, Final
 
@@ -189,7 +187,7 @@ def _error_of(response: Response) -> dict[str, str]:
     """Return the texts in the error document of a node. Other bodies have none."""
     try:
         fields = json.loads(response.body)["error"].items()
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return {}
     texts = {name: text for name, text in fields if isinstance(text, str)}
     return texts if "applied" in texts else {}  # other programs also have an "error" with a "code"

@@ -10,8 +10,6 @@ namespace (`own_writes.py`), so it shows that write at any node. If a recovery h
 version, the client forgets it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

@@ -9,8 +9,6 @@ Keeps true: I10.
 In and out: the failures of attempts in; headers, and the error of the call, out.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

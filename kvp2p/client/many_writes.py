@@ -8,8 +8,6 @@ Keeps true:
 In and out: operations in; steps, and then the versions or BatchIncomplete, out.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -14,8 +14,6 @@ rules, and the same file.
 """
 # ruff: noqa: SLF001  the classes of this module are the parts of one mirror
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging
@@ -39,7 +37,7 @@ from collections.abc import (
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote
 
 import anyio
@@ -61,9 +59,8 @@ _CLOSE_WAIT_S: Final = 0.5  # for a thread that is connecting, which nothing can
 
 FILE_FORMAT: Final = 1  # a later release may add fields without raising it
 
-Callback = TypeVar("Callback", bound=Callable[[dict[str, bytes | None]], object])
-Perform = Callable[[Series[None]], Generator[None, None, None]]
-PerformAsync = Callable[[Series[None]], AsyncGenerator[None, None]]
+Perform = Callable[[Series[None]], Generator[None]]
+PerformAsync = Callable[[Series[None]], AsyncGenerator[None]]
 
 _LOG: Final = logging.getLogger("kvp2p.mirror")
 # Guards the keys of all mirrors. A child of `fork` must inherit neither the lock nor half a write.
@@ -114,7 +111,9 @@ class Mirror(Mapping[str, bytes]):
             now = time.time()
         return [put for put in puts if _expiry(put) > now]
 
-    def on_change(self, callback: Callback) -> Callback:
+    def on_change[Callback: Callable[[dict[str, bytes | None]], object]](
+        self, callback: Callback
+    ) -> Callback:
         """Call a function after each change, with the new value of each changed key, or None.
 
         The mirror waits for the function, and logs its exceptions. This works as a decorator.

@@ -1,7 +1,5 @@
 """The documents of an edge's outbox, as `/outbox` and a 202 return them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

@@ -10,8 +10,6 @@ In and out: the responses to writes in; versions out. These are hex digits of on
 compare as text. The caller provides the lock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import unquote
 

@@ -4,16 +4,13 @@ A call is a generator that does no I/O: a `Plan`. It yields a step, and gets the
 back. `Client` performs the steps with blocking I/O, and `AsyncClient` with `await`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from io import SEEK_END
-from typing import IO, Any, Final, Generic, TypeVar
+from typing import IO, Any, Final
 
-T = TypeVar("T")
 Headers = tuple[tuple[bytes, bytes], ...]
 # Gets the bytes that are done, and the bytes of the whole value.
 OnProgress = Callable[[int, int], object]
@@ -169,7 +166,7 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
-class Deliver(Generic[T]):
+class Deliver[T]:
     """Give an item to the caller, who iterates over the call."""
 
     item: T
@@ -177,6 +174,6 @@ class Deliver(Generic[T]):
 
 Step = SendRequest | Receive | Pause
 # A call that returns a T.
-Plan = Generator[Step, Any, T]
+type Plan[T] = Generator[Step, Any, T]
 # A call that delivers any number of T.
-Series = Generator[Step | Deliver[T], Any, None]
+type Series[T] = Generator[Step | Deliver[T], Any]

@@ -11,8 +11,6 @@ Source: HTML Living Standard, section 9.2 (server-sent events), as far as nodes 
 with a line feed, and an event has one line of data.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

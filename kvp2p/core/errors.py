@@ -36,8 +36,6 @@ the call change anything?) and `blame` (who can fix it?). A missing key is not a
 `client/errors.py` adds the errors that users of `kvp2p.Client` get.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from kvp2p.core.ids import NamespaceId

@@ -10,15 +10,11 @@ they were frozen dataclasses, creating them took a tenth of the node's time. Obj
 created rarely (settings, identities) are ordinary frozen dataclasses.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TypeVar, dataclass_transform
-
-_Class = TypeVar("_Class")
+from typing import dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def fast_dataclass(cls: type[_Class]) -> type[_Class]:
+def fast_dataclass[Class](cls: type[Class]) -> type[Class]:
     """Make a class a dataclass with slots. Its fields must not be assigned to."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -8,8 +8,6 @@ In and out: msgspec checks types and limits when it decodes, and not when code c
 `wire/DESIGN.md` has examples.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Annotated, Final
 

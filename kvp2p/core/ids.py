@@ -11,8 +11,6 @@ counter are one integer. So when the counter is full, the next stamp belongs to 
 millisecond.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ Source: each number has a reason beside it: a limit of Cloudflare KV, a measurem
 *guess*.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 # --- What callers may store. Cloudflare KV has the same limits, except where a line says otherwise.

@@ -10,15 +10,11 @@ In and out: a new connection with its address and the time in; the connection to
 Source: the buffer stealing of McKenney, "Stochastic Fairness Queueing", 1990.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from ipaddress import IPv6Address, IPv6Network
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 _PREFIX_BITS: Final = (48, 64, 128)  # a site (RFC 6177), a link, and an address
-
-_Holder = TypeVar("_Holder")
 
 
 class _Place(NamedTuple):
@@ -26,7 +22,7 @@ class _Place(NamedTuple):
     since_seconds: float
 
 
-class Places(Generic[_Holder]):
+class Places[Holder]:
     """At most `count_max` places.
 
     For `patience_seconds`, a connection keeps its place against new ones from addresses with as
@@ -36,12 +32,12 @@ class Places(Generic[_Holder]):
     def __init__(self, count_max: int, patience_seconds: float = 0) -> None:
         self._count_max = count_max
         self._patience_seconds = patience_seconds
-        self._taken: dict[_Holder, _Place] = {}  # oldest first
+        self._taken: dict[Holder, _Place] = {}  # oldest first
 
     def __len__(self) -> int:
         return len(self._taken)
 
-    def take(self, holder: _Holder, address: str, now_seconds: float = 0) -> _Holder | None:
+    def take(self, holder: Holder, address: str, now_seconds: float = 0) -> Holder | None:
         """Add a connection. Return the connection to close, if any. It may be `holder`."""
         self._taken[holder] = _Place(_networks_of(address), now_seconds)
         if len(self._taken) <= self._count_max:
@@ -52,7 +48,7 @@ class Places(Generic[_Holder]):
         del self._taken[loser]
         return loser
 
-    def release(self, holder: _Holder) -> None:
+    def release(self, holder: Holder) -> None:
         """Free the place of a connection, if it has one."""
         self._taken.pop(holder, None)
 
@@ -64,7 +60,7 @@ class Places(Generic[_Holder]):
             for place in self._taken.values()
         )
 
-    def _largest_crowd(self) -> list[_Holder]:
+    def _largest_crowd(self) -> list[Holder]:
         """Return the connections of the addresses with the most places, oldest first."""
         crowd = list(self._taken)
         for level in range(len(_PREFIX_BITS)):

@@ -3,8 +3,6 @@
 Decides: which values it may have, and which states of the store cannot answer a linearizable read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

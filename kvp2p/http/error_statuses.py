@@ -5,8 +5,6 @@ applied.
 Keeps true: only `outcome_unknown` says that a write may have been applied [I10].
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -10,8 +10,6 @@ In and out: the node sends by how much the leader's clock is ahead of CLOCK_MONO
 its last estimate is used.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

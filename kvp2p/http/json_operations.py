@@ -3,8 +3,6 @@
 Keeps true: each operation has the limits of a single write. The functions raise RequestError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

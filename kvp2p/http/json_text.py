@@ -3,8 +3,6 @@
 Keeps true: a hostile text costs neither much memory nor seconds of processor time [I9].
 """
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import islice

@@ -11,8 +11,6 @@ connections too. Only the kernel knows how old these bytes are. So for a minute 
 the kernel is asked for their age.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from time import monotonic

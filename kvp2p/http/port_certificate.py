@@ -8,8 +8,6 @@ In and out: settings and the node's store in, a TLS context out. The gateways se
 context. The api process only reports the expiry and the problem.
 """
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import Any, Final

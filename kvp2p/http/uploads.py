@@ -13,8 +13,6 @@ In and out: `feed` and `finish` bring the body. The owner calls `advance` after 
 `fail` at `wait_deadline`, and `client_finished` when the client closes its side.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from time import monotonic

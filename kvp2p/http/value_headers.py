@@ -7,8 +7,6 @@ In and out: a mapping from names to texts in, lines out, and the reverse.
 Source: RFC 9110 (2022), section 8. S3 and R2 store the same headers with an object.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -5,8 +5,6 @@ In and out: texts and errors in, texts out; no I/O. This module never asks a nam
 host name that is unknown today may be known tomorrow.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re
@@ -193,7 +191,7 @@ def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
             # This also accepts "0", "0x7f.1" and "127.1", as the system does when it connects.
             return ipaddress.IPv4Address(socket.inet_aton(bare))
         address = ipaddress.IPv6Address(bare)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return address.ipv4_mapped or address
 

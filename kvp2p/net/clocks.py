@@ -4,8 +4,6 @@ In and out: CLOCK_MONOTONIC and CLOCK_BOOTTIME in, nanoseconds out. A simulation
 its own.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final, NamedTuple
 

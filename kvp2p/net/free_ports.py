@@ -1,7 +1,5 @@
 """The check that a program can listen on a port, with an error that says what to change."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

@@ -6,8 +6,6 @@ Keeps true: the first message and all answers can grow by fields at their end, w
 release ignores. A request cannot, because an ignored field could be a restriction.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from kvp2p.core.data.edges import EdgeName, Key32

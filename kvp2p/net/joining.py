@@ -22,8 +22,6 @@ Keeps true:
 In and out: a token and a public key in; a `Welcome` or a ConfigError out.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import random
@@ -34,7 +32,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -90,8 +88,7 @@ _BUSY_SECONDS: Final = 120  # for an edge, while hundreds join at once; guess
 _PAUSE_SECONDS_MAX: Final = 2.0  # between attempts; guess
 _ONLY_JOIN: Final = "a machine without a certificate can only join"
 _CLOSING_SECONDS: Final = 1.0  # how long a member waits for the end of the connection; guess
-_T = TypeVar("_T")
-_Ask = Callable[[Transport], Awaitable[_T]]
+type _Ask[T] = Callable[[Transport], Awaitable[T]]
 
 
 class JoinToken(NamedTuple):
@@ -206,9 +203,9 @@ async def _join_as_edge(
     return await _retry(token, via, wait or JoinWait(), ask, is_edge=True)
 
 
-async def _retry(
-    token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[_T], *, is_edge: bool
-) -> _T:
+async def _retry[T](
+    token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[T], *, is_edge: bool
+) -> T:
     """Repeat `_attempt` while that is safe and `wait` allows it. Raises ConfigError."""
     trio.socket.set_custom_hostname_resolver(NameLookups(_DNS_SECONDS))
     began, reported = trio.current_time(), None
@@ -244,14 +241,14 @@ def next_step(*, is_edge: bool) -> str:
     return "Try again; if the token was used already, create a new one"
 
 
-async def _attempt(token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[_T]) -> _T:
+async def _attempt[T](token: JoinToken, via: str | None, wait: JoinWait, ask: _Ask[T]) -> T:
     """Connect, and converse. Raises LinkClosed, RemoteProtocolError or ConfigError."""
 
-    async def ask_with_new_limit(transport: Transport) -> _T:
+    async def ask_with_new_limit(transport: Transport) -> T:
         limit.relative_deadline = JOIN_SECONDS  # a starting member may have used most of it
         return await ask(transport)
 
-    result: _T | Exception = LinkClosed(f"no answer within {JOIN_SECONDS:.0f} s")
+    result: T | Exception = LinkClosed(f"no answer within {JOIN_SECONDS:.0f} s")
     with trio.move_on_after(JOIN_SECONDS) as limit:
         async with trio.open_nursery() as nursery:
             try:
@@ -280,7 +277,7 @@ async def _connect(nursery: trio.Nursery, token: JoinToken, via: str | None = No
     return await upgrade_client(nursery, await secure_outgoing(plain, joining_context()), address)
 
 
-async def _converse(transport: Transport, token: JoinToken, wait: JoinWait, ask: _Ask[_T]) -> _T:
+async def _converse[T](transport: Transport, token: JoinToken, wait: JoinWait, ask: _Ask[T]) -> T:
     """Check the other end. Then let `ask` send the request with the secret."""
     await _check_authority(transport, token, asks_first=wait.asks_first)
     wait.may_be_admitted = True
@@ -341,7 +338,7 @@ async def _send(transport: Transport, message: JoinMessage) -> None:
     await transport.send(JOIN_CODEC.encode(message))
 
 
-def _answer(data: bytes, expected: type[_T]) -> _T:
+def _answer[T](data: bytes, expected: type[T]) -> T:
     """Decode an answer. Raises JoinRefused if it is a refusal."""
     try:
         answer = JOIN_CODEC.decode(data, ANSWER_BYTES_MAX)

@@ -8,8 +8,6 @@ In and out: TCP connections in, encrypted streams out. `server/node/certificates
 `LinkSecurity`. Simulated meshes have none, and use no TLS.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import socket

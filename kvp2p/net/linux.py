@@ -6,8 +6,6 @@ very old one, although the machine that runs the program has the features.
 Keeps true: no other file uses such a name (`tests/test_house_rules.py`).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -13,8 +13,6 @@ In and out: a host in; its IP addresses or `socket.gaierror` out. An IP address 
 Source: rules 2 to 4 are those of RFC 8767, "Serving Stale Data".
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

@@ -5,8 +5,6 @@ connections a second do not fill the disk. The next logged warning of this kind 
 warnings were left out before it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import structlog

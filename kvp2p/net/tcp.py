@@ -8,8 +8,6 @@ one sender cannot block the process. A write lets other tasks run only when the 
 So a task that writes in a loop must call a checkpoint itself.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import socket

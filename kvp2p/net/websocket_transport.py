@@ -15,8 +15,6 @@ This module works around problems of trio-websocket 0.12:
   closed first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, cast

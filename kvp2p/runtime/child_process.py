@@ -9,8 +9,6 @@ and calls `watch_parent`. The child then does its work inside `supervised()`, an
 `announce_ready` when it is ready to serve.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

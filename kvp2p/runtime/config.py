@@ -10,8 +10,6 @@ Each layer defines its own settings, and `NodeConfig` holds them all. So `core` 
 import this module, and each component receives only its own settings.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import re

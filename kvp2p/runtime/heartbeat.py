@@ -8,8 +8,6 @@ In and out: the event loop of a process calls `beat`. The supervisor judges the 
 process reads all of them for `status`.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Mapping
 from time import monotonic_ns

@@ -3,8 +3,6 @@
 In and out: a key or a title in; a RequestError out. `core/limits.py` has the numbers.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.errors import RequestError

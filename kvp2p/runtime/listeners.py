@@ -7,8 +7,6 @@ the port. The file mode of a unix socket is set before any process can connect t
 In and out: an address in; a non-blocking, listening socket out.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from contextlib import suppress

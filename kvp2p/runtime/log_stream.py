@@ -11,8 +11,6 @@ O_NONBLOCK would not do. It has no effect on a file whose disk hangs, and it wou
 output of every other program that shares it.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import select

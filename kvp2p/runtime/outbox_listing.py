@@ -4,8 +4,6 @@ Keeps true: the operations of a listed write are the body of an atomic write tha
 In and out: a read transaction in, documents out.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from base64 import b64encode

@@ -7,8 +7,6 @@ Keeps true
 In and out: a directory in, an `OutboxExport` out. Raises StoreError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -8,8 +8,6 @@ Keeps true
 In and out: settings in, addresses out. The file is only a hint, so its errors are ignored.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import socket
@@ -187,7 +185,7 @@ def _remembered(config: NodeConfig) -> dict[str, str]:
     try:
         stored = json.loads((config.directory / ADDRESSES_FILE).read_bytes())
         return {setting: found for setting, found in stored.items() if not is_host_name(found)}
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return {}
 
 

@@ -12,8 +12,6 @@ Keeps true:
 In and out: the supervisor calls `pin` before its first fork. Its children inherit the finder.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ letters, and `_`. At least 43 characters of base64url follow.
 Keeps true: a secret is found even if it was cut, or if its `-` and `_` are percent-encoded.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -6,8 +6,6 @@ names exactly one key.
 Source: RFC 3986 section 2.1.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import a2b_qp
 from functools import lru_cache

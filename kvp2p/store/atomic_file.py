@@ -6,8 +6,6 @@ In and out: `replace_atomically` writes to a hidden file in the same directory a
 Errors of the operating system are raised unchanged, as OSError.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -13,8 +13,6 @@ copy would leave out only free pages. But a tombstone replaces its value in plac
 deletes most pages are in use and almost empty.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

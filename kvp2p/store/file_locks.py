@@ -15,8 +15,6 @@ fcntl(2)). So they work between containers, and end when their process is killed
 The file `lock` of a data directory shows commands whether its node runs, and in which state.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -6,8 +6,6 @@ In and out: the sizes of a store in; StoreFull out. The leader then refuses puts
 (`core/member/writes/write_queue.py`).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -200,7 +200,7 @@ class LmdbStore:
             )
             try:
                 missing = self.check_format(transaction)
-            except (StoreError, lmdb.Error):
+            except StoreError, lmdb.Error:
                 transaction.abort()
                 raise
             if not missing and opened == len(self.environment.tables):

@@ -14,8 +14,6 @@ boot id, so a mark ends with the next boot. The owner of the files would prove n
 who prepares a disk can choose any owner.
 """
 
-from __future__ import annotations
-
 import hmac
 import stat
 from collections.abc import Iterator

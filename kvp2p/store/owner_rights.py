@@ -8,8 +8,6 @@ Keeps true
 Source: setfsuid(2). Unlike `seteuid`, it changes only the calling thread.
 """
 
-from __future__ import annotations
-
 import errno
 import importlib
 import os

@@ -11,8 +11,6 @@ In and out: a table and a key in, nothing out.
 Source: `MDB_node` in mdb.c of LMDB 0.9, whose format `lmdb_environment.py` fixes.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import struct
@@ -46,7 +44,7 @@ def page_finder() -> _FindPages | None:
         import ctypes
 
         read_buffer = ctypes.pythonapi["PyObject_AsReadBuffer"]  # in the stable ABI
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
     read_buffer.argtypes = (ctypes.py_object, ctypes.c_void_p, ctypes.c_void_p)
     word, byref = ctypes.c_size_t, ctypes.byref
@@ -109,7 +107,7 @@ class Prefetcher:
                         return
                 if cursor.prev() if cursor.key() else cursor.last():
                     self._advise(cursor.key())
-        except (lmdb.Error, OSError, OverflowError):
+        except lmdb.Error, OSError, OverflowError:
             pass  # if the store has a problem, the lookup reports it
 
     def _advise(self, key: memoryview) -> None:

@@ -3,11 +3,8 @@
 Decides: from which tables each method reads. `tables/layout.py` describes the tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import starmap, takewhile
-from typing import TypeVar
 
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
@@ -52,8 +49,6 @@ from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, 
 from kvp2p.store.tables.meta import Decoded, Field, cached_field
 from kvp2p.store.tables.store_format import format_in
 
-T = TypeVar("T")
-
 
 class StoreReadTransaction:
     """A ReadTransaction on the tables of a store.
@@ -70,7 +65,7 @@ class StoreReadTransaction:
         self._decoded = decoded
         self._unreadable: tuple[LostRange, ...] | None = () if ignores_losses else None
 
-    def _fact(self, field: Field[T]) -> T:
+    def _fact[T](self, field: Field[T]) -> T:
         return cached_field(field, self.tables.get(META, field.name), self._decoded)
 
     @property

@@ -9,8 +9,6 @@ In and out: a store that is open for writing. `tables/store_format.py` has the r
 transaction itself begins an upgrade when it stores a higher version.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.errors import StoreVersionError
 from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.store.lmdb_store import LmdbStore

@@ -4,8 +4,6 @@ In and out: `LmdbStore.write` reports each transaction and each sync, from any t
 durations come out in seconds, for `status` and the metrics.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from threading import get_ident
 from time import monotonic

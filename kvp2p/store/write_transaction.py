@@ -8,12 +8,10 @@ In and out: rows and indexes are written at once. The tail, changed values of th
 and changed totals of namespaces stay in memory until `flush` writes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -72,8 +70,6 @@ from kvp2p.store.tables.layout import (
 )
 from kvp2p.store.tables.meta import Field, decode_field
 from kvp2p.store.tables.store_format import begin_upgrade, write_first_format
-
-T = TypeVar("T")
 
 # A full history drops this much more than it must. Then most small transactions drop nothing, and
 # do not change the pages at its start. Guess.
@@ -137,14 +133,14 @@ class StoreWriteTransaction(StoreReadTransaction):
         # row, and the row of its namespace, several times.
         self._rows: dict[bytes, bytes | None] = {}
 
-    def _fact(self, field: Field[T]) -> T:
+    def _fact[T](self, field: Field[T]) -> T:
         facts = self._cache.facts
         if field.name not in facts:
             facts[field.name] = decode_field(field, self.tables.get(META, field.name))
         value: T = facts[field.name]
         return value
 
-    def _set_fact(self, field: Field[T], value: T) -> None:
+    def _set_fact[T](self, field: Field[T], value: T) -> None:
         self._cache.facts[field.name] = value
         self._changed_facts[field.name] = field
 

@@ -4,6 +4,8 @@ See docs/guides/use/testing.md. Only the names in `__all__` are public. pytest i
 in each run, so they are imported only when a program uses them.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

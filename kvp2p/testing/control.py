@@ -5,8 +5,6 @@ Keeps true: the fault proxy knows a node before that node starts. A start that f
 its nodes running, and nothing of a new cluster. An error about a node shows the end of its log.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

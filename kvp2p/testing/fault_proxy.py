@@ -7,8 +7,6 @@ cut or stalled, it keeps at most CONNECTIONS_MAX connections from a node to a po
 one more, it resets the oldest.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

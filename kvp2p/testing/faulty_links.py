@@ -19,8 +19,6 @@ The faults of a directed link, which carries the bytes from node x to node y:
                 next sends something.
 """
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

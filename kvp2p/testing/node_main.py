@@ -6,8 +6,6 @@ way between two nodes: the links, the tunnels, and the requests to a data port.
 Keeps true: it needs only the standard library, so it can also run the code of another release.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

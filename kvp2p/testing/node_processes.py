@@ -5,8 +5,6 @@ signal reaches the supervisor first, because it would restart the other processe
 returns when its signal has had its effect, and calling it again does no harm.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import resource

@@ -5,8 +5,6 @@ now" is not enough. All processes of one user share a counter file, and a port i
 after all others of the range were. Linux takes the ports of outgoing connections from 32768 up.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

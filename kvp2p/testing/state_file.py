@@ -5,8 +5,6 @@ its owner can read it. One process at a time changes it, and replaces it as a wh
 `node_main.py` reads it too, without this module.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ the rules from the state file. It answers with the links that have faults, or wi
     {"error": "..."}
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

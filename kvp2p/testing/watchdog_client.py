@@ -1,7 +1,5 @@
 """Starts and ends the watchdog of a local cluster (`watchdog.py`), and sends it requests."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

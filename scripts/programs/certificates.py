@@ -1,7 +1,5 @@
 """Certificates for other makers' servers, such as nginx, in tests and benchmarks."""
 
-from __future__ import annotations
-
 import datetime as dt
 from ipaddress import ip_address
 from pathlib import Path

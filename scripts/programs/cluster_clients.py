@@ -1,7 +1,5 @@
 """Clients of all nodes of a cluster, and a namespace that every node knows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -5,8 +5,6 @@ With --keep or after a failure, its directory stays, so that a person can examin
 Otherwise a temporary directory is deleted.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

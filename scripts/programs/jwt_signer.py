@@ -1,7 +1,5 @@
 """Signs JWTs as an issuer does, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

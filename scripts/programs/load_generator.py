@@ -7,8 +7,6 @@ Source: Tene, "How NOT to measure latency" (2013). An open loop measures latency
 which an operation was scheduled. So a stall counts for every operation that it delays.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence

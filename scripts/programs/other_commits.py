@@ -7,8 +7,6 @@ Keeps true: nothing depends on tags, and the repository is not changed.
 In and out: a name in; the folder of a checkout with a `.venv` out.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

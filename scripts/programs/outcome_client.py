@@ -7,8 +7,6 @@ value. The rule for the outcome is that of `kvp2p.Client`. Reads raise RequestFa
 Paths are never normalised: a key with `.`, `..` or `//` reaches the node unchanged.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -17,8 +17,6 @@ and one timeout serves the whole connection. The socket is used without `trio.So
 lets other tasks run at each call. That would double the number of task switches.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections import deque

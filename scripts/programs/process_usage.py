@@ -1,7 +1,5 @@
 """Processor time, memory and disk use of processes, from /proc (Linux, proc(5))."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

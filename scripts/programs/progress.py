@@ -6,8 +6,6 @@ Keeps true: stdout contains only the result of the program. A thread does the pr
 also shows while a computation blocks the event loop.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import sys

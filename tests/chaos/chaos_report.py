@@ -4,8 +4,6 @@ Keeps true: the figures come only from the history. So the saved history of a ru
 figures as the run itself. The report names the faults that the run left out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise

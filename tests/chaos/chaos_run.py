@@ -1,7 +1,5 @@
 """One run of `scripts/chaos`: starts a cluster, its clients and faults, and judges the history."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, nullcontext

@@ -5,8 +5,6 @@ Keeps true: the stores are read even when a step takes too long, so that the rep
 differ.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

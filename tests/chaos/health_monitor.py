@@ -8,8 +8,6 @@ at nodes that are cut off.
 In and out: `Health` and `StatusShown` out, for `tests/simulator/checkers/availability.py`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Keeps true: records are in the order in which things were observed. All their ti
 clock. When the program dies, only the last records are missing in the file.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -45,8 +45,6 @@ was missed is only reported, because all nodes share the processors of one machi
 Exit status: 0 no violation; 1 a violation, or no cluster; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

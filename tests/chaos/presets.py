@@ -1,7 +1,5 @@
 """The presets of `scripts/chaos`. Each preset is a run that answers one question."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Final

@@ -6,8 +6,6 @@ Source: Groce and others, *Swarm testing* (2012). One fault can hide another: a 
 restarted never shows that it was stuck.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections import Counter

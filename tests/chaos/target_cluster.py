@@ -7,15 +7,13 @@ could cost acknowledged writes. Blocking calls run in threads, so that the clien
 meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -43,11 +41,9 @@ SPAWN_SECONDS = 30.0  # a supervisor waits for 5 s at most before it starts a pr
 # The name of a `Measured` record for a leader that is about to be lost. The value is its term.
 LEADER_LOST = "term of a lost leader"
 
-Setting = TypeVar("Setting")
-
 
 @asynccontextmanager
-async def changed(
+async def changed[Setting](
     change: Callable[[Setting], object], *, to: Setting, back: Setting
 ) -> AsyncIterator[None]:
     """Make a fault during the block. Repair it also after a cancellation, or if making it fails."""

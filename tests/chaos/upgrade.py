@@ -13,8 +13,6 @@ Keeps true: the journal gets an alarm unless the upgrade is completed, and
   upgraded last queues before it has any link, and gets the sales of others through the old edge.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import re

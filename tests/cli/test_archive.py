@@ -1,7 +1,5 @@
 """`kvp2p archive`, `restore` and `export --from-archive` with a real node and a directory."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -1,7 +1,5 @@
 """The commands for values in a bucket, with a real node and a directory."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """`kvp2p dev`, up to the start of workerd: its checks, and the configuration that it writes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

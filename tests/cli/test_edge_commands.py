@@ -1,7 +1,5 @@
 """`kvp2p edge` and `kvp2p status` with real members, to which made-up edges report."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """One account cannot harm the others: quotas, revocations and join tokens on real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -38,7 +38,7 @@ def n1(shared: SharedCluster[Cluster]) -> Node:
     return shared.get().node("n1")
 
 
-def recover(directory: Path, *options: str, to: str = "") -> "subprocess.CompletedProcess[str]":
+def recover(directory: Path, *options: str, to: str = "") -> subprocess.CompletedProcess[str]:
     """Run the command without a token in its environment. `to` is a file for its output."""
     command = [*KVP2P, "token", "recover", "--dir", str(directory), *options]
     environment = {name: text for name, text in os.environ.items() if "KVP2P" not in name}

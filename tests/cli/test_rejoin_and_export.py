@@ -1,7 +1,5 @@
 """An operator forces a node to lead behind a broken network, and then repairs the cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

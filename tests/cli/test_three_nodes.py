@@ -1,7 +1,5 @@
 """An operator moves the leadership, removes a member and forces the last node to lead."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Times that a user types, and times that a command prints."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.cli.failures import USAGE, Failure

@@ -1,7 +1,5 @@
 """The cluster that the tests of this folder share, and clients of each kind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import uuid

@@ -1,7 +1,5 @@
 """A fake data port on a real TCP socket, which sends prepared bytes."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

@@ -1,7 +1,5 @@
 """A proxy that adds the fields, headers, events and words of a later release to a node."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

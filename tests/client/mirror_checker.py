@@ -4,8 +4,6 @@ Each writer makes a fixed series of atomic writes that overlap in their keys. So
 last write decides all its keys, and any other state has a part of a write, or lacks an earlier one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from contextlib import suppress

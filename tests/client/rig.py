@@ -1,7 +1,5 @@
 """Lets one test run with all kinds of clients, and breaks connections on their way to a node."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re
@@ -33,7 +31,7 @@ class _Blocking:
     def __init__(self, portal: BlockingPortal, client: AsyncClient) -> None:
         self._portal = portal
         self._client = client
-        self.iterators: list[AsyncGenerator[Any, None]] = []
+        self.iterators: list[AsyncGenerator[Any]] = []
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._client, name)
@@ -44,7 +42,7 @@ class _Blocking:
     def mirror(self, *arguments: Any, **named: Any) -> Any:
         return self._portal.wrap_async_context_manager(self._client.mirror(*arguments, **named))
 
-    def _iterate(self, items: AsyncGenerator[Any, None]) -> Iterator[Any]:
+    def _iterate(self, items: AsyncGenerator[Any]) -> Iterator[Any]:
         async def next_item() -> Any:
             return await anext(items, None)
 

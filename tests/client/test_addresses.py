@@ -1,7 +1,5 @@
 """Which address gets a call, and when it is probed: the rules, on a clock of the test."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Each call of the Python clients against real nodes: blocking, under trio and under asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

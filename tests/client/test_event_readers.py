@@ -1,7 +1,5 @@
 """The usual libraries for server-sent events read a watch, and come back after a refusal."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Both clients count through kills of the leader, with their default settings."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable

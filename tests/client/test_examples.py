@@ -2,8 +2,6 @@
 kvp2p/docs/reference/command-line.md that use the client.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The Python clients and `kvp2p watch` while connections, links and nodes fail."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """kvp2p.js under Node.js against real nodes, its types, and its examples."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

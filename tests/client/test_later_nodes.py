@@ -1,7 +1,5 @@
 """The clients and the command line work with the nodes and the files of a later release."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`put_many` and `delete_many`: against real nodes, and with answers that these seldom give."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Callable

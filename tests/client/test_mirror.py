@@ -1,7 +1,5 @@
 """The Python mirrors: reads, callbacks, age, expiry, failures, their file, and `fork`."""
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

@@ -1,7 +1,5 @@
 """No reader of a mirror sees half a write: in Python and JavaScript, with the same checks."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

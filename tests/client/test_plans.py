@@ -1,7 +1,5 @@
 """The decisions of the clients for answers that real nodes seldom or never give."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """When the clients repeat a write, drop its idempotency key, or copy it. One table for both."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """All clients and the commands with real nodes that lag, pause, or are behind a broken proxy."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """`kvp2p watch`, `history`, `restore-key` and `token url` against real nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

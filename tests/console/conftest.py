@@ -3,8 +3,6 @@
 The browser runs for one file only. While it runs, its driver keeps an asyncio loop in this thread.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from contextlib import closing

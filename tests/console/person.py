@@ -1,7 +1,5 @@
 """Common actions of a user in the console, and checks of accessibility."""
 
-from __future__ import annotations
-
 from functools import cache
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Who can use the console: tokens of each kind, a keyboard, a screen reader, a phone."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

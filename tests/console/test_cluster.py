@@ -1,7 +1,5 @@
 """An operator looks after three nodes in Chromium."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The pages of the edges in Chromium: three real members, and 10 000 edges in 500 sites."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 

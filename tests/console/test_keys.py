@@ -1,7 +1,5 @@
 """A person looks at keys in Chromium, and changes them."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

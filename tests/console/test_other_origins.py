@@ -1,7 +1,5 @@
 """Other origins in Chromium: the pages that `cors_origins` names, and stored documents."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterator

@@ -6,12 +6,10 @@ message)` delivers a message from z, and `a.sent_to("z", Pull)` returns the pull
 z.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from itertools import combinations
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from kvp2p.core.data.log_entry import LogEntry, RowKey
 from kvp2p.core.data.messages import (
@@ -127,8 +125,6 @@ CLUSTER = ClusterId(b"C" * 16)
 ACCOUNT = AccountId(b"A" * 16)
 SPACE = NamespaceId(b"S" * 16)
 SETTINGS = ReplicaSettings()
-
-AnyMessage = TypeVar("AnyMessage")
 
 
 def node_id(name: str) -> NodeId:
@@ -607,7 +603,7 @@ class Node:
         last, number = self.machine.log.tail.last, leader.replication.read_index.round
         self.receive(name, Ack(shared.term, FIRST_DISK, last, number))
 
-    def sent_to(self, name: str, kind: type[AnyMessage]) -> list[AnyMessage]:
+    def sent_to[AnyMessage](self, name: str, kind: type[AnyMessage]) -> list[AnyMessage]:
         return [
             message
             for peer, message in self.sent

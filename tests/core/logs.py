@@ -1,7 +1,5 @@
 """Stores without their machines: a leader's log, and what other stores get from it."""
 
-from __future__ import annotations
-
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, entry_of
 from kvp2p.core.data.messages import Pull, PullEnd, SnapshotPart, SnapshotRequest

@@ -1,7 +1,5 @@
 """Scenes that the tests of elections, commits and epochs share."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, ChunkPart, Vote
 from kvp2p.core.data.operations import Ending, Operation, Outcome, Put

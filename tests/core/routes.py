@@ -1,7 +1,5 @@
 """Clusters in which some members have no link to the leader."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvp2p.core.data.messages import Digest

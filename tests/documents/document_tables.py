@@ -1,7 +1,5 @@
 """Markdown tables for the documents, and the function that inserts them."""
 
-from __future__ import annotations
-
 
 def table_row(*cells: str) -> str:
     """Return one line of a Markdown table."""

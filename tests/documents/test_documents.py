@@ -3,8 +3,6 @@
 The recipes for Cloudflare's clients are tested by `tests/system/conformance/test_recipes.py`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The site of `scripts/docs` is built strictly, and works in Chromium without another host."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ A codec must return values or raise RemoteProtocolError. The returned values mus
 bytes again, or for `local` to the same messages.
 """
 
-from __future__ import annotations
-
 import cbor2
 
 from kvp2p.core.errors import RemoteProtocolError

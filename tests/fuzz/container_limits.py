@@ -6,8 +6,6 @@ them whatever peers send [I9].
 limits their lengths.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from enum import Enum

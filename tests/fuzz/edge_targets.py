@@ -8,8 +8,6 @@ exception may escape, the edge may store only rows and chunks that the member ha
 namespace, and each container of both machines must stay within its limit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress

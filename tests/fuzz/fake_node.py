@@ -1,7 +1,5 @@
 """A node process that acknowledges everything, for the fuzz targets of the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

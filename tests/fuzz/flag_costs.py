@@ -5,8 +5,6 @@ flag, and evaluating in proportion to its steps. The cache must count all memory
 Times are in *plain steps*, those of a loop that adds numbers. So they hold on a slow machine, too.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import time

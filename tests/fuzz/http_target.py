@@ -8,8 +8,6 @@ attacker could smuggle requests past a proxy that reads the bytes as h11 does.
 The gateway and its store are real. The node process is a fake, which acknowledges everything.
 """
 
-from __future__ import annotations
-
 import socket
 from binascii import hexlify
 from collections.abc import Iterable, Sequence
@@ -199,7 +197,7 @@ async def _send(client: trio.SocketStream, pieces: Sequence[bytes], pause: int) 
             for _ in range(pause):  # let the gateway read this piece before the next one is sent
                 await trio.lowlevel.checkpoint()
         await client.send_eof()
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         pass  # the gateway has closed the connection
 
 

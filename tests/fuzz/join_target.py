@@ -8,8 +8,6 @@ Whatever the bytes are, the connection must end with one of the documented error
 must never send its secret to a server that cannot prove that it belongs to the cluster.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 import time
@@ -205,7 +203,7 @@ async def _serve(messages: Sequence[bytes]) -> None:
     try:
         with trio.fail_after(_SECONDS_MAX) as time_limit:
             await serve_joining(cast("Transport", transport), _SECURITY, time_limit, "test")
-    except (HandshakeRefused, LinkClosed):
+    except HandshakeRefused, LinkClosed:
         pass
     assert len(transport.sent) <= len(messages), "the member has sent more than answers"
 

@@ -23,8 +23,6 @@ are changed at random.
 Exit status: 0 nothing broke; 1 something did; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import resource

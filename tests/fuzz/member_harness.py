@@ -7,8 +7,6 @@ Keeps true: the harness does what a machine may expect of its host (`kvp2p/core/
 so each failure is a bug of the machine. The same steps always have the same result.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from random import Random

@@ -6,8 +6,6 @@ Keeps true: a seed gives the same case each time, until someone changes the gene
 saved case does not depend on the generator, because it contains the steps.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator
@@ -198,7 +196,7 @@ def _heard(number: int, message: Message) -> Step | None:
     try:
         payload = pack([encode_message(message)])
         unpack(payload)
-    except (LocalProtocolError, RemoteProtocolError):
+    except LocalProtocolError, RemoteProtocolError:
         return None
     return ["hear", number, payload.hex()]
 

@@ -5,8 +5,6 @@ Keeps true: the codec accepts every message. The same kind, count and state of t
 give the same messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

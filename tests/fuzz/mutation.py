@@ -4,8 +4,6 @@ if atheris does not exist for this version of Python.
 Keeps true: the same random numbers and inputs give the same new input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

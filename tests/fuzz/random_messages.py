@@ -5,8 +5,6 @@ some are made up.
 Keeps true: the same random numbers and the same state of the harness give the same message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

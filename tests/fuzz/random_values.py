@@ -4,12 +4,10 @@ Decides: most values are close to the state of the machine, and some are extreme
 Keeps true: the same random numbers and the same state of the harness give the same value.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from random import Random
-from typing import Final, TypeGuard, TypeVar
+from typing import Final, TypeGuard
 
 from msgspec import structs
 
@@ -66,8 +64,6 @@ from kvp2p.core.limits import (
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.fuzz.member_harness import ACCOUNT, ME, SPACES, MemberHarness, peer_id
 
-Item = TypeVar("Item")
-
 KEYS: Final = (*(b"a", b"b", b"c", b"d") * 4, b"k" * 512, b"\x00", b"\xff" * 512)
 CONTENTS: Final = tuple(
     bytes([letter]) * size
@@ -87,7 +83,7 @@ class ValueGenerator:
         self.is_calm = random.random() < 0.5
         self._issued: dict[Version, KeyedRow] = {}
 
-    def one_of(self, *items: Item) -> Item:
+    def one_of[Item](self, *items: Item) -> Item:
         """Return a random item."""
         return items[int(self.random.random() * len(items))]
 

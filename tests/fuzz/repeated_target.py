@@ -6,8 +6,6 @@ same writes to the node process. `tests/http/gateway/test_repeated_gets.py` comp
 while tokens and namespaces change.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Sequence

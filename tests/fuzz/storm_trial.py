@@ -7,8 +7,6 @@ much more memory, or when honest clients are too slow in two measurements in a r
 measurement may be due to the machine.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ the key of the cluster. Clients have a token or none.
 A storm is a function that attacks a running cluster until it is cancelled.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """The targets of `scripts/fuzz` that take bytes as input, by name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path

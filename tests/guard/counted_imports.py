@@ -1,7 +1,5 @@
 """Counts the modules that `kvp2p get` imports, from its start until it has printed a value."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -6,8 +6,6 @@ twice, with different numbers of repetitions, and only the difference counts. So
 end do not matter.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket

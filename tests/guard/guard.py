@@ -11,8 +11,6 @@ The file has both counts for each minor version of Python, because their bytecod
 loss has a good reason, `scripts/guard --update` writes the new numbers.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

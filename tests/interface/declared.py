@@ -1,11 +1,10 @@
 """The parts of the public interface that the code declares, so that no node must run."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json
 import re
+from annotationlib import type_repr
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -131,7 +130,7 @@ def settings() -> Facts:
         for each in dataclasses.fields(section):
             default = getattr(section, each.name)
             if each.name not in NOT_SETTINGS and not dataclasses.is_dataclass(default):
-                kinds = str(each.type).split(" | ")
+                kinds = type_repr(each.type).split(" | ")
                 limits = _limits_of(section, each.name, is_number="int" in kinds)
                 facts.add(prefix + each.name, accepts=kinds, default=json.dumps(default), **limits)
     return facts

@@ -14,8 +14,6 @@ each saved subject still exists, and its properties have changed only in these w
     any other          stays as it is, such as `default`
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, Final, Literal

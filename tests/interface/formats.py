@@ -5,8 +5,6 @@ that refuses unknown fields must not get another one. The saved bytes of the tes
 such as two fields of one type that have changed places.
 """
 
-from __future__ import annotations
-
 from typing import Final, get_args
 
 import msgspec

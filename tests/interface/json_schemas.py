@@ -1,7 +1,5 @@
 """The facts of a JSON Schema, from /openapi.json or from a type that msgspec describes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

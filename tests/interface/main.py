@@ -6,8 +6,6 @@ It starts a small cluster, and never replaces the files of a release.
 Exit status: 0 done; 1 the release has such files already; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable

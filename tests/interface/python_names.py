@@ -1,7 +1,5 @@
 """The public Python names: the classes of `kvp2p`, its `client` and `testing`, and the mirrors."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

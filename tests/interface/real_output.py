@@ -5,8 +5,6 @@ Where a command prints a declared type, its facts come from that type. So they d
 which optional fields and lists the cluster has at that moment.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -4,8 +4,6 @@ This reads only the part of TypeScript that the file uses, so the test needs no 
 compiler would not do either: it accepts a renamed option, if the option is optional.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

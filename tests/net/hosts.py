@@ -2,8 +2,6 @@
 proxy.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The addresses of a node, and unix listeners: their file mode, and files at their path."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Cloudflare's clients get the pinned Node, or without micromamba the machine's own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

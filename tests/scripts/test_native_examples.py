@@ -1,7 +1,5 @@
 """The examples of sessions and of a video run as `scripts/examples/README.md` says."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

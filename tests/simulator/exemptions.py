@@ -8,8 +8,6 @@ Prefer to mend the product. A new exemption needs its sentence in the documents 
 it only concerns what the simulator can know.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, unique

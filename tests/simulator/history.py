@@ -9,8 +9,6 @@ In and out: `to_line` and `from_line` convert records to lines of JSON and back.
 and contents are lower-case hex, so versions can be compared as text.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, fields
 from hashlib import blake2b

@@ -12,8 +12,6 @@ every ten minutes.
 In and out: a seed and a number of weeks in; a `LongReport` out, the same on every machine.
 """
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections import Counter

@@ -5,8 +5,6 @@ In and out: the names that had an effect in each run in; lines of text out. `scr
 `scripts/chaos` print them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from itertools import combinations
 

@@ -8,8 +8,6 @@ In and out: the seeds of a run in; a `RunPlan` out.
 Source: Groce et al., *Swarm Testing* (2012).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from random import Random

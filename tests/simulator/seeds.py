@@ -9,8 +9,6 @@ Source: the simulators of FoundationDB and TigerBeetle split their generators in
 they have names instead.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from random import Random
 

@@ -10,15 +10,11 @@ Source: Zeller and Hildebrandt, *Simplifying and Isolating Failure-Inducing Inpu
 algorithm also runs each part alone. This module only leaves parts out, and tries each size once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from tests.simulator.simulation import Part, Report
 
-Item = TypeVar("Item")
 SHORTEST_S = 0.5
 LATER_S = 5.0  # a smaller run may fail this much later than the original run
 
@@ -29,7 +25,9 @@ def failed_claim(report: Report) -> str | None:
     return next((violation.claim for violation in violations), None)
 
 
-def needed(items: Sequence[Item], fails_with: Callable[[frozenset[Item]], bool]) -> frozenset[Item]:
+def needed[Item](
+    items: Sequence[Item], fails_with: Callable[[frozenset[Item]], bool]
+) -> frozenset[Item]:
     """Return a subset of the items with which the run still fails."""
     kept = frozenset(items)
     size = len(items)

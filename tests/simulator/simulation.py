@@ -8,8 +8,6 @@ In and out: a seed in; a `Report` out, the same on every machine.
 Source: the simulator of TigerBeetle has the same two phases.
 """
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import Callable

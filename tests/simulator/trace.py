@@ -5,8 +5,6 @@ Keeps true: equal runs have equal digests. Only the last lines are kept.
 In and out: events and messages in; text out.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from hashlib import blake2b

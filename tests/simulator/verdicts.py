@@ -4,8 +4,6 @@ Decides: which violations fail a run, and when a usual time is missed by so much
 Keeps true: only `slow` and `idle` are merely counted. `command/tally.py` judges these counts.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

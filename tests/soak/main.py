@@ -24,8 +24,6 @@ Exit status: 0 nothing grows, all members are equal at the end, the counters are
 archive can be restored; 1 otherwise, or when nothing could be judged; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -6,8 +6,6 @@ For a process that restarted, the report judges only the series with the most sa
 a node does not report is missing from the series, not 0.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -136,7 +134,7 @@ class Samples:
                 "descriptors": (COUNT, _count(pid, "fd")),
                 "threads": (COUNT, _count(pid, "task")),
             }
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return  # the process has just ended
         for what, (quantity, value) in values.items():
             self.add(node, f"{name} {what}", quantity, pid, at_s, value)

@@ -5,8 +5,6 @@ is the last to level off, after five minutes. The deltas that an edge keeps have
 grow to 4 MiB, which takes some 5 000 writes.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

@@ -9,8 +9,6 @@ points, but successive samples depend on each other. So a series is divided into
 median of each stretch is one point.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The results of a soak, as a document and as text."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final

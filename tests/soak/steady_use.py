@@ -6,8 +6,6 @@ or are deleted, namespaces are deleted, and connections are closed. All nodes ex
 without a restart, so a slow leak in their processes can show.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter
@@ -15,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -61,8 +59,6 @@ STAYS_SECONDS = (5.0, 15.0)
 # How long the guest is stopped. After the longer times, the other nodes have already trimmed the
 # log positions that the guest lacks, so it must copy all rows.
 AWAY_SECONDS = (1.0, 45.0)
-
-Result = TypeVar("Result")
 
 
 class SteadyUse:
@@ -236,7 +232,7 @@ class SteadyUse:
             await trio.sleep(min(self.random.uniform(*AWAY_SECONDS), rest))
             await self.attempt(self.cluster.restart, guest)
 
-    async def attempt(self, act: Callable[..., Result], *arguments: Any) -> Result | None:
+    async def attempt[Result](self, act: Callable[..., Result], *arguments: Any) -> Result | None:
         """Call a function in a thread. After an error, keep its text and return None."""
         try:
             return await trio.to_thread.run_sync(partial(act, *arguments))

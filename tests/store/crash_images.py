@@ -232,7 +232,7 @@ def _put_some_sectors(image: bytearray, offset: int, data: bytes, random: Random
 
 
 @contextmanager
-def opener(directory: Path) -> Iterator["Opener"]:
+def opener(directory: Path) -> Iterator[Opener]:
     """Start the process that opens images."""
     pipe = subprocess.PIPE
     command = [*_command("open"), str(directory)]
@@ -248,7 +248,7 @@ def opener(directory: Path) -> Iterator["Opener"]:
 class Opener:
     """A process that forks for each image, because a damaged file can crash the interpreter."""
 
-    def __init__(self, directory: Path, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, directory: Path, process: subprocess.Popen[str]) -> None:
         self._directory = directory
         self._process = process
 

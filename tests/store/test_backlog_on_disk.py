@@ -1,7 +1,5 @@
 """The backlog in an LMDB file: it never fills the disk, and a damaged entry is a hole."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow

@@ -65,7 +65,7 @@ def names(directory: Path) -> list[str]:
 
 def compact_in_a_process(
     directory: Path, before: str, environment: dict[str, str] | None = None
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", COMPACTOR, str(directory), before]
     return subprocess.run(
         command,

@@ -1,7 +1,5 @@
 """The chains of the history: every kept row is found, in few steps, in whatever order it came."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

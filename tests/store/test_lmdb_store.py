@@ -42,7 +42,7 @@ def directory(tmp_path: Path, identity: Identity) -> Path:
     return tmp_path / "store"
 
 
-def start_process(code: str, *arguments: object) -> "subprocess.Popen[str]":
+def start_process(code: str, *arguments: object) -> subprocess.Popen[str]:
     """Start a Python process with pipes for standard input and output."""
     command = [sys.executable, "-W", "error", "-c", code, *map(str, arguments)]
     return subprocess.Popen(
@@ -50,7 +50,7 @@ def start_process(code: str, *arguments: object) -> "subprocess.Popen[str]":
     )
 
 
-def line_of(process: "subprocess.Popen[str]", request: str | None = None) -> str:
+def line_of(process: subprocess.Popen[str], request: str | None = None) -> str:
     assert process.stdin is not None
     assert process.stdout is not None
     if request is not None:

@@ -1,7 +1,5 @@
 """The tables of a store after Purges and trims of the log contain only live data [I8]."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.operations import CreateNamespace, Delete, DeleteNamespace, Operation, Put
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId
 from kvp2p.core.state.batches import ApplyBatch, Batch, BatchResult, NamespaceSweep

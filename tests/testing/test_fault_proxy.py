@@ -1,7 +1,5 @@
 """The fault proxy between real sockets on loopback: delays, limits, cuts and resets."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`kvp2p access`, and the list of remaining grants that the revoke commands print."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Final
 from urllib.parse import quote

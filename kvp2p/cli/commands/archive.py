@@ -209,7 +209,7 @@ def verify(
             reader.check_times(folder, spans, reads_all=reads_all, advance=advance)
         with exiting_on_signals(), byte_progress("restoring") as on_progress:
             state = rehearse_restore(reader, folder, upto, on_progress)
-    except (BucketError, ObjectTooNew):
+    except BucketError, ObjectTooNew:
         raise
     except (ArchiveError, StoreCorrupt) as error:
         raise Failure(DAMAGED, "damaged", str(error), archive_problem(found) or _RENEW) from error

@@ -3,13 +3,11 @@
 `namespaces.py` has the commands that choose these namespaces.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 import time
 from dataclasses import replace
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import structs
 
@@ -25,7 +23,6 @@ from kvp2p.core.errors import ArchiveError
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
 from kvp2p.runtime.objects.bucket_urls import checked_url
 
-_T = TypeVar("_T")
 _SET_SECONDS_MAX: Final = 60.0  # the member checks the bucket
 _STUCK_SECONDS: Final = 15.0  # a move may fail this long before the wait ends; guess
 _POLL_SECONDS: Final = 0.2
@@ -89,14 +86,14 @@ def change(
         )
 
 
-def put_with_consent(
+def put_with_consent[T](
     session: Session,
-    kind: type[_T],
+    kind: type[T],
     path: str,
     settings: ArchiveRequest | BucketRequest,
     *,
     yes: bool,
-) -> _T:
+) -> T:
     """Send settings. If they shorten a retention, ask the user to confirm, and send them again."""
     try:
         return session.ask(kind, "PUT", path, settings)

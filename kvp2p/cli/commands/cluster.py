@@ -5,8 +5,6 @@ Decides: the exit code of `status`. Its table and the sentences below it come fr
 scripts can pass them on.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """`kvp2p completion`: the script with which a shell completes commands, options and files."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated, Final, Literal
 

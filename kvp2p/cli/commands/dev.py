@@ -4,8 +4,6 @@ Decides: each change of the source makes a release, which runs as under `kvp2p w
 Keeps true: after a build or a start that fails, the last good release goes on.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shlex

@@ -3,8 +3,6 @@
 Keeps true: `remove` removes nothing if one of the named edges is unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Final
 

@@ -11,8 +11,6 @@ In and out: a file in; names and values out. Raises Failure.
     ESCAPED="one\ntwo"       # both kinds of quotes may span lines
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -6,8 +6,6 @@ In and out: decoded JSON in; keys and valid flags out. Raises Failure.
 Source: flagd's schema `flags.json`, version 0.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import count

@@ -10,8 +10,6 @@ Keeps true:
 In and out: a directory in; writes out, with their values in a spool. Raises Failure.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ raises Failure. `BulkFile` writes our own format.
     env     NAME=VALUE, as in `env_file.py`. The prefix of the import and a name make a key.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -314,7 +312,7 @@ def _from_etcd(
         try:
             raw = value_of({"value": entry.get("key"), "base64": True})
             key = raw.decode(errors="surrogateescape" if is_skipped else "strict")
-        except (RequestError, UnicodeDecodeError):
+        except RequestError, UnicodeDecodeError:
             usage(f"{where}: the key must be UTF-8, encoded in base64; leave this key out")
         if is_skipped:
             skipped.keys.add(key)

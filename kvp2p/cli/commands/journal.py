@@ -5,8 +5,6 @@ In and out: one request for each slice of a journal (see `http/api/admin/journal
 `journal_export.py` makes the files.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -12,8 +12,6 @@ Keeps true:
 In and out: rows in, in any order; files out, which only their owner can read. Raises OSError.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -9,8 +9,6 @@ Keeps true:
 * A large value is sent and received in parts, and is never completely in memory [I9].
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json
@@ -533,7 +531,7 @@ def _begins_as_utf8(source: IO[bytes]) -> bool:
     try:
         start = source.read(_CHARSET_SAMPLE_BYTES)
         codecs.utf_8_decode(start, "strict", len(start) < _CHARSET_SAMPLE_BYTES)
-    except (UnicodeDecodeError, OSError):  # the upload reports an error of the disk
+    except UnicodeDecodeError, OSError:  # the upload reports an error of the disk
         return False
     finally:
         source.seek(0)

@@ -6,8 +6,6 @@ member that they name. Only an operator can confirm that a member is lost for go
 may go. kvp2p itself never lets a member lead without a majority [I11].
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Decides: `login` returns when each of its addresses knows the token, or names th
 `client/tokens/` has the files, and the renewal.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

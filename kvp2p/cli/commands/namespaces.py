@@ -3,14 +3,12 @@
 `create` prints only the id to stdout, so that scripts can pass it to other commands.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Annotated, Final, Literal, TypeVar
+from typing import Annotated, Final, Literal
 
 from msgspec import structs
 
@@ -51,7 +49,6 @@ from kvp2p.core.limits import (
     KEEP_DELETED_S_MAX,
 )
 
-_Named = TypeVar("_Named", bound=Namespace | DeletedNamespace)
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
 _AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)
 
@@ -439,7 +436,9 @@ def _deleted(session: Session) -> list[DeletedNamespace]:
     return session.ask(DeletedNamespaceList, "GET", "/deleted-namespaces").namespaces
 
 
-def _choose(name: str, namespaces: Sequence[_Named], kind: str) -> _Named:
+def _choose[Named: Namespace | DeletedNamespace](
+    name: str, namespaces: Sequence[Named], kind: str
+) -> Named:
     """Return the only namespace with this id or title. Deleted ones may share a title."""
     found = [
         namespace

@@ -4,8 +4,6 @@ Keeps true: a command says so if its token does not see all writes. `retry` queu
 their old order, and stops at the first failure. `retry` and `drop` check all ids before they begin.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ each write of the file is in the cluster.
 In and out: the file may come from a tampered disk. `http/api/admin/outbox_import.py` checks it.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

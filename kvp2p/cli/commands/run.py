@@ -6,8 +6,6 @@ Keeps true: a running program is stopped only for a state that is whole, safe an
 The last state in `--state` passes the same checks as one from a node.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -5,8 +5,6 @@ Keeps true: `import` checks its whole file before it changes anything. It writes
 differ, so it can be repeated. If it stops early, it says which of them it has written.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -4,8 +4,6 @@ Decides: only `--once`, a signal, a refusal of the first watch, or the loss of t
 the command.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable, Iterator
@@ -265,7 +263,7 @@ def sync_while(
             reap_orphans()
             if reporter is not None:
                 reporter.update(report)
-    except (KeyboardInterrupt, SystemExit):  # only a signal is a clean end
+    except KeyboardInterrupt, SystemExit:  # only a signal is a clean end
         if reporter is not None:
             reporter.end()
         raise

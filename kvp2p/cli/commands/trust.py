@@ -3,8 +3,6 @@
 Decides: the secret of a client comes from a file, so that it is not in the list of processes.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

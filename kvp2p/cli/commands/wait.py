@@ -5,8 +5,6 @@ Keeps true
 * After a write, each failure of the wait has the exit code 1, and says that the write is stored.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import to_builtins

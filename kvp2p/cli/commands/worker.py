@@ -5,8 +5,6 @@ release that does not start is taken back and reported like any refused state.
 `cli/workers/` has the parts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

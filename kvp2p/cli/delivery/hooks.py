@@ -5,8 +5,6 @@ A command that ends may leave a daemon running. As PID 1, this process reaps suc
 In and out: a command in; how it has failed out, with the end of its output.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

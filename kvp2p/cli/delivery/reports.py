@@ -71,7 +71,7 @@ def parse_report(value: bytes) -> SyncReport | None:
     """Return the report in a value, or None if it is something else."""
     try:
         return msgspec.json.decode(value, type=SyncReport)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -6,8 +6,6 @@ variable with which common tools run other code, unless `--allow` has exactly it
 In and out: names in. The functions raise StateRefused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from fnmatch import fnmatchcase, translate

@@ -7,8 +7,6 @@ Keeps true
 In and out: variables in and out. A file that cannot be saved causes only a warning.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Sequence

@@ -108,7 +108,7 @@ class Syncer:
         try:
             if state := self._keys.next_state(_STEP_S):
                 self._try(state, is_due=is_due)
-        except (VersionGone, _Superseded):
+        except VersionGone, _Superseded:
             self._next_pass_at = 0.0
             time.sleep(_STEP_S / 20)  # the watch brings the newer version
         except RequestFailed as error:

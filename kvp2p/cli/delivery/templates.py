@@ -7,8 +7,6 @@ In and out: a state of the keys in; the parts of a file out. Raises StateRefused
 the client.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from bisect import bisect_left

@@ -11,8 +11,6 @@ Keeps true:
 In and out: the settings and the Secret in; a data directory out, and the Secret of a new cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

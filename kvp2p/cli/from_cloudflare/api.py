@@ -8,8 +8,6 @@ Source: Cloudflare's documentation. A user may make 1 200 calls in five minutes,
 together. After one more, all calls get 429 for five minutes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -169,7 +167,7 @@ def error_of(response: Response) -> tuple[object, str]:
     try:
         error = json.loads(response.body[:_ERROR_BYTES_MAX])["errors"][0]
         return error["code"], f", {str(error['message'])[:200]} (code {error['code']})"
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None, ""
 
 

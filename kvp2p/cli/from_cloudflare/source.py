@@ -9,8 +9,6 @@ Keeps true:
 In and out: `ListedKey` and `KeyWrite` out. The functions raise Failure.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Generator, Iterator, Sequence
@@ -92,7 +90,7 @@ class CloudflareSource:
                 if not cursor:  # an empty page does not end the list
                     return
 
-    def groups(self, keys: SpooledList[ListedKey]) -> Generator[list[ListedKey], None, None]:
+    def groups(self, keys: SpooledList[ListedKey]) -> Generator[list[ListedKey]]:
         """Yield the keys for each `read`, and show the progress."""
         waiting = iter(keys)
         done = 0

@@ -7,8 +7,6 @@ The same project gives the same bytes, so an import writes only what has changed
 In and out: a `WranglerUpload` in; the files of `release.py` out. Raises Failure.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import posixpath

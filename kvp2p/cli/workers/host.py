@@ -11,8 +11,6 @@ Keeps true:
 In and out: the folders of releases in; processes, lines on stderr and `problem` out.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -3,8 +3,6 @@
 Source: gitignore(5). Like wrangler, this ignores the case of letters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The options that `kvp2p dev` and the commands of `kvp2p worker` share, and their checks."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Collection, Iterable

@@ -10,8 +10,6 @@ no namespace and no value of a secret. An unknown field is refused, because it m
 In and out: `read_release` raises StateRefused.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated, Final, Literal

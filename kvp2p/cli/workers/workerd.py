@@ -7,8 +7,6 @@ Keeps true:
 In and out: a folder and a configuration in; its output goes to stderr.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -224,7 +222,7 @@ class WorkerdProcess:
             with closing(connection):
                 connection.request("GET", path)
                 answer: dict[str, str] = json.load(connection.getresponse())
-        except (OSError, ValueError, http.client.HTTPException):
+        except OSError, ValueError, http.client.HTTPException:
             return None
         self.answered_at = time.monotonic()
         return answer

@@ -6,8 +6,6 @@ In and out: a release and `MachineSettings` in; text in Cap'n Proto out. Raises 
 Source: `workerd.capnp` of workerd 1.20261217.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import socket
@@ -206,7 +204,7 @@ def _application(release: WorkerRelease, folder: str, bindings: Mapping[str, str
     code = embeds[0]
     if release.modules[0].type != "serviceWorkerScript":
         names = [_quoted(module.name) for module in release.modules]
-        code = f"modules = {_list(map('(name = {}, {})'.format, names, embeds))}"
+        code = f"modules = {_list(map('(name = {}, {})'.format, names, embeds, strict=True))}"
     settings = _compatibility(release.compatibility_date, release.compatibility_flags)
     return f"\n      {code},\n      {settings},\n      bindings = {_bindings(bindings)}"
 

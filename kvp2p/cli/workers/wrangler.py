@@ -5,8 +5,6 @@ In and out: a project in; what `wrangler deploy` would upload out. Raises Failur
 Source: `wrangler deploy --dry-run --outfile`, which writes the multipart body of the upload.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

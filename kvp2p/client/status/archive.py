@@ -1,7 +1,5 @@
 """The texts that `status` and `archive status` print about the archive."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

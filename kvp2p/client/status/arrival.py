@@ -1,7 +1,5 @@
 """The texts about writes that have not reached a node: for `wait`, `edge list` and the console."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.client.admin_documents import Transfer

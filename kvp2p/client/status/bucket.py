@@ -1,7 +1,5 @@
 """The texts that `status` and `bucket status` print about the bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvp2p.client.admin_documents import BucketStatus

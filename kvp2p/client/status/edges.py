@@ -5,8 +5,6 @@ Keeps true: a silent edge is no problem of the cluster, because shops close at n
 answers, but stays behind, is a problem.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final

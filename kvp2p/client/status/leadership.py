@@ -5,8 +5,6 @@ possible losses in one or two lines. With several epochs: which one is recommend
 which commands make the members one cluster again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

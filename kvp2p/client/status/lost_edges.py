@@ -3,8 +3,6 @@
 Keeps true: all of them name the same steps for an edge that cannot follow its cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ Keeps true: a status is used only if it has the member's node id, because anothe
 the member's address.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet

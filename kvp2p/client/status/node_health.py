@@ -6,8 +6,6 @@ Keeps true: the text of `status`, its exit code and the metric `kvp2p_node_fault
 `faults_of`. So they agree.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

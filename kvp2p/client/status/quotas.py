@@ -3,8 +3,6 @@
 Decides: which of them `kvp2p status` names, and when one needs attention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ Decides: to which version `kvp2p cluster finalize` may raise the cluster, and wh
 Keeps true: I13. The version rises only if every member has answered, and supports it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple

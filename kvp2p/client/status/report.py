@@ -5,8 +5,6 @@ Keeps true: a cluster is well exactly if no sentence is a fault. So exit code an
 Commands in a sentence stand between backticks.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from enum import StrEnum

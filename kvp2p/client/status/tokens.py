@@ -1,7 +1,5 @@
 """Tokens and trust rules that are in use and expire soon, in words."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final

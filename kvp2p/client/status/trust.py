@@ -1,7 +1,5 @@
 """A trust rule in words, for `kvp2p trust` and `kvp2p access`."""
 
-from __future__ import annotations
-
 from kvp2p.client.admin_documents import TrustInfo
 
 

@@ -1,7 +1,5 @@
 """Remarks about nodes, and parts of their sentences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ exchanges.
 Keeps true: only their owner can read the files, and each is replaced in one step.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Sequence

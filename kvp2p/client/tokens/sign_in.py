@@ -8,8 +8,6 @@ token from a file is sent only after a node has named the cluster that has issue
 Source: OAuth 2.0 Token Exchange (RFC 8693, 2020).
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random
@@ -17,7 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -60,8 +58,6 @@ _REPLACEMENTS_PER_LIFE_MAX: Final = 10
 _FORM: Final[Headers] = ((b"Content-Type", b"application/x-www-form-urlencoded"),)
 _LOG: Final = logging.getLogger("kvp2p.client")
 _lock: Final = fork_safe_lock()  # guards the choice of the caller that renews
-
-T = TypeVar("T")
 
 
 def default_source(urls: Sequence[str], *, is_command: bool = False) -> TokenSource:
@@ -127,7 +123,9 @@ def exchange(nodes: OpenRoutes, login: Login, form: Mapping[str, str]) -> Plan[L
     )
 
 
-def _ask(nodes: OpenRoutes, kind: type[T], method: str, target: str, body: bytes = b"") -> Plan[T]:
+def _ask[T](
+    nodes: OpenRoutes, kind: type[T], method: str, target: str, body: bytes = b""
+) -> Plan[T]:
     """Return a document. An exchange may be repeated: unused tokens expire."""
     try:
         response = yield from nodes.ask_without_token(method, target, _FORM if body else (), body)

@@ -8,8 +8,6 @@ Keeps true: a request is sent again only after a refusal, which proves that it w
 In and out: a request without a token in; its result out. `sign_in.py` has a third source.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

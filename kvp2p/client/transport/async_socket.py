@@ -4,23 +4,19 @@ The streams that httpcore2 brings start a timer and pass through the event loop 
 each read, which takes a quarter of the time of a GET. This one does so only if it must wait.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 import httpcore2
 
 from kvp2p.client.transport.connections import PART_BYTES, Endpoint, Trust
 from kvp2p.net.name_lookups import await_look_up
-
-T = TypeVar("T")
 
 
 class AsyncSocket(httpcore2.AsyncNetworkStream):
@@ -50,7 +46,7 @@ class AsyncSocket(httpcore2.AsyncNetworkStream):
         self.socket.close()
 
 
-async def _when_ready(
+async def _when_ready[T](
     waited: socket.socket,
     operation: Callable[[], T],
     timeout_s: float | None,

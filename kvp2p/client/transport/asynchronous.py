@@ -8,8 +8,6 @@ In and out: as in `blocking.py`. The pool of httpcore2 is not used, because it l
 connections for each request.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from typing import Any, Final

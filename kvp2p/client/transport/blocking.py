@@ -6,8 +6,6 @@ In and out: `SendRequest` in; `Response`, the parts of a stream, or `ConnectionL
 the caller's file and callback are raised unchanged.
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import re

@@ -5,8 +5,6 @@ Keeps true: a connection belongs to one request at a time. Finding one takes the
 number of connections.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import select
@@ -18,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, NotSent, SendRequest, Unanswered
 from kvp2p.core.errors import ConfigError
@@ -105,10 +103,7 @@ class PooledConnection(Protocol):
     def close(self) -> None: ...
 
 
-Connection = TypeVar("Connection", bound=PooledConnection)
-
-
-class ConnectionPool(Generic[Connection]):
+class ConnectionPool[Connection: PooledConnection]:
     """The open connections of one client. Threads may share them without a lock, which a child of
     `fork` could inherit locked: each change is one operation on a deque or a set.
     """

@@ -16,8 +16,6 @@ Keeps true
 In and out: a read transaction in, contents out. The host encodes them with MessagePack.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ enter it through `apply_batch`, as they do from a peer.
 In and out: listings in, a `RestorePlan` out. Then the contents of its objects in, in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import takewhile
 from typing import Final, NamedTuple

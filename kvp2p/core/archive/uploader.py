@@ -14,12 +14,10 @@ The work is written as generators, called *tasks*. A task yields a request and g
 yields None to wait for the next event. It must not keep anything that belongs to a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Hashable, Iterable
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -61,7 +59,6 @@ _OTHER_LOG: Final = (
     "the bucket has writes that this cluster lacks, so a data directory was replaced by an older "
     "copy. Run `kvp2p archive stop`, and start the archive with a new prefix"
 )
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,7 +144,7 @@ class UploaderRandomness(Protocol):
     def randbytes(self, n: int) -> bytes: ...
 
 
-_Task = Generator[BucketAction | Put | None, Any, _T]
+type _Task[T] = Generator[BucketAction | Put | None, Any, T]
 
 
 def progress_of(txn: ReadTransaction, archive: ArchiveRow) -> ArchiveProgress:

@@ -11,8 +11,6 @@ decides which values have expired. The host sends `KeeperTick` several times a s
 short pause while the keeper `is_busy`. It answers each request exactly once, within a time limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from itertools import islice
 from typing import NamedTuple

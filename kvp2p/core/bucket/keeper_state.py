@@ -10,12 +10,10 @@ and gets their results. It yields None to wait for the next event, and an empty 
 of work. It must not keep anything that belongs to a transaction.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -35,7 +33,6 @@ from kvp2p.core.state.whole_state import why_rows_are_not_whole
 
 _SLICE_BYTES: Final = 512 * 1024
 _DRIFT_PARTS: Final = 1_000  # time is counted slower by one part, because a clock may run fast
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +92,7 @@ class KeeperRandomness(Protocol):
 
 # The archive also uses ListFolder and DeleteObjects. The result of a Put is its `Outcome`.
 KeeperAction = ListFolder | DeleteObjects | PutList | GetList | CopyObject | MoveValue | Put
-KeeperTask = Generator[list[KeeperAction] | None, Any, _T]
+type KeeperTask[T] = Generator[list[KeeperAction] | None, Any, T]
 
 
 class WorkStopped(Exception):

@@ -11,8 +11,6 @@ Keeps true
 In and out: tasks of `keeper.py`. A new leader begins with a new scan.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import Final

@@ -7,8 +7,6 @@ The end of an archive only deletes its row, and leaves `keep_s` as it is.
 In and out: a transaction and the wanted row in; the operations of one write out, or RequestError.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -11,8 +11,6 @@ In and out: a task of `keeper.py`. A sweep may end at any step. The next one beg
 Source: Bloom, *Space/time trade-offs in hash coding with allowable errors* (1970).
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -13,8 +13,6 @@ In and out: typed values in, (key, compact JSON) out, and back. An invalid row c
                          expires with the token: see `join_token_use`.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Annotated, Final
 

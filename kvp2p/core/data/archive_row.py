@@ -6,8 +6,6 @@ member never records progress for settings that an operator has changed meanwhil
 In and out: an `ArchiveRow` in, compact JSON out, and back. An invalid row counts as missing.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Annotated, Final
 

@@ -11,8 +11,6 @@ In and out: a `BucketRow` in, compact JSON out, and back. An invalid row counts 
 An id begins with the time of its upload. So a folder has the uploads of 17 minutes.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Annotated, Final
 

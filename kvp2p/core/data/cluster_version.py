@@ -11,8 +11,6 @@ Source: the cluster versions of etcd (2.1, 2015) and CockroachDB (1.1, 2017).
                 first of all rows, so a snapshot brings it before any row that depends on it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.data.operations import Condition, Put

@@ -18,12 +18,10 @@ In and out: typed values in, writes and (key, compact JSON) out. An invalid row 
     tls/signing      a `SigningRow`. Only members have it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from hashlib import blake2b
-from typing import Annotated, Final, NewType, TypeVar
+from typing import Annotated, Final, NewType
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, field, structs
@@ -74,7 +72,6 @@ Patterns = Annotated[
     tuple[Annotated[str, Meta(min_length=1, max_length=NAMESPACE_TITLE_CHARS_MAX)], ...],
     Meta(max_length=EDGE_PATTERNS_MAX),
 ]
-_T = TypeVar("_T", bound=Record)
 
 
 class EdgeRow(Record, frozen=True, omit_defaults=True):
@@ -237,7 +234,7 @@ class EdgeProgress(Record, frozen=True):
     caching: Caching = field(name="caching", default=Caching())
 
 
-def decode_row_value(row: bytes | None, kind: type[_T]) -> _T | None:
+def decode_row_value[T: Record](row: bytes | None, kind: type[T]) -> T | None:
     """Return the value of a whole row, or None if the row is missing, deleted or invalid."""
     return None if row is None or not is_value(row) else decode_value(row_body(row), kind)
 

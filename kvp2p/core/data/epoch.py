@@ -7,8 +7,6 @@ Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
 `core/member/epochs.py` decides when a node changes its epoch.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Annotated
 

@@ -7,8 +7,6 @@ gateways evaluate the rules (`http/gateway/flags/`).
 Source: flagd's schemas `flags.json` and `targeting.json`, version 0. There is no `$ref`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Literal
 

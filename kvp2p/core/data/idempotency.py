@@ -13,11 +13,9 @@ Source: *The Idempotency-Key HTTP Header Field* (IETF draft, 2020 to 2025).
 The system row `idempotency` has the `IdempotencySettings`. Only members have any of these rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, field, structs
@@ -49,7 +47,6 @@ NEEDS_FINALIZE: Final = (
 _KeepSeconds = Annotated[int, between(1, IDEMPOTENCY_QUEUED_S_MAX)]
 _Records = Annotated[int, between(1, COUNTER_MAX)]
 _Sum = Annotated[int, between(-COUNTER_MAX, COUNTER_MAX)]
-_T = TypeVar("_T", bound=ArrayStruct)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -150,7 +147,7 @@ def encode_record(record: IdempotencyRecord | ShareUse) -> bytes:
     return _encode(short_array(record, 1))
 
 
-def decode_record(row: bytes | None, kind: type[_T]) -> _T | None:
+def decode_record[T: ArrayStruct](row: bytes | None, kind: type[T]) -> T | None:
     """Return the value of a row, or None if the row is missing or invalid."""
     try:
         return None if row is None else msgspec.msgpack.decode(row_body(row), type=kind)

@@ -8,8 +8,6 @@ Source: the Log Matching property of Ongaro and Ousterhout, *Raft* (2014), secti
 position is a version, and not an index.
 """
 
-from __future__ import annotations
-
 from operator import lt
 from typing import Annotated, Final, NamedTuple
 
@@ -145,7 +143,7 @@ class LogEntry(ArrayStruct, frozen=True, tag=1):
             raise RemoteProtocolError("a position of an entry is at or before its start")
         if 0 in last_stamps:
             raise RemoteProtocolError("an entry has a row without a position")
-        if any(map(lt, row_versions, with_stamps(self.position, last_stamps))):
+        if any(map(lt, row_versions, with_stamps(self.position, last_stamps), strict=False)):
             raise RemoteProtocolError("the version of a row is below its position")
 
     def continues(self, position: Version) -> bool:

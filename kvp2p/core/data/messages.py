@@ -6,8 +6,6 @@ be committed [I5].
 In and out: `Message` is the union of all messages. `lane_of` gives the lane of each.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final, NamedTuple
 

@@ -10,8 +10,6 @@ So a `match` checks only the class of an operation. A pattern with fields would 
 long.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from enum import IntEnum

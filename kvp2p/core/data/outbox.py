@@ -8,8 +8,6 @@ In and out: a stored value is 0x00, followed by a Struct in MessagePack.
     write id     session id 16 ‖ number 8. The numbers of a session begin at 1
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Final, NewType
 

@@ -9,8 +9,6 @@ In and out: a row in, a receipt out. Only members have the row, and only the lea
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.3.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import field, structs

@@ -6,8 +6,6 @@ if the thief has used a child of that token, and has then revoked the child.
 In and out: `Token.lineage` in; a field of a system row out. `http/api/admin/access.py` lists it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import field, structs

@@ -28,8 +28,6 @@ id is the time of the upload in unix milliseconds (6) ‖ random bytes (10). A r
 format is valid, because an edge gets the chunks from other nodes, and never reads the object.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import IntEnum

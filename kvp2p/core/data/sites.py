@@ -15,8 +15,6 @@ In and out: typed values in, writes out. An invalid row counts as missing, and g
                               not hold. Readers do not look here, so they find no such namespace.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterable, Mapping
 from typing import Final

@@ -21,13 +21,11 @@ In and out: converts typed values to (key, compact JSON), and back. In JSON, byt
     settings             the `ClusterSettings`
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, ClassVar, Final, TypeGuard, TypeVar
+from typing import Annotated, ClassVar, Final, TypeGuard
 
 from msgspec import Meta, field, structs
 
@@ -76,7 +74,6 @@ SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
 VOTERS_KEY = b"voters"
 ALL_KEYS: Final = (b"",)  # as prefixes
-_T = TypeVar("_T", bound=Record)
 # The name of a field that is stored in the key of its row, and not in the value.
 _IN_KEY: Final = "in_key"
 _VoterIds = Annotated[tuple[tuple[NodeField, DiskField], ...], length(1, VOTERS_MAX)]
@@ -395,7 +392,9 @@ def encode_value(value: Record) -> bytes:
     return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
 
-def decode_value(value: bytes, kind: type[_T], id_in_key: bytes | None = None) -> _T | None:
+def decode_value[T: Record](
+    value: bytes, kind: type[T], id_in_key: bytes | None = None
+) -> T | None:
     """Return the value of a system row, or None if it is invalid. A faulty member can send any
     bytes. A namespace, a token or an account is invalid without the id from the key of its row.
     """
@@ -404,7 +403,7 @@ def decode_value(value: bytes, kind: type[_T], id_in_key: bytes | None = None) -
         if _IN_KEY not in kind.__struct_encode_fields__:
             del document[_IN_KEY]
         return record_of(document, kind)
-    except (ValueError, TypeError, RecursionError):  # TypeError: the JSON is not an object
+    except ValueError, TypeError, RecursionError:  # TypeError: the JSON is not an object
         return None
 
 

@@ -10,8 +10,6 @@ Source: OpenID Connect Core 1.0 (2014), section 5.1; JSON Pointer (RFC 6901, 201
     trust/{name}   a `TrustRule`. Only members have it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Final

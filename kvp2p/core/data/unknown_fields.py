@@ -9,12 +9,10 @@ record in a message must travel as the bytes of `system_rows.encode_value`.
 Source: the critical extensions of X.509 (RFC 5280, 2008, section 4.2).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 from msgspec import ValidationError, convert, field, structs, to_builtins
 
@@ -51,9 +49,6 @@ class Record(MapStruct, frozen=True, kw_only=True):
         return (*own, *inner)
 
 
-_R = TypeVar("_R", bound=Record)
-
-
 def needs_upgrade(subject: str, record: Record) -> str:
     """Return the error message for a record with critical fields. `subject` names the record."""
     names = ", ".join(map(ascii, record.critical_fields))[:_SHOWN_CHARS_MAX]
@@ -77,7 +72,7 @@ def require_supported(record: Record, subject: str) -> None:
         raise RequestError("upgrade_required", needs_upgrade(subject, record))
 
 
-def record_of(document: dict[str, Any], kind: type[_R]) -> _R:
+def record_of[R: Record](document: dict[str, Any], kind: type[R]) -> R:
     """Convert a JSON object to a record. Raises ValueError if it is invalid."""
     attributes = _attributes(kind)
     known = {key: value for key, value in document.items() if key in attributes}
@@ -110,7 +105,7 @@ def document_of(record: Record) -> dict[str, Any]:
     return document
 
 
-def with_values(record: _R, **values: object) -> _R:
+def with_values[R: Record](record: R, **values: object) -> R:
     """Like `structs.replace`, but also overwrite an unreadable value with its own stand-in."""
     attributes = _attributes(type(record))
     unknown = tuple(pair for pair in record.unknown if attributes.get(pair[0]) not in values)
@@ -140,7 +135,7 @@ def _inner(record: Record, document: dict[str, Any]) -> Iterator[tuple[str, list
             yield attribute, list(zip(records, objects, strict=True))
 
 
-def _with_unknown(record: _R, document: dict[str, Any]) -> _R:
+def _with_unknown[R: Record](record: R, document: dict[str, Any]) -> R:
     changes: dict[str, object] = {}
     for attribute, pairs in _inner(record, document):
         records = tuple(_with_unknown(inner, part) for inner, part in pairs)

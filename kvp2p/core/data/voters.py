@@ -9,16 +9,12 @@ Source: changing the members of a majority in two steps, with two majorities in 
 joint consensus of Ongaro and Ousterhout, *Raft* (2014).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, DiskId, NodeId, Version
-
-_Value = TypeVar("_Value", int, Version)
 
 
 class VoterId(NamedTuple):
@@ -54,7 +50,9 @@ class Voters:
         """
         return min(len(voters & voter_ids) - len(voters) // 2 - 1 for voters in self.sets)
 
-    def reached(self, values: Mapping[VoterId, _Value], default: _Value) -> _Value:
+    def reached[Value: (int, Version)](
+        self, values: Mapping[VoterId, Value], default: Value
+    ) -> Value:
         """Return the greatest value that a majority of each set has reached."""
         return min(
             sorted([values.get(voter_id, default) for voter_id in voters] or [default])[

@@ -11,8 +11,6 @@ A report does not expire. So a shop that has confirmed a write may close.
 In and out: the store of one member, and the contacts of all, in; the missing nodes out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple

@@ -14,8 +14,6 @@ No proof depends on a clock or on a certificate authority. E12. Later releases k
 messages and their proofs, so that two nodes without a common protocol can say so.
 """
 
-from __future__ import annotations
-
 from operator import itemgetter
 from typing import Final
 

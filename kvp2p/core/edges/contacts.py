@@ -10,8 +10,6 @@ Keeps true
 In and out: the contacts of a publisher in, pages out; the pages of all members in, names out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -11,8 +11,6 @@ Keeps true
 In and out: operations and signed deltas in, an `Echo` out, and the reverse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice

@@ -25,8 +25,6 @@ What the host promises
   for some time.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Acknowledge, Operation
 from kvp2p.core.data.outbox import OutboxEntry, WriteId

@@ -10,8 +10,6 @@ In and out: messages in, payloads out, and the reverse. A payload is one websock
 Source: the frames and priorities of HTTP/2 (RFC 7540, sections 5.2 and 5.3).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from enum import IntEnum

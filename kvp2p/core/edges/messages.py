@@ -11,13 +11,11 @@ signature (64) ‖ edge protocol (1) ‖ content. The last two are its *body*. T
 certificate is JSON, and that of the others is MessagePack.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cache
 from hashlib import blake2b
-from typing import Annotated, ClassVar, Final, TypeVar, cast, get_args
+from typing import Annotated, ClassVar, Final, cast, get_args
 
 import msgspec
 from msgspec import Meta, field
@@ -83,7 +81,6 @@ KEYS_DIGEST_BYTES: Final = 4
 PIECE_ID_BYTES: Final = 8  # a collision only makes a signature invalid
 _CONTENT_AT: Final = SIGNATURE_BYTES + 1
 _MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
-_T = TypeVar("_T")
 
 
 _Milliseconds = Annotated[int, between(0, LEADER_CLOCK_MS_MAX)]
@@ -688,7 +685,7 @@ def encode_plain_body(delta: Delta) -> bytes:
     return bytes([EDGE_PROTOCOLS.oldest]) + encode(delta)
 
 
-def decode_signed(signed: bytes, kind: type[_T]) -> _T:
+def decode_signed[T](signed: bytes, kind: type[T]) -> T:
     """Decode the body of a signed document. The caller must check the signature."""
     protocol, content = signed[SIGNATURE_BYTES:_CONTENT_AT], signed[_CONTENT_AT:]
     if protocol in (b"", b"\0"):
@@ -699,10 +696,10 @@ def decode_signed(signed: bytes, kind: type[_T]) -> _T:
             f"{EDGE_PROTOCOLS}; upgrade the node that has received it"
         )
     if kind is not EdgeCertificate:
-        return cast("_T", _decode(content if kind is EdgeReport else unpack(content), kind))
+        return cast("T", _decode(content if kind is EdgeReport else unpack(content), kind))
     if (certificate := decode_value(content, EdgeCertificate)) is None:
         raise RemoteProtocolError("a certificate is invalid")
-    return cast("_T", certificate)
+    return cast("T", certificate)
 
 
 def decoded_bytes(signed: bytes) -> int:

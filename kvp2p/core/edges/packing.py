@@ -13,8 +13,6 @@ A packed body is 0xc1 ‖ its unpacked size (3, big-endian) ‖ DEFLATE (RFC 195
 begins with 0xc1, so a body that would not shrink is sent as it is.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final
 

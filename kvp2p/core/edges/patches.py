@@ -9,8 +9,6 @@ rows is a guess. So the member signs their hash, and the edge checks it.
 In and out: rows in; runs, `KnownRows` or a verdict out. `publisher/streams.py` cuts the patches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice, takewhile, tee
 from typing import Final

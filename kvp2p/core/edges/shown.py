@@ -6,8 +6,6 @@ or that is in the bucket, holds back nothing: its row is all that the store ever
 In and out: a read transaction of a member or an edge in. Each call reads a limited number of rows.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Annotated, Final
 

@@ -10,8 +10,6 @@ In and out: signed bytes are the signature (64) and then the body. No function d
 This module imports `cryptography`, which takes 60 ms. So import it only where it is needed.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from enum import StrEnum

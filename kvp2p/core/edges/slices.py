@@ -5,8 +5,6 @@ Keeps true: E3. An edge gets only chunks that a present or an earlier row of its
 In and out: a read transaction and a request in; an effect out.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.data.row import (

@@ -10,8 +10,6 @@ Keeps true: I11.
 In and out: digests and admin commands in; `ForkBatch`, `JournalBatch` and `EpochBatch` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -23,8 +23,6 @@ What the host promises
   machine ignores the tokens of timers that it no longer needs.
 """
 
-from __future__ import annotations
-
 from dataclasses import field
 
 from kvp2p.core.data.messages import ChunkPull, Forward, Member, Message, Pull, SnapshotRequest

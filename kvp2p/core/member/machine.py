@@ -9,8 +9,6 @@ In and out: `events.py` describes the contract. The host calls `handle` from one
 at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Decides: how long the machine waits, and how much it keeps. The defaults suit LAN and WAN.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

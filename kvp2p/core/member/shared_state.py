@@ -8,14 +8,12 @@ Keeps true
 * `store` and `position` describe what is durable.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvp2p.core.data.messages import Digest, Lane, LaneFragment, Member, Message
 from kvp2p.core.data.voters import VoterId, Voters
@@ -28,7 +26,6 @@ from kvp2p.core.state.batches import Batch, BatchResult, NodeStateBatch, StoreSu
 
 MS = 1_000_000  # nanoseconds in a millisecond
 _ROOM_PROBE_MS = 1_000  # guess
-Item = TypeVar("Item")
 
 
 class Timer(Enum):
@@ -183,7 +180,7 @@ class SharedState:
         self._next_token = 1
         self._next_ticket = 1
 
-    def choose(self, items: Sequence[Item]) -> Item:
+    def choose[Item](self, items: Sequence[Item]) -> Item:
         return items[int(self.random.random() * len(items))]
 
     def choose_source(self, peers: Sequence[NodeId], avoid: NodeId | None = None) -> NodeId:

@@ -19,8 +19,6 @@ Keeps true
 In and out: a `Batch` in, a `BatchResult` out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile

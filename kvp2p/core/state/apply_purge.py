@@ -14,8 +14,6 @@ At each position, the log stores the key of a row. A Purge has no row, so the lo
 key of the system namespace: PURGE_MARK (1) ‖ horizon (20) ‖ expired_upto (24).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice, takewhile
 

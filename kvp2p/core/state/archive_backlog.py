@@ -9,8 +9,6 @@ Keeps true
 In and out: applied entries in. The row `archive` says up to which position they may go.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

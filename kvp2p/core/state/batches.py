@@ -8,8 +8,6 @@ free space on a full disk, and a node can always store its vote.
 In and out: the machine emits `Persist(ticket, batch)`, and receives `Persisted(ticket, result)`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple

@@ -9,8 +9,6 @@ Keeps true
 In and out: the transaction of a batch, and what the machine knows, in. Watches read the target.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvp2p.core.ids import VERSION_ZERO, Version, version_ms

@@ -13,8 +13,6 @@ Keeps true
 In and out: changed rows and contents of chunks in; missing chunks out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice

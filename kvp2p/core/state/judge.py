@@ -16,8 +16,6 @@ Keeps true
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cached_property, lru_cache, partial
 from itertools import starmap
@@ -226,7 +224,7 @@ class _Judge:
             is_record = lost.namespace == IDEMPOTENCY_NAMESPACE and lost.is_one_key
             if is_record and len(self._txn.members) == 1:
                 self._state.records.give_up(lost.start)
-        outcomes = tuple(starmap(self._submitted, zip(group.writes, tokens, strict=True)))
+        outcomes = tuple(map(self._submitted, group.writes, tokens, strict=True))
         for share in () if self._records is None else self._records.share_puts():
             self._accept(share)
         self._end_entry()

@@ -14,8 +14,6 @@ Keeps true
 In and out: a write and its `IdempotencyKey` in, a `Ruling` out. `judge.py` judges the write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ In and out: a write that begins with an `OutboxHead` in, one outcome out. `state
 each queued write like any other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import groupby

@@ -10,8 +10,6 @@ node that answers hashes its own rows between the same keys.
 Source: the block hashes of rsync (Tridgell and Mackerras 1996), with keys in place of offsets.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -17,8 +17,6 @@ Source: last-writer-wins register of Shapiro et al., *Conflict-free Replicated D
 In kvp2p, no two writes have the same version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

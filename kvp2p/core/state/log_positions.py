@@ -4,8 +4,6 @@ The log stores only the key of each position. The row is in the table of rows, o
 a later write has replaced it.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 from kvp2p.core.data.log_entry import RowKey

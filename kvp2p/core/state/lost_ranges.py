@@ -6,8 +6,6 @@ a range that has no new row. The log goes on writing there: a new row needs noth
 In and out: the keys that a peer has sent in; the remaining ranges out.
 """
 
-from __future__ import annotations
-
 from msgspec import structs
 
 from kvp2p.core.data.log_entry import RowKey

@@ -9,8 +9,6 @@ Keeps true
 In and out: a read transaction in; a table out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import copy
 from itertools import islice

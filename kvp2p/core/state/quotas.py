@@ -16,8 +16,6 @@ An exact answer needs the stored row of each key, which the leader otherwise doe
 first assumes that all keys are new, and reads rows only if that would exceed the quota.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, TypeGuard

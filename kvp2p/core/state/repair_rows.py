@@ -11,8 +11,6 @@ Keeps true
 In and out: a `RecountBatch` or a `RepairBatch` in; the findings and the rest of the work out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice, takewhile
 

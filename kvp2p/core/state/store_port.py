@@ -7,8 +7,6 @@ In and out: rows in the layout of `core/data/row.py`. Each row has a namespace a
 512 bytes. Rows are ordered by these bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import add, sub
@@ -173,11 +171,11 @@ class Usage(NamedTuple):
 
     def plus(self, other: Usage) -> Usage:
         """Return the sum of two usages."""
-        return Usage(*map(add, self, other))
+        return Usage(*map(add, self, other, strict=True))
 
     def minus(self, other: Usage) -> Usage:
         """Return the difference of two usages."""
-        return Usage(*map(sub, self, other))
+        return Usage(*map(sub, self, other, strict=True))
 
 
 class Purged(ArrayStruct, frozen=True):

@@ -6,8 +6,6 @@ In and out: a transaction in; voters, settings, sets of members and deleted name
 out. `core/data/system_rows.py` has the formats of the rows.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from kvp2p.core.data import system_rows

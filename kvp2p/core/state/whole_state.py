@@ -6,8 +6,6 @@ repair each take many transactions, and the chunks of a large value arrive after
 In and out: a transaction of a member or an edge in; a reason out, which follows "the store".
 """
 
-from __future__ import annotations
-
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.state.store_port import ReadTransaction
 

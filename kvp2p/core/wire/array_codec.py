@@ -11,13 +11,11 @@ Keeps true
 In and out: decoding raises RemoteProtocolError.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import IntEnum
 from types import NoneType
-from typing import Annotated, Any, Final, Generic, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Final, get_args, get_origin
 
 from msgspec import ValidationError, convert
 from msgspec.structs import astuple, fields
@@ -27,15 +25,14 @@ from kvp2p.core.formats import ArrayStruct, Packing
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.packings import PACKERS, Array, Packer
 
-_Struct = TypeVar("_Struct", bound=ArrayStruct)
 _NATIVE_TYPES: Final = (bytes,)  # without this, msgspec would accept text in base64 as bytes
 _INDEX_IN_ERROR: Final = re.compile(r"(.*) - at `\$\[(\d+)\](.*)`")
 
 
-class ArrayLayout(Generic[_Struct]):
+class ArrayLayout[Struct: ArrayStruct]:
     """The array of one class of Structs."""
 
-    def __init__(self, kind: type[_Struct], packers: Mapping[Packing, Packer] = PACKERS) -> None:
+    def __init__(self, kind: type[Struct], packers: Mapping[Packing, Packer] = PACKERS) -> None:
         config = kind.__struct_config__
         self._kind = kind
         self._head = [] if config.tag is None else [config.tag]
@@ -51,7 +48,7 @@ class ArrayLayout(Generic[_Struct]):
             elif _is_subclass(field.type, IntEnum):
                 self._enums.append(index)
 
-    def to_array(self, struct: _Struct) -> Array:
+    def to_array(self, struct: Struct) -> Array:
         """Return the array of a Struct."""
         array: Array = [*self._head, *astuple(struct)]
         for index, packer in self._packed:
@@ -61,7 +58,7 @@ class ArrayLayout(Generic[_Struct]):
             array[index] = int(array[index])  # cbor2 is slow for subclasses
         return array
 
-    def from_array(self, array: object) -> _Struct:
+    def from_array(self, array: object) -> Struct:
         """Convert an array to a Struct, changing the array. The caller must call `check`."""
         count = self._count_min
         if type(array) is not list or (
@@ -113,14 +110,14 @@ def _packer_of(declared: Any, packers: Mapping[Packing, Packer]) -> Packer | Non
     return None
 
 
-class ArrayCodec(Generic[_Struct]):
+class ArrayCodec[Struct: ArrayStruct]:
     """The arrays of a union of Structs with tags. `what` is their name in errors."""
 
     def __init__(
         self, union: object, what: str, packers: Mapping[Packing, Packer] = PACKERS
     ) -> None:
         self._what = what
-        self._by_kind: dict[type[_Struct], ArrayLayout[_Struct]] = {
+        self._by_kind: dict[type[Struct], ArrayLayout[Struct]] = {
             kind: ArrayLayout(kind, packers) for kind in get_args(union)
         }
         self._by_tag = {
@@ -128,11 +125,11 @@ class ArrayCodec(Generic[_Struct]):
         }
         assert len(self._by_tag) == len(self._by_kind), f"two kinds of {what} have the same tag"
 
-    def to_array(self, struct: _Struct) -> Array:
+    def to_array(self, struct: Struct) -> Array:
         """Return the array of a Struct."""
         return self._by_kind[type(struct)].to_array(struct)
 
-    def from_array(self, array: object) -> _Struct:
+    def from_array(self, array: object) -> Struct:
         """Convert an array to a Struct, changing the array. The caller must call `check`."""
         if type(array) is not list or not array:
             raise RemoteProtocolError(f"{self._what} must be an array that begins with its kind")
@@ -142,11 +139,11 @@ class ArrayCodec(Generic[_Struct]):
             raise RemoteProtocolError(f"{self._what} has an unknown kind")
         return self._by_tag[tag].from_array(array)
 
-    def encode(self, struct: _Struct) -> bytes:
+    def encode(self, struct: Struct) -> bytes:
         """Return a Struct in CBOR."""
         return cbor.encode(self.to_array(struct))
 
-    def decode(self, data: bytes, bytes_max: int) -> _Struct:
+    def decode(self, data: bytes, bytes_max: int) -> Struct:
         """Decode and check a Struct in CBOR."""
         struct = self.from_array(cbor.decode(data, bytes_max))
         struct.check()

@@ -12,8 +12,6 @@ Source: RFC 8949 (2020), section 4.2.1, deterministic encoding, without maps, ta
 negative numbers.
 """
 
-from __future__ import annotations
-
 import cbor2
 
 from kvp2p.core.errors import RemoteProtocolError

@@ -8,8 +8,6 @@ Keeps true
   LocalProtocolError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

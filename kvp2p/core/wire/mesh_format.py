@@ -4,8 +4,6 @@ One websocket message is one CBOR array of one or more messages. `core/data/mess
 the messages of the replica. `DESIGN.md` describes how the format changes between versions.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from kvp2p.core.data.messages import Lane

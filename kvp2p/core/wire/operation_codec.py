@@ -6,8 +6,6 @@ Keeps true: a write has one encoding. I9: a decoded write is within its limits.
 In and out: decoding raises RemoteProtocolError.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from kvp2p.core.data.operations import (

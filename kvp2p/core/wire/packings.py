@@ -13,8 +13,6 @@ In and out: `unpack` gets an array with any items, and raises RemoteProtocolErro
 the items that it computes with. msgspec then checks its result against the declared type.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -9,8 +9,6 @@ Source: the aim of LEDBAT (RFC 6817), by Little's law instead of measured delays
 every buffer on the way, and those of a thin line can hold minutes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

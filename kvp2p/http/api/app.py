@@ -9,11 +9,9 @@ reads the store.
 Cloudflare.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.applications import Starlette
@@ -75,7 +73,6 @@ from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, expiring_toke
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
 
-T = TypeVar("T")
 # These metrics are 0 until the bucket process has started.
 _BUCKET_ZEROS = {
     name: 0 for name in METRIC_HELP if name.startswith(("kvp2p_cache_", "kvp2p_bucket_"))
@@ -383,7 +380,7 @@ class Api:
         """Return when the first certificate of this node expires: its own, or the operator's."""
         return min(filter(None, (own, self._certificate.expires_at())), default=None)
 
-    async def _query_node(self, what: str, kind: type[T]) -> T:
+    async def _query_node[T](self, what: str, kind: type[T]) -> T:
         try:
             return msgspec.json.decode(await self._node.query(what), type=kind)
         except msgspec.DecodeError as error:

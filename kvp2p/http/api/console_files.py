@@ -7,8 +7,6 @@ to its own origin.
 In and out: requests in; the files in `console/`, and `client/js/kvp2p.js`, out.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Final

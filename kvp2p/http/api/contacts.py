@@ -6,8 +6,6 @@ this one, however many requests wait. Without a request, no member is asked.
 In and out: pages of contacts in; `MemberContacts` out. `core/edges/contacts.py` joins the pages.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Decides: the response to each error that a handler raises.
 Keeps true: each request is checked and logged by `ApiGuard`, and counted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 

@@ -10,8 +10,6 @@ start. Handlers complete the entry that `guarded` returns, because only they kno
 token or namespace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace

@@ -6,8 +6,6 @@ Keeps true: I10. If a bug ends a request after its write was sent, the response 
 outcome is unknown.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import aclosing

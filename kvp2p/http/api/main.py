@@ -11,8 +11,6 @@ In and out: the supervisor calls `run` in a child process, whose working directo
 directory. So the relative paths of the sockets are short enough for Unix.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import os

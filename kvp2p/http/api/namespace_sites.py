@@ -9,8 +9,6 @@ Keeps true
 In and out: a request in, `NamespaceSites` out.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 from urllib.parse import quote

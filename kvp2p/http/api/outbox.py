@@ -7,8 +7,6 @@ A retry leaves the failed writes and joins the waiting ones in one transaction [
 like a new write, and its title is looked up again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -6,8 +6,6 @@ Keeps true: it imports no library that the gateways have not imported.
 In and out: the connections of the gateways in; one fixed response out.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from contextlib import suppress

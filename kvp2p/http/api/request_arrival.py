@@ -11,8 +11,6 @@ In and out: the middleware records when the last part of a request arrived. Befo
 `may_be_old` compares this time with the last pause. It also counts the bytes of the body.
 """
 
-from __future__ import annotations
-
 import time
 from time import monotonic
 from typing import Final

@@ -8,8 +8,6 @@ In and out: a listening unix socket in, on which the gateways send one request f
 The request counters are sent to the node process every second.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import socket

@@ -3,8 +3,6 @@
 In and out: the latency histograms of the metrics in; the document of /admin/v1/traffic out.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

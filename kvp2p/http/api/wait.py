@@ -10,8 +10,6 @@ Keeps true
 In and out: a request in, an `Arrival` out. `core/edges/arrival.py` is the judge.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import nullcontext

@@ -16,8 +16,6 @@ A key without a value is null. Values are decoded like in JavaScript's `TextDeco
 mark at the beginning is dropped, and invalid bytes become U+FFFD. Miniflare does the same.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 from collections.abc import Callable, Iterator

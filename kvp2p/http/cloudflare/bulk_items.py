@@ -4,8 +4,6 @@ The REST API and `kvp2p import` share this module. It raises RequestError if a f
 It is separate from `parameters.py` so that the command line imports less when it starts.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Mapping

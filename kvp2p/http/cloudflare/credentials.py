@@ -6,8 +6,6 @@ or `X-Auth-User-Service-Key`; `X-Auth-Email` is ignored. The functions raise Clo
 RequestError of the `TokenChecker`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from urllib.parse import unquote
 

@@ -12,8 +12,6 @@ Source: published responses of the live service. For all other errors, the code 
 guess that is marked.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.errors import KvError, RequestError

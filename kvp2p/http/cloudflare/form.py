@@ -7,8 +7,6 @@ Keeps true:
 Source: RFC 7578 (2015), and RFC 2046 (1996) section 5.1.1.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

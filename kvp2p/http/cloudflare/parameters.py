@@ -6,8 +6,6 @@ Decides: which lists, expiry times and metadata are valid, and the text of each 
 Keeps true: error texts are Cloudflare's, word for word, where they are known.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache

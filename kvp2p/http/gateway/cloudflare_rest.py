@@ -7,8 +7,6 @@ Keeps true:
 * A put replaces the whole entry, so it removes the previous metadata and expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

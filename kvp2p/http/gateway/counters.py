@@ -7,8 +7,6 @@ node adds up the samples of all its gateways, so a sample cannot be an average. 
 is in microseconds; the node converts it to seconds.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from typing import Final

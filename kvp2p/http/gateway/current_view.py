@@ -8,8 +8,6 @@ the store cannot reuse freed pages while an old view is open. Only a long respon
 view (`hand_over`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 from time import monotonic
@@ -92,7 +90,7 @@ class CurrentView:
         was_open = self.view is not None
         try:
             self.authorize(authorization, segment, READ, KEYS_LATER)
-        except (RequestError, StoreError):
+        except RequestError, StoreError:
             return structs.replace(outcome, message=without_version(outcome.message), version=None)
         finally:
             if not was_open:

@@ -7,8 +7,6 @@ In and out: `run` returns after SIGTERM, when all connections have ended. The pr
 data directory of the node, because the path of a unix socket must be short.
 """
 
-from __future__ import annotations
-
 import gc
 import resource
 import socket

@@ -16,8 +16,6 @@ fit. So does the write prefix of an edge's site. That stops the merging for a mi
 for this namespace. Flags are never merged, because one of them may be invalid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

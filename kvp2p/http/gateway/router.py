@@ -5,8 +5,6 @@ In and out: `start(exchange)` sets the response before it returns, or later when
 process has answered.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Container
 from functools import partial

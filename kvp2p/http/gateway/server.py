@@ -13,8 +13,6 @@ One task reads from all connections, each listener has a task, and one task chec
 more tasks serve all watches, and all reads that wait for a change.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable, Mapping, Sequence
@@ -276,7 +274,7 @@ class Gateway:
         for _ in range(HTTP_ACCEPTS_MAX):
             try:
                 accepted, _ = listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             accepted.setblocking(False)
             if self._count() >= self.context.settings.connections_max:

@@ -10,8 +10,6 @@ Keeps true:
 In and out: a protocol passes a function that turns a request into its operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

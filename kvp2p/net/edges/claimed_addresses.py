@@ -6,8 +6,6 @@ Keeps true: E9, also for a host name that leads to such an address.
 In and out: `check` asks the name server, and raises LinkClosed or OSError.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -13,8 +13,6 @@ It uses wsproto directly. trio-websocket needs a second task for each link, cann
 between links, and has one size limit for the whole life of a link.
 """
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import ssl

@@ -9,8 +9,6 @@ Source: CONNECT of RFC 9110, section 9.3.6, and RFC 7617. The variables are read
 except that a loopback address never uses the proxy, as in Go.
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 import os

@@ -19,8 +19,6 @@ In and out: `open_way` returns a TCP connection that is used as if it led to a m
 Source: CONNECT and Max-Forwards of RFC 9110, sections 9.3.6 and 7.6.2.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import socket

@@ -7,8 +7,6 @@ In and out: node ids and URLs in. `LinkOpener` makes each attempt, and the callb
 result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -24,8 +24,6 @@ credit if the receiver processes messages more slowly than they arrive, or if mo
 credit fits into one round trip.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field

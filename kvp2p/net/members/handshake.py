@@ -38,8 +38,6 @@ Source: ISO/IEC 9798-4 (three-pass mutual authentication) and SKID3, which put b
 the MAC. Here the MAC covers both hellos completely.
 """
 
-from __future__ import annotations
-
 import hmac
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto

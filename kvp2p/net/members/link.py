@@ -27,8 +27,6 @@ A link on which the host sends nothing is *quiet*. The quiet links of a node sha
 interval before an unanswered ping. A ping is sent with the first message on a quiet link.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

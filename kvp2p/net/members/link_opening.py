@@ -7,8 +7,6 @@ In and out: in, a function that makes the connection; out, an `Opening` with the
 the reason why it failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -21,8 +21,6 @@ the other node follows. The rules for a new link while another one is open:
    succeeds first, and the link of this dial stays.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import trio

@@ -11,8 +11,6 @@ In and out: the mesh calls its `MeshHost`; the host calls the public methods of 
 links, in the same trio run.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence

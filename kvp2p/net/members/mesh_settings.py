@@ -3,8 +3,6 @@
 The defaults fit local and wide-area networks; tests use shorter times.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ Keeps true
 In and out: sizes of payloads and confirmations in; the room for the next payload out. No I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

@@ -17,8 +17,6 @@ This module imports `cryptography`, which takes 60 ms. So import it only where a
 created.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import socket

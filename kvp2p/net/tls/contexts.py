@@ -6,8 +6,6 @@ has no certificate yet, and can do nothing else. Edges prove their keys inside T
 In and out: certificates and keys as PEM text in, `ssl.SSLContext` out.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from functools import lru_cache

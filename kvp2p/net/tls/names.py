@@ -10,8 +10,6 @@ all host names (RFC 5280, section 4.2.1.10).
 In and out: texts. This module does not import `cryptography`.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ library, so the caller can wait for the socket itself.
 In and out: a connected socket in. The `TlsSocket` owns it from then on.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterable
@@ -48,7 +46,7 @@ class TlsSocket:
             data = self._tls.recv(count)
             if len(data) < _RECORD_BYTES_MAX:
                 return data
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
         return self._with_next_records(data, count)
 
@@ -61,7 +59,7 @@ class TlsSocket:
         while left >= _RECORD_BYTES_MAX:
             try:
                 data = self._tls.recv(left)
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 break
             if not data:
                 break  # the next call reports the end again
@@ -73,7 +71,7 @@ class TlsSocket:
         """Receive into a buffer, and return the number of bytes. 0 means the end."""
         try:
             return self._tls.recv_into(buffer)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     def send(self, data: bytes | memoryview) -> int:
@@ -86,7 +84,7 @@ class TlsSocket:
             sent = self._tls.send(data)
             if sent == len(data):
                 return sent
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
         # The library sends one record at a time.
         left = memoryview(data)[sent:]
@@ -119,7 +117,7 @@ class TlsSocket:
             self._tls.unwrap()
         except ssl.SSLWantReadError:
             pass  # the answer of the other side has not arrived yet
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._was_cut = True
         # The method of `ssl.SSLSocket` would also end the decryption of what still arrives.
         socket.socket.shutdown(self._tls, how)

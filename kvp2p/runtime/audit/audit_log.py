@@ -20,8 +20,6 @@ is written a moment after its operation has ended. If the process is killed in t
 is lost. A line that waits for over WAIT_SECONDS_MAX counts as a failure of the output.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -11,8 +11,6 @@ In and out: versions in; authors, and the members without an answer, out. The ga
 the token. `runtime/ipc/member_documents.py` carries the questions.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping

@@ -4,8 +4,6 @@ Keeps true: I9. Only the end of each file is searched, one block at a time.
 The call reads files, so it belongs in a thread.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator
@@ -75,5 +73,5 @@ def _author(block: bytes, at: int) -> LoggedAuthor | None:
             return LoggedAuthor("", "", fields["claimed_as"], rule, is_claim=True)
         subject = fields.get("signed_in_as", "")
         return LoggedAuthor(fields.get("token_name", ""), fields["token_id"], subject, rule)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return None  # the line is unfinished, or the write came through a port without tokens

@@ -8,8 +8,6 @@ was. These calls may block, so only the thread of `AuditLog` makes them.
 Source: RFC 5424 (2009) for syslog messages, RFC 5426 (2009) for syslog over UDP.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import math

@@ -5,8 +5,6 @@ Operations on tokens, accounts, namespaces, members and the leadership are alway
 The writes of signed-in tokens have a file of their own.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

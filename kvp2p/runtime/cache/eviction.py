@@ -9,8 +9,6 @@ Source: Yang et al., *FIFO Queues are All You Need for Cache Eviction* (2023). T
 three reads of a value. Here a value has one bit, which a reader sets without asking any process.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

@@ -10,8 +10,6 @@ In and out: names of `store/reads/cached_values.py` in, file descriptors out. No
 OSError. One process of a node owns the directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat
@@ -179,7 +177,7 @@ class CacheFiles:
                 size = file.seek(0, os.SEEK_END)
                 file.seek(max(0, size - ID_BYTES - KEY_BYTES_MAX - 2))
                 end = file.read()
-        except (OSError, KeyError):
+        except OSError, KeyError:
             return None
         full_key = end[-2 - ID_BYTES - int.from_bytes(end[-2:], "big") : -2]
         at = NamespaceId(full_key[:ID_BYTES]), full_key[ID_BYTES:]

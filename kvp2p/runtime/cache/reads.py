@@ -6,8 +6,6 @@ no transaction.
 In and out: rows in, chunks out. `store/reads/cached_values.py` does the reading.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import closing

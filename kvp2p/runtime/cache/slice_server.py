@@ -7,8 +7,6 @@ Keeps true
 In and out: requests that `core/edges/slices.py` has permitted in; slices out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing

@@ -11,8 +11,6 @@ In and out: the requests of `store/reads/cached_values.py` in, file descriptors 
 brings the chunks: the bucket on a member, and other nodes on an edge.
 """
 
-from __future__ import annotations
-
 import array
 import os
 import socket

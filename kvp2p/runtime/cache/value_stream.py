@@ -11,8 +11,6 @@ Streams over the limit are rejected and not queued: a stream may take 60 s, and 
 wait that long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Protocol

@@ -7,8 +7,6 @@ write on the other, so a caller that needs an order waits for the first outcome.
 In and out: as for `NodeClient`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

@@ -14,13 +14,11 @@ In and out: queries of the node process in, documents out. `core/member/membersh
 finds the way to a member.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -42,7 +40,6 @@ _NAME: Final = re.compile(r"status|traffic(?:\?after=(\d{1,12}))?", re.ASCII)
 _NO_CONTACTS: Final = re.compile(r"no-contacts\?(\d{1,15})", re.ASCII)
 _UNPACKED_BYTES_MAX: Final = 32 * DOCUMENT_BYTES_MAX  # zlib shrinks a status to about a sixth
 _FORMAT: Final = b"\x01"
-T = TypeVar("T")
 
 
 def travels_over_links(path: str) -> bool:
@@ -50,7 +47,7 @@ def travels_over_links(path: str) -> bool:
     return _NAME.fullmatch(path) is not None
 
 
-async def fetch_document(node: NodeClient, member: NodeId, name: str, kind: type[T]) -> T | None:
+async def fetch_document[T](node: NodeClient, member: NodeId, name: str, kind: type[T]) -> T | None:
     """Ask a member for a document, through the node process. Return None without a valid one."""
     try:
         packed = await node.query(name, member)
@@ -59,7 +56,7 @@ async def fetch_document(node: NodeClient, member: NodeId, name: str, kind: type
         unpacker = zlib.decompressobj()
         text = unpacker.decompress(packed[len(_FORMAT) :], _UNPACKED_BYTES_MAX)
         return msgspec.json.decode(text, type=kind) if unpacker.eof else None
-    except (KvError, zlib.error, ValueError, RecursionError, msgspec.DecodeError):
+    except KvError, zlib.error, ValueError, RecursionError, msgspec.DecodeError:
         return None
 
 
@@ -82,7 +79,7 @@ class MemberDocuments:
         self._sender, self._queries = trio.open_memory_channel[Query](MEMBERS_MAX)
         node.on_query = self._on_query
 
-    async def fetch(self, member: NodeId, name: str, kind: type[T]) -> T | None:
+    async def fetch[T](self, member: NodeId, name: str, kind: type[T]) -> T | None:
         """Return a document of a member, or None if the links bring no valid one."""
         return await fetch_document(self._node, member, name, kind)
 

@@ -16,8 +16,6 @@ A command such as `scrub --repair` may be of another release than the node. So e
 a `Hello`, and the decoder stops at one with another SOCKET_VERSION.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Final
 

@@ -19,8 +19,6 @@ A gateway can serve reads even while the node process does not run. So `run` rep
 has started, and does not wait for the first connection.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

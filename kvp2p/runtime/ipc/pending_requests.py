@@ -3,8 +3,6 @@
 Decides: how a request ends that gets no answer, and in which order chunks are sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

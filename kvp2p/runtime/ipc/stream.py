@@ -9,8 +9,6 @@ of them, the task `push` sends the rest.
 receives. These task switches took most of the processor time of a write.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

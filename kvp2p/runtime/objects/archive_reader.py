@@ -8,8 +8,6 @@ Keeps true
 In and out: a `Bucket` and its key in. The caller provides the store. All calls block.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -370,9 +368,7 @@ class ArchiveReader:
                 found = objects_in(self._list(hour))
             yield from (segment for segment in found if segment.position <= upto)
 
-    def _downloads(
-        self, wanted: Iterable[tuple[str, int]]
-    ) -> Generator[tuple[str, bytes | None], None, None]:
+    def _downloads(self, wanted: Iterable[tuple[str, int]]) -> Generator[tuple[str, bytes | None]]:
         """Yield the name and the bytes of each object, in order. Later ones load meanwhile."""
         loading: deque[tuple[str, int, Future[bytes | None]]] = deque()
         pool = ThreadPoolExecutor(self._downloads_max)

@@ -1,7 +1,5 @@
 """The URLs of object stores. Commands check them, so this module needs no extra."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -8,8 +8,6 @@ Keeps true
 In and out: all calls block, so an event loop makes them from threads.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator

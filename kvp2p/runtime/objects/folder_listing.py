@@ -8,8 +8,6 @@ Keeps true: a listing has all names that kvp2p has stored, or it fails. It may l
 In and out: a folder in, which is "" or ends with "/". Errors are those of obstore, and OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from pathlib import Path
@@ -31,7 +29,7 @@ def list_directory(directory: Path, folder: str) -> FolderListing:
     """List a folder below the directory of a `file://` URL."""
     try:
         paths = sorted((directory / folder).iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         paths = []
     folders = []
     sizes = {}

@@ -17,20 +17,18 @@ The version covers the plain content. All releases keep the head and the encrypt
 tell an object that is too new from a damaged one.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
+from compression import zstd
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
-from compression import zstd
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from obstore.exceptions import BaseError
@@ -58,7 +56,6 @@ _VERSION: Final = slice(1, 3)
 KEY_FINGERPRINT: Final = slice(3, 11)  # where an object has the fingerprint of its key
 _HEAD_BYTES: Final = 35
 _NONCE: Final = bytes(12)
-_T = TypeVar("_T")
 
 
 class Bucket(Protocol):
@@ -80,7 +77,7 @@ class Bucket(Protocol):
         """Remove objects, if they exist."""
 
 
-def repeated(request: Callable[[], _T], pauses_s: Sequence[float] = PROBE_PAUSES_SECONDS) -> _T:
+def repeated[T](request: Callable[[], T], pauses_s: Sequence[float] = PROBE_PAUSES_SECONDS) -> T:
     """Return the result of a request. Repeat it after temporary errors."""
     for pause_s in pauses_s:
         try:
@@ -270,7 +267,7 @@ def seal(key: bytes, name: str, content: object, version: int = FIRST_CLUSTER_VE
     return head + _cipher(key, head).encrypt(_NONCE, compressed, head + name.encode())
 
 
-def unseal(key: bytes, name: str, sealed: bytes | None, kind: type[_T]) -> _T:
+def unseal[T](key: bytes, name: str, sealed: bytes | None, kind: type[T]) -> T:
     """Return the content of an object. `sealed` is None if the bucket lacks it.
 
     Raises ObjectDamaged, whose message lacks the subject: "is missing". Raises ObjectTooNew.

@@ -6,8 +6,6 @@ if the store has not answered, and names only settings of the store in the URL.
 In and out: the text of an error of obstore in, which has no fields; a BucketError out.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Final

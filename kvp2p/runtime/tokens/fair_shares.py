@@ -10,8 +10,6 @@ Source: Choudhury and Hahne, *Dynamic queue length thresholds for shared-memory 
 (1998).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from ipaddress import IPv6Network

@@ -10,8 +10,6 @@ A token lists all its ancestors, and not only its parent. So it still shares the
 still found as a descendant, when tokens between them are revoked.
 """
 
-from __future__ import annotations
-
 from msgspec import structs
 
 from kvp2p.core.data.system_rows import Ancestor, Token, token_key

@@ -12,8 +12,6 @@ In and out: tokens in, writes out. The gateways also see the tokens of all reque
 forward. A failed write is tried again, but the days in memory are lost when a gateway ends.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterator, Sequence

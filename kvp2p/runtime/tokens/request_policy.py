@@ -6,8 +6,6 @@ it revokes access. A request is counted only if its token was admitted.
 In and out: each process describes its requests as `GuardedRequest`, in its own `guard.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ write should wait for that. So tokens that several members create at once may ex
 each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

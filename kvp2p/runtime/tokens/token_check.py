@@ -19,8 +19,6 @@ write-only namespace, unless the request only writes. But if it has a namespace 
 account, it says `forbidden`: otherwise the operator would look for the fault in the site.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final

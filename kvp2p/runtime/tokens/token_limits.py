@@ -12,8 +12,6 @@ A request is not slowed down, however large it is. The next request waits for as
 one has exceeded the limit.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import mmap
 import socket

@@ -27,8 +27,6 @@ with its parent: a provider keeps the URL of its stream. It reveals only when fl
 Both have format 1. A later format has its number and a dot after the mark, as in `kvu_2.`.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import struct

@@ -7,8 +7,6 @@ In and out: the supervisor starts this process when the node process signals `wa
 the cluster has no archive, or after SIGTERM and a last upload.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import time

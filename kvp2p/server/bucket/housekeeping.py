@@ -7,13 +7,11 @@ Keeps true
 In and out: `run` works until it is cancelled. Requests to the bucket run in threads of their own.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec import structs
@@ -54,7 +52,6 @@ _MOVE_DEADLINE_MS: Final = WRITE_TIMEOUT_MS_MAX // 2  # the deadline of a client
 # obstore limits each request, but not those to a directory. A listing may have many pages. Guess.
 _REQUEST_SECONDS_MAX: Final = 600
 _THREADS_MAX: Final = 20  # for a batch, the sweep, and a few that hang
-_T = TypeVar("_T")
 _log = log_output.get_logger("kvp2p.bucket")
 
 
@@ -143,7 +140,7 @@ class Housekeeping:
             return None
         return await self._in_thread(partial(perform_for_sweep, bucket, self._key, action))
 
-    async def _in_thread(self, call: Callable[[], _T]) -> _T:
+    async def _in_thread[T](self, call: Callable[[], T]) -> T:
         with trio.move_on_after(_REQUEST_SECONDS_MAX):
             return await trio.to_thread.run_sync(
                 call, abandon_on_cancel=True, limiter=self._threads

@@ -7,8 +7,6 @@ In and out: the supervisor starts this process when the node process has found a
 both listeners open, so requests wait there during a start. `run` returns after SIGTERM.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

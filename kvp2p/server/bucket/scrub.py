@@ -9,8 +9,6 @@ Keeps true
 In and out: a store in, a `Finding` for each damaged value and a summary out. Raises BucketError.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import time

@@ -10,8 +10,6 @@ In and out: `SubmitWrite` in and `LocalOutcome` out, as on the socket of the nod
 sender keeps the chunks of a large value staged until it has the outcome.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

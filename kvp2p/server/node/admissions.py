@@ -13,8 +13,6 @@ Keeps true:
 In and out: requests from the mesh port in; writes to the leader, and the fields of a welcome out.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -9,8 +9,6 @@ Keeps true:
 In and out: system rows in. The certificate and the admissions of new members go into the store.
 """
 
-from __future__ import annotations
-
 import secrets
 import ssl
 import time

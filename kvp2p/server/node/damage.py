@@ -5,8 +5,6 @@ damage, it first answers its writes, and hands over if it leads.
 Keeps true: I12. No machine runs on a store that a salvage changes. Gateways serve reads meanwhile.
 """
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

@@ -9,8 +9,6 @@ In and out: events from links, local processes, the store thread and the clock i
 and replies out. An error of the machine or of the store thread ends the node process.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

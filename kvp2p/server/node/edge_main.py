@@ -8,8 +8,6 @@ Keeps true:
 In and out: `run` returns after SIGTERM, or with EXIT_MOVED when the machine has a new address.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from dataclasses import asdict

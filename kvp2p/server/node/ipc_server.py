@@ -13,8 +13,6 @@ In and out: messages of `runtime/ipc/messages.py`. When a connection ends, `on_p
 called, so that the store can clean up: the process may have died inside a read transaction.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -22,7 +20,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from itertools import count
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import structlog
 import trio
@@ -145,17 +143,14 @@ class Driver(Protocol):
     def handle_events(self) -> None: ...
 
 
-_D = TypeVar("_D", bound=Driver)
-
-
-class LocalServer(Generic[_D]):
+class LocalServer[D: Driver]:
     """Serves the unix socket of one node. Members and edges add their own commands."""
 
     is_edge = False
 
     def __init__(
         self,
-        driver: _D,
+        driver: D,
         counters: CounterSums,
         documents: Mapping[str, Callable[[], object]],
         on_process_gone: Callable[[], None],

@@ -9,8 +9,6 @@ In and out: `run` returns after SIGTERM, when all accepted writes are answered o
 NODE_DRAIN_SECONDS.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -11,8 +11,6 @@ and replies out. A failed link becomes a `PeerDown` event. An error of the drive
 thread ends the node process.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import deque

@@ -4,8 +4,6 @@ In and out: the settings in; an open store, a clock and an audit log out. The re
 go into the documents of `status.py`.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Keeps true: each fact has one source. `/readyz` and the status document use the 
 a metric that the status document also has is read from it. `http/api/metrics.py` explains each.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict

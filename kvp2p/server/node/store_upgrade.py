@@ -5,8 +5,6 @@ goes on.
 In and out: the store in; the lines `store_upgrading` and `store_upgraded` in the log out.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import structlog

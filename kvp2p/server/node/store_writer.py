@@ -4,13 +4,11 @@ Decides: which batches share a transaction, and what happens when the disk is fu
 In and out: batches in; their results out, after the disk is synced.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -36,11 +34,7 @@ class _Storable(Protocol):
     def may_use_reserve(self) -> bool: ...
 
 
-_B = TypeVar("_B", bound=_Storable)
-_R = TypeVar("_R")
-
-
-class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
+class StoreWriter[B: _Storable, R](trio.abc.Instrument):
     """Applies all batches to the store, on its own thread while `run` runs.
 
     All batches that are queued while one transaction runs share the next transaction, so that they
@@ -58,19 +52,19 @@ class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
     def __init__(
         self,
         store: Store,
-        apply: Callable[..., _R],
-        on_results: Callable[[Sequence[tuple[int, _R | StoreFull]]], None],
+        apply: Callable[..., R],
+        on_results: Callable[[Sequence[tuple[int, R | StoreFull]]], None],
     ) -> None:
         self._store = store
         self._apply_batch = apply
         self._on_results = on_results
-        self._queue: queue.SimpleQueue[tuple[int, _B] | None] = queue.SimpleQueue()
-        self._submitted: list[tuple[int, _B]] = []  # not in the queue yet
+        self._queue: queue.SimpleQueue[tuple[int, B] | None] = queue.SimpleQueue()
+        self._submitted: list[tuple[int, B]] = []  # not in the queue yet
         self._failure: Exception | None = None
         self._has_ended = trio.Event()
         self.syncs = 0
 
-    def submit(self, ticket: int, batch: _B) -> None:
+    def submit(self, ticket: int, batch: B) -> None:
         """Queue a batch. The machine limits the number of queued batches [I9]."""
         self._submitted.append((ticket, batch))
 
@@ -117,7 +111,7 @@ class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
             self._failure = error
         token.run_sync_soon(self._has_ended.set)
 
-    def _take(self) -> list[tuple[int, _B]] | None:
+    def _take(self) -> list[tuple[int, B]] | None:
         """Wait for a batch. Return the queued batches, at most BATCHES_PER_SYNC_MAX, or None if the
         thread must end.
         """
@@ -136,7 +130,7 @@ class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
             items.append(item)
         return items
 
-    def _apply(self, items: list[tuple[int, _B]]) -> list[tuple[int, _R | StoreFull]]:
+    def _apply(self, items: list[tuple[int, B]]) -> list[tuple[int, R | StoreFull]]:
         self.syncs += 1
         try:
             with self._store.write() as txn:
@@ -149,8 +143,8 @@ class StoreWriter(trio.abc.Instrument, Generic[_B, _R]):
         return list(results)
 
     def _apply_into_reserve(
-        self, ticket: int, batch: _B, full: StoreFull
-    ) -> tuple[int, _R | StoreFull]:
+        self, ticket: int, batch: B, full: StoreFull
+    ) -> tuple[int, R | StoreFull]:
         """Apply a batch that does not fit into the store, if the batch may use the reserve. The
         reserve exists so that clients can still delete data when the disk is full.
         """

@@ -6,8 +6,6 @@ Keeps true: it waits for no part, because that part may be the stuck one.
 In and out: heartbeats, the store and the counters in; `stuck_parts` of the status document out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from time import monotonic

@@ -6,8 +6,6 @@ Keeps true: the text of the token never reaches this process, only its hash. Eac
 audit log. If the log must not have gaps and cannot be written, no token is created.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -27,8 +27,6 @@ be compared as strings.
                                            run on the same machine, because it compares wall clocks
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import Any, cast

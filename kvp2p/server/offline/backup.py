@@ -19,8 +19,6 @@ The file is an uncompressed tar with these files, in this order:
                     unpacking is not enough: `restore_backup.py` must also mark the store
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tarfile

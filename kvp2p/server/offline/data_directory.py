@@ -15,8 +15,6 @@ In and out: a directory, a name and settings in, and the join token of a new mem
 the text of the admin token, of which the store keeps only a hash.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

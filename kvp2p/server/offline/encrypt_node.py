@@ -12,8 +12,6 @@ Keeps true:
 `store/encryption/whole_store.py` does the work in the store.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pwd

@@ -8,8 +8,6 @@ In and out: an `ArchiveReader`, an epoch's folder and a time in. `archive_reader
 store, and `offline/restored_cluster.py` makes a cluster of its own from it.
 """
 
-from __future__ import annotations
-
 import fcntl
 import secrets
 import shutil
@@ -163,11 +161,11 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
                 raise BucketError(f"{error}. {advice}") from error
             except StoreFull as error:
                 raise StoreFull(f"the disk of {place} is full. Make room. {advice}") from error
-            except (StoreVersionError, ObjectTooNew):
+            except StoreVersionError, ObjectTooNew:
                 if not has_earlier_work:  # a newer release can continue that
                     shutil.rmtree(place)
                 raise
-            except (ArchiveError, StoreError):
+            except ArchiveError, StoreError:
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.
                 if workplace.store_path != private or not any(map(Path.is_dir, place.iterdir())):
                     shutil.rmtree(place)

@@ -16,8 +16,6 @@ Keeps true:
   time, and perhaps on another machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

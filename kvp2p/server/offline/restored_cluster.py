@@ -10,8 +10,6 @@ Keeps true, also while the original runs:
 In and out: a write transaction and the original's cluster key in; the text of `ca.pem` out.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence

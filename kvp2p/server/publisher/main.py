@@ -9,8 +9,6 @@ In and out: the node process passes the connections of edges through `EdgeHandov
 starts this process when the first one waits there, and `run` returns after SIGTERM.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import time

@@ -10,8 +10,6 @@ Keeps true
 In and out: `Submit`, `StageChunk` and `EndUpload` in; one `Reply` for each of the first two out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial

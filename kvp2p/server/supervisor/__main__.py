@@ -4,8 +4,6 @@ This starts faster than `kvp2p serve`, because it does not import the command li
 `kvp2p.testing` uses it, and so does `kvp2p serve` for an edge, with `--settings JSON`.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -5,8 +5,6 @@ Keeps true: all checks run before the first fork. A failed check raises an error
 `core/errors.py`.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

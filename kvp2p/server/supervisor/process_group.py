@@ -6,8 +6,6 @@ directory.
 Source: /proc (Linux, proc(5)).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time
@@ -41,7 +39,7 @@ def read_process(process_id: int) -> Process | None:
     """Return a process, or None if it has ended. A zombie has ended too."""
     try:
         text = Path(f"/proc/{process_id}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # The name is in parentheses and may contain spaces and parentheses. The other fields follow the
     # last parenthesis.

@@ -9,8 +9,6 @@ Decides: which time counts as silence.
 In and out: the heartbeat and the state of a process in; seconds out.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Final
 

@@ -8,8 +8,6 @@ Keeps true:
   unnoticed. So each port is first bound without that option.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

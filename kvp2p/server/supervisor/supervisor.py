@@ -22,8 +22,6 @@ Keeps true:
 In and out: child specs in; processes, `pids.json` and log events out.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

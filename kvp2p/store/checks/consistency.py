@@ -25,8 +25,6 @@ What each entry must satisfy:
 * `ChunkCheck` says what the entries of large values must satisfy.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

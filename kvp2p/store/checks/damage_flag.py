@@ -6,8 +6,6 @@ Keeps true: only a node creates the file. So a report needs no room on the disk,
 in a backup. A report may be lost, because the next read of the record makes another one.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

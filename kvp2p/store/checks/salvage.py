@@ -23,8 +23,6 @@ Keeps true: I12. Nothing is taken from a damaged record, except a key that match
 In and out: a store in; the number of removed records for each table out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final

@@ -13,8 +13,6 @@ damaged pages (SIGABRT), and the kernel kills it when the file is truncated (SIG
 that started it reports this as damage.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 import sys
@@ -193,7 +191,7 @@ def title_of(reader: StoreReadTransaction, namespace: NamespaceId | None) -> str
         if row is not None and is_value(row):
             return decode_namespace(key, decode_row(SYSTEM_NAMESPACE, key, row).value).title
     # lmdb.Error is raised when an earlier read has broken the transaction.
-    except (RemoteProtocolError, StoreCorrupt, ValueError, struct.error, lmdb.Error):
+    except RemoteProtocolError, StoreCorrupt, ValueError, struct.error, lmdb.Error:
         pass
     return ""
 

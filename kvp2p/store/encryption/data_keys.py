@@ -21,8 +21,6 @@ An encrypted value. The numbers are sizes in bytes:
     tag 16
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Mapping, Sequence

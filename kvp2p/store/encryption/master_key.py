@@ -18,8 +18,6 @@ Keeps true:
 In and out: a setting in, a `MasterKey` out. `data_keys.py` uses it to encrypt the other keys.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -29,8 +29,6 @@ pages. The caller calls `finish` only if it has seen neither. So only the first 
 continued: an interrupted caller has not recorded what it has seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -6,11 +6,9 @@ read waits for ARRIVING_WAIT_SECONDS at most, and then fails. A list leaves the 
 In and out: a stored row in; the row that readers see, or ValueArriving, out.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import ValueArriving
@@ -20,7 +18,6 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 
 _POLL_SECONDS: Final = 0.05  # each waiting read polls for itself; guess
-_T = TypeVar("_T")
 
 
 def readable_row(
@@ -48,7 +45,7 @@ def _pauses() -> Iterator[float]:
         yield _POLL_SECONDS
 
 
-def wait_until_arrived(read: Callable[..., _T], *arguments: object) -> _T:
+def wait_until_arrived[T](read: Callable[..., T], *arguments: object) -> T:
     """Repeat a read of one key while its value is arriving. Raises ValueArriving at the end."""
     waiting = None
     while True:
@@ -62,11 +59,11 @@ def wait_until_arrived(read: Callable[..., _T], *arguments: object) -> _T:
         time.sleep(seconds)
 
 
-async def read_when_arrived(
-    read: Callable[[], Awaitable[_T]],
+async def read_when_arrived[T](
+    read: Callable[[], Awaitable[T]],
     is_awaited: Callable[[RowKey], bool],
     sleep: Callable[[float], Awaitable[None]],
-) -> _T:
+) -> T:
     """Repeat a read whenever the value that it lacks has arrived. Raises ValueArriving at the end.
 
     `is_awaited` is `is_pending` in a new transaction, which costs less than a read of many keys.

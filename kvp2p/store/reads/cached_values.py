@@ -28,8 +28,6 @@ anybody can compute it: the hashes of the chunks and the version are readable on
 encrypted edge has format 2, in which that hash is keyed with a secret of the store.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket
@@ -192,7 +190,7 @@ def read_small_hit(layout: CacheLayout, at: RowKey, row: bytes) -> bytes | None:
         finally:
             os.close(file)
         return AESGCM(row_object_key(row)).decrypt(_FIRST_NONCE, encrypted, None)
-    except (OSError, InvalidTag):
+    except OSError, InvalidTag:
         return None
 
 

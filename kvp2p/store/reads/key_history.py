@@ -8,8 +8,6 @@ Keeps true
 In and out: a read transaction and a key or a prefix in, rows out.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections.abc import Iterator

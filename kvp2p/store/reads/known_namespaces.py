@@ -5,8 +5,6 @@ Keeps true: an id wins over a title. An edge shows no namespace that it is still
 namespace with a critical unknown field cannot be read.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvp2p.core.data.unknown_fields import require_supported

@@ -9,8 +9,6 @@ StoreCorrupt. `core/state/chunk_rows.py` decides which row readers see while chu
 missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from io import BytesIO
 from typing import NamedTuple

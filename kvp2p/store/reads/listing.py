@@ -13,8 +13,6 @@ Keeps true
 In and out: a read transaction and a cursor in; copies of the listed keys and their metadata out.
 """
 
-from __future__ import annotations
-
 import binascii
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable

@@ -29,7 +29,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Self
 from weakref import WeakSet
 
 import lmdb
@@ -89,8 +89,6 @@ from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import HASHES, MARKER_BYTES, META, ROWS, split_key
 from kvp2p.store.tables.meta import cached_field
 from kvp2p.store.tables.records import intact_value
-
-T = TypeVar("T")
 
 STORE_DIRECTORY: Final = "store"  # inside a node's data directory
 
@@ -423,7 +421,7 @@ class Replica:
             finally:
                 transaction.abort()
                 del transaction
-        except (KeyError, TypeError, UnicodeEncodeError, lmdb.Error):
+        except KeyError, TypeError, UnicodeEncodeError, lmdb.Error:
             pass  # `find` raises the error, if there is one
         found = self.find(namespace, key)
         return None if found is None else found.value
@@ -489,7 +487,7 @@ class Replica:
         reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
         return reader.row(*split_key(full_key))
 
-    def fact(self, transaction: lmdb.Transaction[bytes], field: meta.Field[T]) -> T:
+    def fact[T](self, transaction: lmdb.Transaction[bytes], field: meta.Field[T]) -> T:
         """Return a value of the table `meta` that is never encrypted."""
         raw = LmdbTables(transaction, self.store.environment).get(META, field.name)
         return cached_field(field, raw, self.store.decoded)

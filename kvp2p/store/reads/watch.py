@@ -14,8 +14,6 @@ In and out: read transactions and the time in, groups of events out. The same co
 file and the stores of the simulator.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterator
 from enum import Enum, StrEnum, auto

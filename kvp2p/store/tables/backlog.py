@@ -7,8 +7,6 @@ Keeps true: I9. One call drops a limited number of entries.
 In and out: entries in and out. `core/state/archive_backlog.py` decides which ones are kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import starmap
 from typing import Final

@@ -32,8 +32,6 @@ Keeps true
    size limit. The chunks themselves are missing if the row was replaced before they had arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple

@@ -55,8 +55,6 @@ attacker needs 2^64 keys to find a collision with a chance of one half.
 how.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b

@@ -5,11 +5,9 @@ big-endian.
 Keeps true: decoding returns the value that was encoded. Invalid bytes raise StoreFormatError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -28,14 +26,11 @@ from kvp2p.core.state.store_port import Identity, LostRange, Purged, Recount, Te
 from kvp2p.store.tables.history import HistoryTotals
 from kvp2p.store.tables.layout import TOTALS_BYTES, decode_totals, encode_totals, split_key
 
-T = TypeVar("T")
-_R = TypeVar("_R", bound=Record)
-
 SECRET_PREFIX: Final = b"secret_"
 
 
 @dataclass(frozen=True, slots=True)
-class Field(Generic[T]):
+class Field[T]:
     """A value of the table `meta`: its key, its encoding, and the default if the key is absent.
 
     In an encrypted store, the value is encrypted if its name begins with `secret_`. The first byte
@@ -77,18 +72,18 @@ def _decode_recount(raw: bytes) -> Recount | None:
     return Recount(*split_key(full_key), decode_totals(totals))
 
 
-def _record_field(name: bytes, kind: type[T], absent: T) -> Field[T]:
+def _record_field[T](name: bytes, kind: type[T], absent: T) -> Field[T]:
     return Field(name, msgspec.json.encode, msgspec.json.Decoder(kind).decode, absent)
 
 
-def _object_field(name: bytes, kind: type[_R], absent: T) -> Field[_R | T]:
+def _object_field[R: Record, T](name: bytes, kind: type[R], absent: T) -> Field[R | T]:
     """Return a field whose record keeps ignorable unknown fields. A critical one is an error."""
 
-    def encode(record: _R | T) -> bytes:
+    def encode(record: R | T) -> bytes:
         assert isinstance(record, Record), "an absent record is never written"
         return encode_value(record)
 
-    def decode(raw: bytes) -> _R:
+    def decode(raw: bytes) -> R:
         record = record_of(msgspec.json.decode(raw, type=dict), kind)
         if record.critical_fields:
             raise StoreVersionError(needs_upgrade(f"the store's {name.decode()}", record))
@@ -189,7 +184,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
 """All values of the table except the format, by the name of their property in a transaction."""
 
 
-def decode_field(field: Field[T], raw: bytes | None) -> T:
+def decode_field[T](field: Field[T], raw: bytes | None) -> T:
     """Decode a value of the table. Raises StoreFormatError for invalid bytes."""
     if raw is None:
         return field.absent
@@ -205,7 +200,7 @@ Decoded = dict[bytes, tuple[bytes | None, Any]]
 """A cache of decoded values: name -> (bytes, decoded value). Changed bytes are decoded again."""
 
 
-def cached_field(field: Field[T], raw: bytes | None, decoded: Decoded) -> T:
+def cached_field[T](field: Field[T], raw: bytes | None, decoded: Decoded) -> T:
     """Decode a value of the table, or take it from the cache. Threads may share the cache."""
     cached = decoded.get(field.name)
     if cached is not None and cached[0] == raw:

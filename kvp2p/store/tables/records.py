@@ -11,8 +11,6 @@ In and out: a value in, the stored value out, and the reverse. Encryption comes 
 functions need no secret.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -9,8 +9,6 @@ Keeps true
 In and out: the tables of a write transaction in. A refusal is StoreVersionError.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

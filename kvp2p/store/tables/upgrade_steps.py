@@ -6,8 +6,6 @@ be able to upgrade each earlier backup.
 In and out: `store_format.py` runs the steps. `store/DESIGN.md` says how to write one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ count. It ends when the node's store has all data. This module checks the store 
 `POLL_SECONDS`. It reads the store as gateways do, so clients see all data at that moment too.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

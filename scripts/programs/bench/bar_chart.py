@@ -1,7 +1,5 @@
 """Draws the requests per second of the figure `peers` as an SVG image."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Any, Final

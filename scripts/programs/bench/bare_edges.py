@@ -7,8 +7,6 @@ The edges share the processors with the member that is measured. So one task rea
 parses their frames itself: with `EdgeLinks`, they would need four times as long as the publisher.
 """
 
-from __future__ import annotations
-
 import hashlib
 import select
 import time

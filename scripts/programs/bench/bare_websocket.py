@@ -7,8 +7,6 @@ of kvp2p are compared with the faster direction.
 The second process runs this module as a program: it prints its port, and serves connections.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Says how long and how often each figure is measured, and shows progress on stderr."""
 
-from __future__ import annotations
-
 import sys
 import time
 from dataclasses import dataclass, field

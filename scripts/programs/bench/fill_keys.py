@@ -1,7 +1,5 @@
 """Writes keys before a measurement, through one node, as fast as possible."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from scripts.programs.bench.results import CannotMeasure, run_async

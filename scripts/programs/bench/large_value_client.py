@@ -5,8 +5,6 @@ connected, and at the end a JSON line with the results of all requests. After an
 it waits as long as the answer says, and sends the request again. The results count these answers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

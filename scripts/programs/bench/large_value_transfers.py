@@ -1,7 +1,5 @@
 """Client processes that write or read large values through one node."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

@@ -44,8 +44,6 @@ Exit status: 0 all figures were measured; 1 a figure could not be measured, or `
 goal; 2 wrong usage. The goals of the other figures do not change it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

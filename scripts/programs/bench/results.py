@@ -3,8 +3,6 @@
 A budget is judged by the median of the repetitions.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import statistics
@@ -13,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -21,8 +19,6 @@ from kvp2p.core.errors import KvError
 from scripts.programs import ROOT
 from scripts.programs.failures import CannotError, first_error
 from scripts.programs.load_generator import percentile
-
-_T = TypeVar("_T")
 
 
 class CannotMeasure(CannotError):
@@ -101,7 +97,7 @@ class Figure:
         }
 
 
-def run_async(measure: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
+def run_async[T](measure: Callable[..., Awaitable[T]], *arguments: Any) -> T:
     """Run a function in trio.
 
     KeyboardInterrupt and CannotError are raised without their exception group. Errors of clients
@@ -183,6 +179,6 @@ def _commit() -> str:
     run = ["git", "describe", "--always", "--dirty", "--abbrev=12"]
     try:
         described = subprocess.run(run, cwd=ROOT, capture_output=True, text=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "no git"
     return described.stdout.strip()

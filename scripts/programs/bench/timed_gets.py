@@ -5,8 +5,6 @@ kvp2p, so each library is imported only when it is measured. The argument is a `
 The token is in KVP2P_TOKEN.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

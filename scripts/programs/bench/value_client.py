@@ -3,8 +3,6 @@
 Keeps true: it receives a value into one buffer, so that its own copies add little to the result.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import socket

@@ -7,8 +7,6 @@ Keeps true: a measurement fails unless each watcher that reads got each of its e
 order.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import socket

@@ -13,8 +13,6 @@ of its marks is left out.
 In and out: all times are readings of CLOCK_MONOTONIC, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Both use the command `kvp2p`, as an operator does. The key is `archive.key` in t
 cluster.
 """
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The bucket of a cluster: chooses where a namespace stores its values, and inspects them."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

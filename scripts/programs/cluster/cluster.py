@@ -4,8 +4,6 @@ That is other commits, direct links, faults of single links, and the work of an 
 Keeps true: after a failure, each old data directory is in its place again.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

@@ -4,8 +4,6 @@ Keeps true: a node that hangs delays the document, but the document still descri
 For the node that hangs, `ready` and `leader` are false, and the fields that only it knows are null.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 It reads the state file each time, so it stays valid when the node restarts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -8,8 +8,6 @@ In and out: the name of an action as the argument, and its parameters as JSON on
 as JSON on stdout, or the exit status 1 and the reason on stderr.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Keeps true: it listens only on loopback, and sends no telemetry. It runs as `wee
 the administration server of `weed mini` listens on all addresses.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The data of the demo: the translations of the pycountry package, from its gettext catalogues."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from pathlib import Path

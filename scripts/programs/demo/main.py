@@ -10,8 +10,6 @@ Exit status: 0 everything worked; 1 a step failed or a value differed; 130 inter
 keeps running, except with --keep.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the demo prints: headings, progress, and the summary at the end."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

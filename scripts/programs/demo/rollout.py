@@ -1,7 +1,5 @@
 """The last steps of the demo: a good change reaches two shops, and a bad one stops at the first."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -4,8 +4,6 @@ They have a cluster of their own, because only links through the fault proxy can
 would slow down the earlier steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial

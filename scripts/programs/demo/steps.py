@@ -1,7 +1,5 @@
 """The steps of the demo, in their order, on a running cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack

@@ -7,8 +7,6 @@ The first run installs the generator, Zensical, into .clients.
 Exit status: 0 the site was built; 1 it was not built, or cannot be served; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -7,18 +7,16 @@ anchors.
 In and out: a checkout in; the navigation, and a folder of pages and images, out.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from scripts.programs.failures import CannotError
 
 # Each entry maps a title to the path of a page, or to the entries of a section.
-Navigation: TypeAlias = "list[dict[str, str | Navigation]]"
+type Navigation = list[dict[str, str | Navigation]]
 
 DOCS: Final = Path("kvp2p/docs")
 INDEX: Final = "README.md"

@@ -5,8 +5,6 @@ tree, the directory, the time, the time zone, the umask or the order of Python's
 generators of the site and the SBOM are pinned. npm, and the zlib of Python, are the machine's.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import os

@@ -11,8 +11,6 @@ CONTRIBUTING.md has the other steps of a release.
 Exit status: 0 the files are ready; 1 a step has failed; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

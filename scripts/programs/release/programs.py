@@ -1,7 +1,5 @@
 """Runs the programs that build and try a release, and the generator of its documentation."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ lack some names of the standard library.
 Keeps true: nothing of the clone or of `.venv` is used. pip takes the newest libraries that fit.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Checks that all files of a tree name the same release."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts the Chromium of this machine, and signs in to the console."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ real, except the reports of the edges, and an hour of traffic for the plots of t
 Needs Chromium. Fails if a page is wider than its window, or if a script of the page fails.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import sys

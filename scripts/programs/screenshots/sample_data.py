@@ -1,7 +1,5 @@
 """Keys and values for looking at the console: usual ones, hostile ones, and very many."""
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Sample edges for the console, without processes. They have real rows and signed reports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -12,8 +12,6 @@ Keeps true: the journal gets an alarm unless
 * C2: after the faults, every node returns the last value of each key, with an empty cache.
 """
 
-from __future__ import annotations
-
 import base64
 import random
 import re

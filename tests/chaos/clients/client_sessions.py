@@ -9,8 +9,6 @@ older data than the session. Each value is written once, so it identifies its wr
 with an unknown outcome, a session reads its key linearizably, as the documents advise.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -5,8 +5,6 @@ Keeps true: the accounts have the same total after every transfer. The creation 
 token is recorded when it has ended, because only the answer contains the id.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Awaitable, Callable, Mapping

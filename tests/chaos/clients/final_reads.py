@@ -4,8 +4,6 @@ Keeps true: the reads are recorded as linearizable. So all nodes must be equal, 
 write any more.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

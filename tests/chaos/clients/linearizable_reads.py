@@ -3,8 +3,6 @@
 Keeps true: each page of a list is a read of its own, because writes may come between two pages.
 """
 
-from __future__ import annotations
-
 import json
 
 from kvp2p.client import RequestFailed

@@ -4,8 +4,6 @@ Each function makes a planned command, checks what `kvp2p/docs` promises about i
 effect.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

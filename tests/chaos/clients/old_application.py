@@ -7,8 +7,6 @@ parameters. A line of stdout answers it. Values are in hex. Any error that is no
 the program. The token is in KVP2P_TOKEN.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ request as invalid. After the upgrade, each of them must work at every node. Onl
 fail then, with an error that says to upgrade.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -7,8 +7,6 @@ Keeps true: a write is sent again only when the earlier attempt can no longer be
 are linearizable. Requests also go to edges, and half of the namespaces use the bucket of a run.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping

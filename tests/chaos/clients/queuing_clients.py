@@ -10,8 +10,6 @@ Keeps true: the journal gets an alarm unless each outbox drains after the faults
 * O3: no refused or rejected sale is applied, and no other sale is listed as failed.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter, defaultdict

@@ -8,8 +8,6 @@ Keeps true: writes are due at fixed times, whatever the pace of the nodes. So wh
 the writes that are due meanwhile wait too, and their latency shows this.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet

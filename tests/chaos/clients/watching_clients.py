@@ -6,8 +6,6 @@ whole groups of events, and sends the last id to the next node. Several watchers
 gateway, so they also test its shared reader.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -5,8 +5,6 @@ Keeps true: the object store stays down until the sessions have read from their 
 have written a small and a large value to it. If they cannot, the journal gets an alarm.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -5,8 +5,6 @@ early. Only one clock at a time is wrong by days. The journal gets an alarm if t
 value expire, or moves the versions ahead.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -5,8 +5,6 @@ gets an alarm unless the member repairs itself. Only damage to its own state may
 with the advice to replace it. The checkers of the history judge what clients read meanwhile.
 """
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import Final

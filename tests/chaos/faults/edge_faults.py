@@ -4,8 +4,6 @@ Keeps true: a liar has joined the site like any edge. It is removed from the clu
 honest edges have shown that it cannot hold them back.
 """
 
-from __future__ import annotations
-
 import signal
 from functools import partial
 

@@ -4,8 +4,6 @@ Keeps true: a fault counts only when its effect was observed. The report names t
 effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from functools import partial

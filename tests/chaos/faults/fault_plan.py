@@ -6,8 +6,6 @@ In and out: the names of the nodes, a duration and a seed in; faults, ordered by
 The plan does not know which node will lead, so it may name `LEADER` instead of a node.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Keeps true: the run never plans a fault that this machine cannot make. The repor
 these faults, because the run does not test them.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

@@ -4,8 +4,6 @@ Keeps true: the journal gets an alarm unless the archive catches up after the fa
 that is restored from it has the same rows and tokens, takes writes, and feeds the same edges.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

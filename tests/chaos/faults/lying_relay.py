@@ -7,8 +7,6 @@ runs the real machine, driver and links, and changes the messages. It is honest 
 follows it. It prints HAS_LIED after its first lie.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Sequence

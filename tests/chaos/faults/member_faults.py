@@ -3,12 +3,9 @@
 Each function makes a planned change, and returns its effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -18,8 +15,6 @@ from tests.chaos.clients.patient_client import PatientClient
 from tests.chaos.faults.fault_plan import Strike
 from tests.chaos.target_cluster import Effect, TargetCluster
 from tests.system.cluster.rig import in_thread
-
-Result = TypeVar("Result")
 
 RETRY_SECONDS_MAX = 60.0  # how long other faults may make a command fail
 RETRY_SECONDS = 0.5
@@ -63,7 +58,7 @@ async def move(target: TargetCluster, _: Strike) -> Effect:
     successor = others[status["term"] % len(others)]
     try:
         await in_thread(target.cluster.move_leader, successor)
-    except (CannotError, ConfigError):
+    except CannotError, ConfigError:
         return Effect("", mending_at)
     return Effect(f"from {leader} to {successor}", mending_at)
 
@@ -102,7 +97,7 @@ async def voters(target: TargetCluster, strike: Strike) -> Effect:
     return Effect(f"{len(changed['voters'])} voters" if has_changed else "", mending_at)
 
 
-async def retry(command: Callable[[], Result]) -> Result:
+async def retry[Result](command: Callable[[], Result]) -> Result:
     """Run a command, and try again if it fails, as an operator would.
 
     For example, joining needs a leader, and other faults may leave the cluster without one for some
@@ -112,7 +107,7 @@ async def retry(command: Callable[[], Result]) -> Result:
     while True:
         try:
             return await in_thread(command)
-        except (CannotError, ConfigError):
+        except CannotError, ConfigError:
             if trio.current_time() > deadline:
                 raise
         await trio.sleep(RETRY_SECONDS)

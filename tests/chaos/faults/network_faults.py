@@ -4,8 +4,6 @@ Decides: a fault had an effect when bytes waited because of it, or when a node l
 Keeps true: the repair of a fault leaves all other faults of the link in place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 from typing import Any

@@ -4,8 +4,6 @@ Each function makes a planned fault, repairs it, and returns its effect.
 Keeps true: a function repairs its fault even when it is cancelled or fails.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from functools import partial

@@ -5,8 +5,6 @@ neither happens within NOTICE_SECONDS_MAX, the run is stuck. It is also stuck if
 process that no fault has stopped for good. Nodes of another release get none of these faults.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -5,8 +5,6 @@ Keeps true: the journal gets an alarm unless a backup has the state at one posit
 in the bucket can be read.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """What the tests of the files for deployment share."""
 
-from __future__ import annotations
-
 import fcntl
 import shutil
 import tempfile

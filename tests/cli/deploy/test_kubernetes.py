@@ -4,8 +4,6 @@ The commands, the settings and the probes are read from the manifest. Only the p
 are replaced: each pod has its own loopback address. A small server plays Kubernetes for the Secret.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """The alert rules and the dashboard: with invented samples, and with a real cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A restore gives the state at one position of the log, or fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """Which member uploads, when, and what happens if the bucket or a member fails."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

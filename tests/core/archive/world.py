@@ -1,7 +1,5 @@
 """Members with their uploaders and a bucket, without member machines. Time passes in ticks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

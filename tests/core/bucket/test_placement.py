@@ -1,7 +1,5 @@
 """Moves of namespaces, and the copy of the objects that an epoch inherits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

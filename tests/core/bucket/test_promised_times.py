@@ -1,7 +1,5 @@
 """No command shortens the time for which a copy can be restored, unless the operator consents."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

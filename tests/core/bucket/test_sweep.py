@@ -1,7 +1,5 @@
 """Which objects a sweep removes, and when."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A leader's store with its keeper and a bucket, but no member machine. Time passes in ticks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

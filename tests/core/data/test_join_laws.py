@@ -1,7 +1,5 @@
 """Properties of values: joins, the hybrid clock, rows, operations and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

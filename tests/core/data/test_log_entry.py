@@ -1,7 +1,5 @@
 """Entries and the tail, compared with a plain list of positions."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """System rows: encoding and decoding, and what a token permits."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """What a change costs a publisher with many streams. The tests count work, and never time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from random import Random

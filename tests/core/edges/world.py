@@ -4,14 +4,11 @@ There is no election here: each write is committed at once. `Node.filter` lets a
 what a node sends, and `World.raw` opens a link whose one end the test plays itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import count
 from random import Random
-from typing import TypeVar
 
 from msgspec import structs
 
@@ -67,7 +64,6 @@ CLUSTER, ACCOUNT = ClusterId(b"c" * 16), AccountId(b"a" * 16)
 CLUSTER_KEY = b"k" * 32
 MENU, SECRETS = NamespaceId(b"m" * 16), NamespaceId(b"s" * 16)
 START_MS = 1_800_000_000_000
-_M = TypeVar("_M")
 Filter = Callable[["Node", EdgeMessage], EdgeMessage | None]
 
 
@@ -100,7 +96,7 @@ class Node:
     def handle(self, event: object) -> None:
         """Pass an event to the machine."""
 
-    def got(self, kind: type[_M]) -> list[_M]:
+    def got[M](self, kind: type[M]) -> list[M]:
         return [message for message in self.received if isinstance(message, kind)]
 
     def noticed(self, kind: str) -> list[Notice]:

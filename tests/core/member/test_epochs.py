@@ -1,7 +1,5 @@
 """Epochs: `leader force`, backups that lead alone, `rejoin` and the journal [I11]."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Full disks: which batches may use the reserve, and what a node with a full disk reports."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.operations import Delete, Ending, Operation, Outcome
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.batches import SnapshotBatch

@@ -1,7 +1,5 @@
 """The member machine as a whole: roster, readiness, state hashes, lag, clock skew and sweeps."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

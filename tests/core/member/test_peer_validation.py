@@ -1,7 +1,5 @@
 """Peers that send invented positions, or stamps far ahead."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

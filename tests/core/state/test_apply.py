@@ -1,7 +1,5 @@
 """What batches do to a store: entries, gaps, the tail, deleted namespaces and snapshots."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Members keep applied entries, with their chunks, until the archive has them."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveProgress, ArchiveRow
 from kvp2p.core.data.operations import Ending, Put, refused
 from kvp2p.core.data.row import chunk_id

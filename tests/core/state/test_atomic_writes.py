@@ -1,7 +1,5 @@
 """Atomic writes: all or nothing, one version, and one entry."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

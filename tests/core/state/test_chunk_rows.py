@@ -2,8 +2,6 @@
 arrived [I3, I4].
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

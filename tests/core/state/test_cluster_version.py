@@ -1,7 +1,5 @@
 """A member applies no cluster version beyond its release [I13]."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.cluster_version import (

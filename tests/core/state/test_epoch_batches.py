@@ -1,7 +1,5 @@
 """Epochs in the store: forks, changes to another epoch, and the journal [I11]."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

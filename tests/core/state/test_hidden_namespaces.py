@@ -1,7 +1,5 @@
 """An undoable delete hides a namespace, until an undelete, a final delete or a Purge."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

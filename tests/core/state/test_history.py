@@ -1,7 +1,5 @@
 """The history: which replaced rows a store keeps, for how long, and what its peers get."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.operations import Delete, Put

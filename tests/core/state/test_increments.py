@@ -1,7 +1,5 @@
 """The leader turns an increment into a put of the sum."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

@@ -1,7 +1,5 @@
 """The leader judges writes against its store and its tail: conditions, versions and namespaces."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

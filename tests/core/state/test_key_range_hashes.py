@@ -1,7 +1,5 @@
 """Runs cover all rows once, within the limits of a request, and their hashes miss no change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, islice
 

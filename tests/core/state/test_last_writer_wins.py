@@ -1,7 +1,5 @@
 """`RowJoiner.join_all` has a loop of its own for usual rows. The result must be that of `join`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import product
 from random import Random

@@ -1,7 +1,5 @@
 """Trimming the log: old and surplus positions are removed, unless a voter still lacks them."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge

@@ -1,7 +1,5 @@
 """Rows that name objects: which ones the leader accepts, and what a store keeps of them."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

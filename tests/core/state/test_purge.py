@@ -1,7 +1,5 @@
 """Purges: what they remove, and that no removed row returns [I8]."""
 
-from __future__ import annotations
-
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, PURGE_MARK, LogEntry, Purge
 from kvp2p.core.data.messages import PullEnd, PullResult

@@ -1,7 +1,5 @@
 """Usage is exact, and the leader refuses what exceeds the quota of an account or a namespace."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

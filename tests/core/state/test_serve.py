@@ -1,7 +1,5 @@
 """Answers to peers: how a node splits a log and the rows of its store into messages."""
 
-from __future__ import annotations
-
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import (

@@ -1,7 +1,5 @@
 """A snapshot leaves out the runs that both stores have, and a repair respects the log."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

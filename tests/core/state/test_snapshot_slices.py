@@ -2,8 +2,6 @@
 step.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data import system_rows

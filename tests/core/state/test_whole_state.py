@@ -1,7 +1,5 @@
 """When a store may be copied."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.state.batches import SnapshotBatch

@@ -4,8 +4,6 @@ Each public method of `EdgeCommands` is a command. Messages arrive and timers fi
 message takes 1 ms within the site, and 20 ms to or from the member m0.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from kvp2p.core.edges import messages

@@ -4,8 +4,6 @@ Each public method of `RaftCommands` is a command. A node has a name of one lett
 two nodes. A message arrives, and a timer fires, only when a command says so.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import permutations
 

@@ -3,8 +3,6 @@
 `README.md` describes the format. As a program, this module rewrites the output in all transcripts.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.core.transcripts.edge_commands import EdgeCommands

@@ -2,8 +2,6 @@
 meet.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core import limits

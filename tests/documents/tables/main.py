@@ -10,8 +10,6 @@
 Exit status: 0 done; 1 the tests of `compatibility` failed, and nothing was written; 2 wrong usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -2,8 +2,6 @@
 `kvp2p/cli/deploy/alerts.yml`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -2,8 +2,6 @@
 the code.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

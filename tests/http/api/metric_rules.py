@@ -3,8 +3,6 @@
 Source: Prometheus, "Metric and label naming", and the package `promlint` of its Go client.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs the api server, and a gateway in front of it, in the process of a test."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field

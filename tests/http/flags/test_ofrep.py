@@ -264,7 +264,7 @@ async def test_stored_hash_makes_no_stream_token_and_uses_no_rate(short_tmp_path
         forged = [stream_token(b"Bearer " + stored, NamespaceId(name), "words")]
         for size in (24, 32):
             mask = blake2b(name, key=stored, digest_size=size, person=b"stream token").digest()
-            for proof in (mask, bytes(map(xor, mask, stored))):
+            for proof in (mask, bytes(map(xor, mask, stored, strict=False))):
                 digits = urlsafe_b64encode(stored[:8] + name + proof)
                 forged.append(b"kvf_" + digits.rstrip(b"="))
         for token in forged:

@@ -1,7 +1,5 @@
 """Strict JSON, and its limits."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

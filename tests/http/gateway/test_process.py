@@ -41,7 +41,7 @@ run(NodeConfig(directory=Path.cwd(), data_port=port), process, SharedRates(), 1)
 
 
 @contextmanager
-def gateway_process(directory: Path, port: int) -> Iterator[tuple["subprocess.Popen[bytes]", int]]:
+def gateway_process(directory: Path, port: int) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     """Run a gateway. Yield its process, and the end of a pipe that its supervisor would hold.
 
     When a test closes this end, the gateway believes that its supervisor has ended.

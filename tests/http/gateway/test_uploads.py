@@ -197,7 +197,7 @@ async def test_endless_body_is_413_and_ends_the_connection(short_tmp_path: Path)
                 await wire.send(head)
                 while True:
                     await wire.send(b"10000\r\n" + bytes(65_536) + b"\r\n")
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 pass
 
         async with trio.open_nursery() as nursery:

@@ -5,7 +5,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 import trio
@@ -55,7 +55,6 @@ from tests.net.members.test_link_admission import Security
 from tests.simulator.features.edges.later_release import LATER_MESSAGE, LaterMessage, grown
 from tests.waiting import until
 
-_T = TypeVar("_T")
 LARGE = 200_000
 
 
@@ -82,7 +81,7 @@ class End:
         self.events.append(event)
         self.react(event)
 
-    def all(self, kind: type[_T]) -> list[_T]:
+    def all[T](self, kind: type[T]) -> list[T]:
         return [event for event in self.events if isinstance(event, kind)]
 
     def messages(self) -> list[EdgeMessage]:
@@ -91,7 +90,7 @@ class End:
     def send(self, message: EdgeMessage, *links: int) -> None:
         self.links.perform(Transmit(links, message))
 
-    async def dial(self, other: "End", number: int = -1, *, via: "End | None" = None) -> int:
+    async def dial(self, other: End, number: int = -1, *, via: End | None = None) -> int:
         """Return the number of the link at the other end. Its first message has arrived."""
         before = len(other.all(Arrived))
         self.links.perform(Dial(number, (via or other).url, is_tunnel=via is not None))

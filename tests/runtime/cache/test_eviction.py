@@ -1,7 +1,5 @@
 """S3-FIFO keeps the values that are read again, whatever passes through the cache."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import accumulate
 from random import Random

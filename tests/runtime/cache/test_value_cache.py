@@ -1,7 +1,5 @@
 """A cache with its real files, socket and readers. Only its source is a fake."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Buckets through obstore: a directory, and the errors of an S3 server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The bucket process passes a write on only with its objects, and holds a limited number."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

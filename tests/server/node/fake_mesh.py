@@ -237,7 +237,7 @@ class Node:
 
     def __init__(
         self,
-        mesh: "FakeMesh",
+        mesh: FakeMesh,
         store: GatedStore,
         node: NodeId,
         seeds: tuple[str, ...],
@@ -256,7 +256,7 @@ class Node:
 
 
 class _NodeDialler:
-    def __init__(self, mesh: "FakeMesh", node: Node) -> None:
+    def __init__(self, mesh: FakeMesh, node: Node) -> None:
         self._mesh = mesh
         self._node = node
 
@@ -273,7 +273,7 @@ class _NodeDialler:
 class _End:
     """One direction of a link between two drivers."""
 
-    def __init__(self, mesh: "FakeMesh", source: Node, target: Node) -> None:
+    def __init__(self, mesh: FakeMesh, source: Node, target: Node) -> None:
         self._mesh = mesh
         self.source = source
         self.target = target

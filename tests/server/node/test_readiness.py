@@ -1,7 +1,5 @@
 """What `/readyz` and `status` say about a wrong clock, and about other cluster versions."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

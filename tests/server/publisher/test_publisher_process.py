@@ -1,7 +1,5 @@
 """The publisher process of a real member, with edges that send whatever a test wants."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -8,8 +8,6 @@ In and out: records in; violations out. An empty list does not prove a promise. 
 this run did not break it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

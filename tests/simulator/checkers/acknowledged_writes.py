@@ -5,8 +5,6 @@ been deleted.
 In and out: a history in; dictionaries out, in linear time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

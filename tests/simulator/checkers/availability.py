@@ -8,8 +8,6 @@ usual time is slow, and one that is wrong for long is unsafe.
 In and out: `Health`, `StatusShown` and the writes of clients in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from itertools import combinations

@@ -1,7 +1,5 @@
 """C10: queues, caches and everything else that was measured stay within their limits [I9]."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import Violation, show_time

@@ -8,8 +8,6 @@ In and out: a history with `Forked`, `Abandoned` and `Reunited` records in; a hi
 out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import wraps

@@ -5,8 +5,6 @@ hash that a node stores is also compared with one that is computed from its rows
 In and out: the `StoreState`s of a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

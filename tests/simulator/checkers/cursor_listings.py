@@ -9,8 +9,6 @@ Keeps true: a key is judged only if it certainly existed, or certainly was missi
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

@@ -8,8 +8,6 @@ only disk that has a write.
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.acknowledged_writes import (

@@ -8,8 +8,6 @@ was not known, or a fault may have changed it.
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import Key, Violation, show_key, show_time, states_of

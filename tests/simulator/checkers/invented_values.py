@@ -5,8 +5,6 @@ So the checker also notices if a node combines the value of one write with the m
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import RECORDS, SYSTEM, Violation, show_key

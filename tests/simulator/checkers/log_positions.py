@@ -6,8 +6,6 @@ derived from the acknowledgements.
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.acknowledged_writes import epoch_of, nonce_of, term_of

@@ -8,8 +8,6 @@ In and out: the caller adds the records of a history in the order of time. Each 
 time of the record that was added last.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 

@@ -5,8 +5,6 @@ that several operations have written.
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

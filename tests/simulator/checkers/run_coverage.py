@@ -7,8 +7,6 @@ test or from a repeated part of a run.
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

@@ -5,8 +5,6 @@ Its staleness is the time from the first such acknowledgement to the beginning o
 In and out: a history in; numbers out.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence

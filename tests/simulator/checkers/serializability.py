@@ -24,8 +24,6 @@ unless a later answer excludes that. Each answer may choose among these possibil
 the checker misses a history in which two answers need contrary choices and neither shows a version.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -7,8 +7,6 @@ In and out: a history in; violations out. Each read is compared with the reads a
 ended when it began.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ name.
 In and out: the `StoreState`s of a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import Violation, show_key, states_of

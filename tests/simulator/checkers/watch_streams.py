@@ -4,8 +4,6 @@ Decides: what a *stream* is: all that one watcher got between two resets, from a
 In and out: a history in; streams and counts out, in linear time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

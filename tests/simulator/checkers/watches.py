@@ -7,8 +7,6 @@ first event had arrived.
 In and out: a history in; violations out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -16,8 +16,6 @@ A write is *settled* when it can no longer enter the order behind a write that i
    the write, so the end of the connection proves nothing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """I10 and I3: what clients were told about their writes is true."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from tests.simulator.checkers.violations import Violation, show_time

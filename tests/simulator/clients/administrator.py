@@ -6,8 +6,6 @@ a fork or a handover of unknown outcome, no command is given.
 In and out: a cluster in; `Rejoin` and `ForceLeader` out.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -7,8 +7,6 @@ In and out: writes of clients, with their large values, in; chunks out, and then
 has a list of chunks in place of each large value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import structs

@@ -4,8 +4,6 @@ Decides: how a plan gets a habit. A habit had an effect if one of its writes was
 In and out: a history in; counts out, for the report of pairs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

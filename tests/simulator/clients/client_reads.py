@@ -9,8 +9,6 @@ is visible although it is not [I3], or a reader's wait times out although the ve
 In and out: reads of clients in; records and alarms out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -294,7 +292,7 @@ class Readers:
             try:
                 with host.disk.store.read_as_node() as txn:
                     page = host.list_page(txn, namespace, prefix, limit, cursor, lambda: now_s)
-            except (RequestError, StoreCorrupt):  # the namespace is deleted, or a row is damaged
+            except RequestError, StoreCorrupt:  # the namespace is deleted, or a row is damaged
                 end(is_whole=False)
                 return
             keys.extend(listed.key.hex() for listed in page.keys)

@@ -6,8 +6,6 @@ outcome of the previous one, so a leader that is cut off gets many writes.
 In and out: a cluster in. The cluster records what happens. A wrong total raises an alarm [C9].
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -6,8 +6,6 @@ In and out: a cluster in. The history has the title and the namespace of each wr
 `checkers/serializability.py` can tell whether they belonged together [C9].
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from random import Random

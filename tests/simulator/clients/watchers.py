@@ -7,8 +7,6 @@ and the faults do the same with and without them.
 In and out: a cluster in; the records `WatchOpened`, `Watched` and `WatchFinished` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count

@@ -7,8 +7,6 @@ key. Their conditions use the version that the session saw last.
 In and out: a cluster and a plan in. The cluster records what happens.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from random import Random

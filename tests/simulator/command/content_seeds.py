@@ -4,8 +4,6 @@ Keeps true: the seeds are new after each change of that code, and the same on ev
 and documents do not count. So the scenario that is written for a failed seed leaves it in place.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from pathlib import Path
 from typing import Final

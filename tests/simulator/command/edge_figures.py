@@ -1,7 +1,5 @@
 """Prints the figures of a large mesh of edges, and whether they meet their goals."""
 
-from __future__ import annotations
-
 import gc
 
 from scripts.programs.progress import elapsed, progress

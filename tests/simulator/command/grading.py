@@ -5,8 +5,6 @@ Keeps true: the program looks for each bug in all given ranges of seeds. If most
 the bug with its right verdict, it counts as not found, and the exit status is 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass

@@ -33,8 +33,6 @@ Exit status: 0 nothing has failed; 1 a failure (with --twice: a seed gave two di
 usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

@@ -4,8 +4,6 @@ Keeps true: reports come in the order of their seeds. `run_seeds` removes the hi
 reports, because the histories of many runs would fill the memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -13,7 +11,7 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from scripts.programs.progress import elapsed, progress
 from tests.simulator.checkers import Violation
@@ -44,7 +42,6 @@ class AnyReport(Protocol):
 
 
 SEEDS_AHEAD = 8  # for each process; few seeds take eight times as long as the usual one
-AReport = TypeVar("AReport", bound=AnyReport)
 
 
 def has_failed(report: AnyReport) -> bool:
@@ -61,7 +58,7 @@ def seeds_for(minutes: float, first: int) -> Iterator[int]:
         seed += 1
 
 
-def in_processes(
+def in_processes[AReport: AnyReport](
     run: Callable[[int], AReport], seeds: Iterable[int], jobs: int
 ) -> Iterator[AReport]:
     """Run seeds in `jobs` processes, and yield the reports in the order of the seeds."""
@@ -112,7 +109,7 @@ def run_seeds(
     return in_processes(partial(_without_history, planted, is_real), seeds, jobs)
 
 
-def with_progress(reports: Iterable[AReport]) -> Iterator[AReport]:
+def with_progress[AReport: AnyReport](reports: Iterable[AReport]) -> Iterator[AReport]:
     """Yield reports, and show on stderr how many seeds are done."""
     done = bad = 0
     passed = elapsed()

@@ -3,8 +3,6 @@ same events. The two processes have different hash seeds of Python, so each iter
 another order. This reveals code that depends on the order.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ appear. Their causes are tombstones and logs that are removed while a member is 
 restart again and again, clocks that drift, and old backups.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ the routine events of nodes.
 Keeps true: the printed command repeats exactly the reduced run.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Prints the results of simulations: a run that failed, and totals over all runs."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections import Counter

@@ -4,8 +4,6 @@ Decides: when these counts fail many runs together.
 In and out: reports in; lines of text out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final

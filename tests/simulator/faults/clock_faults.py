@@ -4,8 +4,6 @@ Decides: which clocks are wrong, and when the machines return.
 Keeps true: after a majority of the clocks was ahead, the operator does what `time.md` says.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Final

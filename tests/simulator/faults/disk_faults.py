@@ -5,8 +5,6 @@ with it (`Nemesis.may_lose_disk`). Most older copies get the mark that `kvp2p re
 are left without it, to simulate a copy that an operator made by hand: see `may_be_unmarked`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

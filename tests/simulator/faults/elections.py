@@ -6,8 +6,6 @@ times seldom meet these moments, which last some milliseconds.
 Keeps true: `disturb_election` counts an effect only when it strikes at a vote or at a new leader.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulator.faults.nemesis import Nemesis

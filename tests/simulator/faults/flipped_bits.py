@@ -4,8 +4,6 @@ The node finds the damage when a process reads it, or else by a scrub. All check
 what clients see. `damaged_file.py` also compares all rows before and after the salvage.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from random import Random

@@ -3,8 +3,6 @@
 Keeps true: an admin command counts as an effect only if it was acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

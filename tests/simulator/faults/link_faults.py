@@ -3,8 +3,6 @@
 Keeps true: a fault is counted only if it had an effect, for example if a message was lost or late.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulator.faults.nemesis import Nemesis

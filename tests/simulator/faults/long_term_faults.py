@@ -10,8 +10,6 @@ have the same contents. A fault is recorded only when it had an effect.
 In and out: a cluster in; `FaultEffect` records out. `repair` ends all faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -8,8 +8,6 @@ In and out: a cluster in; `fired` and a `FaultEffect` record for each effect out
 faults and repairs everything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random

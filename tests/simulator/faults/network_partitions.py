@@ -5,8 +5,6 @@ Keeps true: a cut counts as an effect only if it cuts a link that is up.
 Source: `swizzle` is a fault of FoundationDB's simulator, `bridge` one of Jepsen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import pairwise
 from random import Random

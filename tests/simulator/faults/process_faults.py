@@ -5,8 +5,6 @@ Keeps true: most crashes happen while a batch is on its way to the disk, because
 shows that a node has acknowledged a write too early.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulator.faults.nemesis import Nemesis

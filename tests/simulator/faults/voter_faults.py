@@ -4,8 +4,6 @@ Keeps true: a fault counts as an effect only when it ends. By then it has lasted
 may pause, so `checkers/availability.py` can judge it.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

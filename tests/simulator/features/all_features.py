@@ -1,7 +1,5 @@
 """All features by name, in the order in which a run calls them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.simulator.features.archive.feature import Archive

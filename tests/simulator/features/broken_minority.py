@@ -9,8 +9,6 @@ run still talk to members, edges and buckets.
 Source: the liveness mode of TigerBeetle's simulator, which repairs only a *core* of the replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ increments up to its version [C9]. Each increment has its own metadata. So the c
 that it is applied once, in the order of real time, and never after a refusal.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.data.log_entry import RowKey

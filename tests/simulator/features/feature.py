@@ -5,20 +5,16 @@ Keeps true: a feature assumes nothing about the others, so a seed may draw any s
 In and out: a `Stage` in; alarms, `NotReached` and counts out. `all_features.py` names them all.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import NamespaceId
 from tests.simulator.history import Record
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.cluster import Cluster
-
-_Process = TypeVar("_Process")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +28,7 @@ class Stage:
     features: dict[str, Feature] = field(default_factory=dict)
     uploaded: dict[ChunkId, bytes] = field(default_factory=dict)  # the chunks of all objects
 
-    def class_of(self, usual: type[_Process]) -> type[_Process]:
+    def class_of[Process](self, usual: type[Process]) -> type[Process]:
         """Return the class for a kind of process: the usual one, or that with the planted bug."""
         return self.host_type if issubclass(self.host_type, usual) else usual
 

@@ -10,8 +10,6 @@ Keeps true: it raises an alarm unless all of this holds, as `guides/secure/quota
   in some runs the account gets none.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import cycle
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ calm cluster it is tight:
 Nothing is promised for a voter behind a thin line.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -7,8 +7,6 @@ to a later atomic write.
 In and out: the batches that disks have stored in; texts of violations and counts out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final

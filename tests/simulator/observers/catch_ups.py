@@ -10,8 +10,6 @@ Keeps true: it reports a violation unless all of this holds, at members and at e
 In and out: each store after each batch in; the texts of alarms out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from typing import NamedTuple
 

@@ -15,8 +15,6 @@ Each position names the one before it, so all positions form a tree. A *branch* 
 root to a position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, takewhile

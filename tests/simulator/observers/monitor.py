@@ -8,8 +8,6 @@ writes too, because all clients may be waiting at nodes that are cut off.
 In and out: a cluster in; `Health` and `StatusShown` out, for `checkers/availability.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Sequence

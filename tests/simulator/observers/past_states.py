@@ -7,8 +7,6 @@ that log are those that the leaders have written, whatever a store has received.
 In and out: the batches that disks have stored in; texts of violations and a count out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ Decides: which events of a run become records of its history.
 In and out: calls from the cluster and its hosts in; `history` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ independently of the code in `core/state`.
 In and out: a read transaction of a simulated store or of a real node's file in; records out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -8,8 +8,6 @@ clocks of a majority of the voters have had since all nodes were last stopped, p
 In and out: the events and batches of hosts in; the texts of alarms out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvp2p.core.ids import NodeId, stamp_wall_ms

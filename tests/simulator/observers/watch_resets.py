@@ -3,8 +3,6 @@
 In and out: the Purges that leaders judge, and the position of a watcher, in; a verdict out.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.member.events import Judged

@@ -8,8 +8,6 @@ In and out: the name of a bug in; its subclass out. The first line of the subcla
 docstring says what the bug does, and which rule it breaks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from tests.simulator.features.archive.hosts import ArchiverHost

@@ -1,7 +1,5 @@
 """Planted bugs of the archive. Each changes what an archiver sends, or what it is told."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Planted bugs of `kvp2p backup`. Each accepts a store that is not the state at one position."""
 
-from __future__ import annotations
-
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.whole_state import why_rows_are_not_whole
 from tests.simulator.features.copies.backups import BackupCommand

@@ -1,7 +1,5 @@
 """Planted bugs of the bucket. Each changes what a keeper, a leader or a command sees or sends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, cast

@@ -2,8 +2,6 @@
 shown without their chunks.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvp2p.core.data.messages import LaneFragment

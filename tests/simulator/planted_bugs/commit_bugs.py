@@ -1,7 +1,5 @@
 """Planted bugs of commits: entries that are shown too early, and tails that are ignored or lost."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

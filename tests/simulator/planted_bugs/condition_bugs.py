@@ -1,7 +1,5 @@
 """Planted bugs of conditional writes, and of the versions that clients use for them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
 

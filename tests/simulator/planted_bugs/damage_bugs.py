@@ -1,7 +1,5 @@
 """Planted bugs of the checksums. Each gives some flipped records valid checksums again."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.row import ROW_HEAD_BYTES, ROW_START
 from kvp2p.core.ids import VERSION_BYTES
 from kvp2p.core.limits import ROW_VALUE_BYTES_MAX

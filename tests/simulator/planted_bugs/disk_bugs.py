@@ -1,7 +1,5 @@
 """Planted bugs of disks: after a crash or a restart, the disk has too little or too much."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Planted bugs of edges and publishers. They run in `tests/simulator/features/edges`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

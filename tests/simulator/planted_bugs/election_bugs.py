@@ -1,7 +1,5 @@
 """Planted bugs of elections: forgotten votes, and leaders that lack entries or do not step down."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

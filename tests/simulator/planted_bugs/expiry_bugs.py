@@ -1,7 +1,5 @@
 """Planted bugs of expiry: nodes that use the wrong clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar
 

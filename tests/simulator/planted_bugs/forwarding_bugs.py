@@ -1,7 +1,5 @@
 """Planted bugs of forwarding and transit: writes that are late, repeated or wrongly reported."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
 

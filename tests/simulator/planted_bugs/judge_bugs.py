@@ -1,7 +1,5 @@
 """Planted bugs of counters and quotas. The leader judges a write by a wrong view of its data."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import encode_plain_row
 from kvp2p.core.data.system_rows import Quota, account_key, encode_account

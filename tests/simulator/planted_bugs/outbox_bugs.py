@@ -1,7 +1,5 @@
 """Planted bugs of queued writes, at the edge and at the leader."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Planted bugs of purging and snapshots."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

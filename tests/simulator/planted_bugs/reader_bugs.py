@@ -3,8 +3,6 @@
 Keeps true: the machine and the disk are correct. Only the gateway makes mistakes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Planted bugs of the repair of damaged rows."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

@@ -5,8 +5,6 @@ planted bug changes its arguments, its result, or the store afterwards.
 In and out: `host_with_rules` makes a subclass of `Host` that uses the rules.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import Batch, BatchResult
 from kvp2p.core.state.store_port import WriteTransaction

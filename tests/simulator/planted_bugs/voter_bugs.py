@@ -1,7 +1,5 @@
 """Planted bugs of availability: voters that answer, but cannot ack."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from msgspec import structs

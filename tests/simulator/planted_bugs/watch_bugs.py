@@ -4,8 +4,6 @@ Keeps true: the stores end up correct. Most of these bugs hide a part of the sto
 `Watch`, or change the events that it returns.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from kvp2p.core.data.log_entry import LogEntry, entry_of

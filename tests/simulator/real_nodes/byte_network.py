@@ -10,8 +10,6 @@ In and out: `HostSockets`, which a mesh uses in place of real sockets. Faults us
 as in `tests.simulator.world.network`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from random import Random

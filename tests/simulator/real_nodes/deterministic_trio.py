@@ -14,8 +14,6 @@ this process may run trio.
 In and out: a seed and a function for log lines in; a `with` block out, in which trio runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar

@@ -7,8 +7,6 @@ trio's own streams.
 In and out: bytes. The network learns of each segment that is sent, and decides when it arrives.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ Each bug is a subclass of the driver that misuses its links, its inbox or its st
 product has no switch for them.
 """
 
-from __future__ import annotations
-
 import trio
 from msgspec import structs
 

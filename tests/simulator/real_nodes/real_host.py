@@ -9,8 +9,6 @@ In and out: the same as in `tests.simulator.world.host`, so the same clients, fa
 work. There is no unix socket: clients call the driver directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from functools import partial

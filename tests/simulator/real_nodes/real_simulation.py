@@ -5,8 +5,6 @@ Keeps true: the same seed gives the same run in every process, to the last log l
 In and out: a seed in; a `Report` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

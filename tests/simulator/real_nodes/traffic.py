@@ -6,8 +6,6 @@ their headers are added to each segment.
 In and out: a number of members in; bytes out. `scripts/simulate --traffic` prints them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

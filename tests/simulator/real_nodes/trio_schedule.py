@@ -9,8 +9,6 @@ In and out: the same as in `tests.simulator.world.virtual_time`. In addition, `n
 tasks, and `fail` ends the run with an exception.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Short runs that have just what a planted bug needs. So most of their seeds find it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

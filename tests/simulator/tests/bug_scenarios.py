@@ -67,7 +67,7 @@ class ThreeVoters(SimulatedCluster):
         self.run(0.5)
         host.start()
 
-    def elect(self, candidate: Host, voter: Host) -> "ThreeVoters":
+    def elect(self, candidate: Host, voter: Host) -> ThreeVoters:
         """Let only two nodes talk, and only one of them stand. Then lose no more messages."""
         self.passes = _election(candidate, voter)
         self.run(ELECTION_S)

@@ -1,7 +1,5 @@
 """Short runs with edges: one member, and chosen faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

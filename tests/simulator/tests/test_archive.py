@@ -1,7 +1,5 @@
 """Runs with an archive keep their promises, and find each planted bug of the archive."""
 
-from __future__ import annotations
-
 from itertools import product
 from unittest.mock import patch
 

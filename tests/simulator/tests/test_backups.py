@@ -1,7 +1,5 @@
 """Runs with backups keep their promises, and find each planted bug of `kvp2p backup`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulator.clients.workload import WorkloadPlan

@@ -1,7 +1,5 @@
 """Runs with values in a bucket keep their promises, and find each planted bug of the bucket."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulator.clients.workload import WorkloadPlan

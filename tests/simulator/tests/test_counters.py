@@ -4,8 +4,6 @@ The promise: an acknowledged increment counts once, a refused one never, and any
 Each returns more than all increments that had ended before it began.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -1,7 +1,5 @@
 """Runs with edges keep their promises, and a small mesh meets the goals of a large one."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

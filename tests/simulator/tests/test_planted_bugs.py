@@ -1,7 +1,5 @@
 """Each planted bug has a seed or a scenario in which the right checker gives the right verdict."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Scenarios of purging, expiry and clocks, with absent and paused nodes and wrong clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.operations import Condition, Ending, Outcome, Put

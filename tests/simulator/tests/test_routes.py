@@ -1,7 +1,5 @@
 """After the leader of a large cluster dies, the members soon drop their old routes to it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulator.seeds import Seeds

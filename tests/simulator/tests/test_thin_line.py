@@ -1,7 +1,5 @@
 """Each kind of transfer ends in time over a thin line, with simulated and with real links."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

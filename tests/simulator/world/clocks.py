@@ -5,8 +5,6 @@ Keeps true: all times are integers. A timer never fires before the host's own cl
 reached the time of the timer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -9,8 +9,6 @@ Keeps true: all random numbers come from the seed. So two runs with the same see
 exactly the same events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise

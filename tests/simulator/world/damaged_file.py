@@ -5,8 +5,6 @@ works on a real file, plain or encrypted. Its writes also go to the tables in me
 damage. Observers read those, and so know what the node should have answered.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import weakref

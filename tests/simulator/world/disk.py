@@ -9,8 +9,6 @@ In and out: batches with tickets in; calls of `on_persisted` and `on_failed` out
 `tests.simulator.world.memory_store.MemoryStore`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -9,15 +9,13 @@ In and out: events from the network, the disk and clients in; effects out. A cra
 Its disk, identity and clocks stay.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 from unittest.mock import patch
 
 from msgspec import structs
@@ -74,7 +72,6 @@ from tests.simulator.world.virtual_time import MS, Schedule
 EPOCH_MS = 1_790_000_000_000  # wall clocks start on a day in 2026
 CHECK_EVERY = 16  # number of events between two checks of the machine's invariants
 RESTART_MS = 100  # as the supervisor waits
-_T = TypeVar("_T")
 
 
 class MachineFailed(Exception):
@@ -92,7 +89,7 @@ def on_damage(end_process: Callable[[], None]) -> Iterator[None]:
         end_process()
 
 
-def read_at_start(store: MemoryStore, read: Callable[[ReadTransaction], _T], random: Random) -> _T:
+def read_at_start[T](store: MemoryStore, read: Callable[[ReadTransaction], T], random: Random) -> T:
     """Salvage a store if that is due, and read it. Start again if that read meets damage."""
     while True:
         try:

@@ -9,8 +9,6 @@ place, or copies it first if a read transaction or a copy of the store uses it. 
 read transaction is open during a commit, so tables are copied only after a copy of the store.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -13,8 +13,6 @@ In and out: requests to connect and messages in; events at hosts out. A *cut* ho
 of one direction. If the cut is healed soon enough, they arrive late. Otherwise the link times out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial

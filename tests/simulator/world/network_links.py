@@ -1,7 +1,5 @@
 """The data behind simulated links: what the network knows of hosts, links and their two ends."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Protocol

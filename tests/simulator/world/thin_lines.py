@@ -6,8 +6,6 @@ In and out: messages in; the same messages and their fragments out. `network.py`
 delays and faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

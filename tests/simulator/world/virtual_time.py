@@ -5,8 +5,6 @@ they were scheduled.
 Keeps true: nothing reads a real clock. A run that never ends fails after `EVENTS_MAX` actions.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The keys at an earlier time: the answer is exact, or it is refused."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from dataclasses import replace

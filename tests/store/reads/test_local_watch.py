@@ -1,7 +1,5 @@
 """`Replica.watch`."""
 
-from __future__ import annotations
-
 import threading
 from itertools import islice
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Watches of a store: the existing keys, the changes, and where a watcher can continue."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.log_entry import LogEntry

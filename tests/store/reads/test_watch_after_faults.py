@@ -1,7 +1,5 @@
 """Watches after rare faults: wrong clocks, new epochs, and breaks at a bad moment."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

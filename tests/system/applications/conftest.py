@@ -5,8 +5,6 @@ On a machine with neither micromamba nor a new Node, pytest leaves out these tes
 the end. Without nginx, it leaves out that of Astro. With CI=true it runs them, and they fail.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Takes a project of this folder the way of a user: build, import, serve."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An Astro application keeps its sessions in kvp2p, for Chromium behind nginx with TLS."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

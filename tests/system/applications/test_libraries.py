@@ -1,7 +1,5 @@
 """Applications on Hono, OpenAuth, workers-oauth-provider and kv-asset-handler run unchanged."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

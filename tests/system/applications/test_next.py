@@ -1,7 +1,5 @@
 """A Next.js application with OpenNext keeps its incremental cache in kvp2p, and gets its assets."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -3,8 +3,6 @@
 Each function runs one row, and returns how its connections ended.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """Slow clients and many clients at the data port. `abuse_plays.py` runs the rows."""
 
-from __future__ import annotations
-
 from tests.system.bad_input.rows import PlayRow
 
 ABUSE: tuple[PlayRow, ...] = (

@@ -1,7 +1,5 @@
 """A mesh client that can break the rules of the protocol, and a server that a node dials."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct
@@ -11,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
-from typing import TypeVar, cast
+from typing import cast
 
 import trio
 from trio_websocket import (
@@ -41,7 +39,6 @@ UPGRADE = (
 ENDS_WITHIN_S = 25.0  # only a node that hangs needs this long
 MESSAGE_BYTES_MAX = 1 << 24  # the longest message that this client accepts
 PROOF, REFUSE, REFUSE_VERSION, REFUSE_COPY = 2, 4, 13, 14  # kinds of messages of a handshake
-AnyMessage = TypeVar("AnyMessage")
 
 
 def reset(stream: trio.SocketStream | TcpStream) -> None:
@@ -220,7 +217,7 @@ class Member:
         for _, of_one_lane in groupby(messages, lane_of):
             await self.link.send(pack([encode_message(message) for message in of_one_lane]))
 
-    async def hears(self, kind: type[AnyMessage]) -> AnyMessage:
+    async def hears[AnyMessage](self, kind: type[AnyMessage]) -> AnyMessage:
         """Wait for a message of this kind, and remove it from `heard`."""
         with trio.fail_after(ENDS_WITHIN_S):
             await until(lambda: any(isinstance(heard, kind) for heard in self.heard))

@@ -3,8 +3,6 @@
 Each function runs one row, checks its effects, and returns how the connection ended.
 """
 
-from __future__ import annotations
-
 import ssl
 import time
 from contextlib import suppress

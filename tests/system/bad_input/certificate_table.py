@@ -3,8 +3,6 @@
 `certificate_plays.py` and `join_plays.py` run the rows.
 """
 
-from __future__ import annotations
-
 from tests.system.bad_input.rows import PlayRow
 
 TLS: tuple[PlayRow, ...] = (

@@ -4,8 +4,6 @@ The tests know the key of the cluster. So they can issue certificates, as every 
 removed member still could.
 """
 
-from __future__ import annotations
-
 import itertools
 import ssl
 import time

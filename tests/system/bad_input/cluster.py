@@ -6,8 +6,6 @@ could. A separate process, the *witness*, runs honest clients (`honest_client.py
 The cluster has admitted more members, and the tests open links in their names (`certificates.py`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

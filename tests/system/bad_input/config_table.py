@@ -1,7 +1,5 @@
 """Wrong settings in `kvp2p.toml`, with the error that prevents the start of the node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

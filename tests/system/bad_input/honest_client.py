@@ -13,8 +13,6 @@ The program writes one JSON array per line, and ends when its standard input is 
     ["memory", CLOCK_MONOTONIC, {process: RssAnon in KiB}, sum of their `queued_ms`]
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os
@@ -74,7 +72,7 @@ class Connection:
         try:
             self._socket.sendall(head.encode("ascii") + body)
             return self._answer()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._socket.close()
             self._socket = None
             raise

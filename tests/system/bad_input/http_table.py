@@ -1,7 +1,5 @@
 """Bad requests to the data port, with their responses."""
 
-from __future__ import annotations
-
 from tests.system.bad_input.rows import (
     GET_LINES,
     PUT_LINES,

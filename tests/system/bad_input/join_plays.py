@@ -3,8 +3,6 @@
 Each function runs one row, checks its effects, and returns the answer that the new machine gets.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from functools import wraps

@@ -3,8 +3,6 @@
 Each function runs one row, checks its effects, and returns how the link ended.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Awaitable, Callable, Mapping

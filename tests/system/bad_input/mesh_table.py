@@ -3,8 +3,6 @@
 `mesh_plays.py` runs the rows.
 """
 
-from __future__ import annotations
-
 from tests.system.bad_input.certificate_table import JOINING, TLS
 from tests.system.bad_input.rows import PlayRow
 

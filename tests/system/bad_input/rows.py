@@ -5,8 +5,6 @@ A request may contain variables such as `$admin` or `$cursor`, which `Cluster.sp
 send the rows, and the documentation shows them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

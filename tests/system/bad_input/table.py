@@ -2,8 +2,6 @@
 bad-input` prints them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from tests.documents.document_tables import put_between, table_head, table_row

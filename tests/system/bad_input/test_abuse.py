@@ -1,7 +1,5 @@
 """Slow clients and many clients at once do not harm honest clients of the same gateway."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from dataclasses import dataclass

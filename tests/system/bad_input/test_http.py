@@ -1,7 +1,5 @@
 """A follower refuses every bad request with the documented response, and stores nothing."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

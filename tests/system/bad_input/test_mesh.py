@@ -1,7 +1,5 @@
 """A node ends the link of every bad peer as documented, logs the reason, and keeps its data."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import dataclass

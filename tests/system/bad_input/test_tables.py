@@ -1,7 +1,5 @@
 """The tables of bad input, and the rows about settings."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from pathlib import Path

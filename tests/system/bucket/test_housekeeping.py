@@ -1,7 +1,5 @@
 """Sweeps, moves and the copy of inherited objects on real nodes, with a directory as the bucket."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Clients of a real node, whose namespace `menu` stores its values in a directory."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

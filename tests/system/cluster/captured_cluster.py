@@ -7,8 +7,6 @@ recording works.
 Start it with `unshare --map-root-user --net`, so that the network has only this cluster.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

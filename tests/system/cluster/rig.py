@@ -1,7 +1,5 @@
 """Adds to the `Cluster` of the scripts what tests ask of it: its stores, and ways to wait."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -9,7 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import httpx
@@ -33,9 +31,6 @@ from tests.node_logs import folder_for_nodes
 from tests.programs import run_program
 from tests.simulator.observers.store_inspection import chunk_states
 from tests.waiting import WAIT_S, wait_until
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
 
 PROGRAM = (sys.executable, "-P", "-m", "scripts.programs.cluster.main")
 SECONDS_MAX = 60  # most conditions hold within 2 s, but the machine may be busy
@@ -204,7 +199,7 @@ async def clients_of(
         yield opened
 
 
-async def in_thread(
+async def in_thread[**Arguments, Result](
     function: Callable[Arguments, Result], *arguments: Arguments.args, **named: Arguments.kwargs
 ) -> Result:
     """Call a blocking function while the tasks of the test continue."""

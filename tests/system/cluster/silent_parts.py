@@ -3,8 +3,6 @@
 The faults of the disk and of the log need nodes that were started within `disk_faults`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -4,8 +4,6 @@ In most tests, n1 leads, is cut off, and gets a write that it cannot commit. Its
 and the other nodes elect a leader.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

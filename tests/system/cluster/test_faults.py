@@ -3,8 +3,6 @@
 Each test checks what clients see during a fault, and that all nodes have the same data afterwards.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import AsyncIterator, Iterator

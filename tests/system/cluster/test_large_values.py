@@ -4,8 +4,6 @@ Clients see the old value or the new one, but never a part of a value. No node k
 no longer needs.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import AsyncIterator

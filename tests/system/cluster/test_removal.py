@@ -6,8 +6,6 @@ Nodes remove only data that is old enough. Instead of waiting, the tests set the
 forward.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

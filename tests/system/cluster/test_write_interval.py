@@ -1,7 +1,5 @@
 """The limit of one write per interval to each key: all nodes refuse further writes with 429."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Three real nodes start with clocks that are two days ahead: one of them, or all."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

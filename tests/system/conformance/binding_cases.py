@@ -13,8 +13,6 @@ Source: the behaviour of workerd's client, and the tests of Miniflare. Miniflare
 files in which it stores values. Those tests do not apply to kvp2p.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.system.conformance.case import Case, Groups

@@ -4,8 +4,6 @@ Keeps true: each case is a test and also a row of the documentation, so the docu
 a real client gets.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

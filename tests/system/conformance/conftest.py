@@ -8,8 +8,6 @@ On a machine with neither micromamba nor a new Node, pytest leaves out the tests
 clients, and names them at the end. With CI=true it runs them, and they fail.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Keeps true: workerd and Miniflare run with the configuration that a user would w
 ends with its `with` block.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

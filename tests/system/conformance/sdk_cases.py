@@ -10,8 +10,6 @@ Each case is the body of a Python function. Both versions of the SDK run all cas
 `sdk_probe.py` defines the other variables.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.system.conformance.case import Case, Groups

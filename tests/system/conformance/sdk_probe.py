@@ -5,8 +5,6 @@ This program runs in the virtual environment of the SDK, so it cannot import kvp
 each case.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -4,8 +4,6 @@ differs.
 `scripts/docs_tables compatibility` prints them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.documents.document_tables import put_between, table_head, table_row

@@ -2,8 +2,6 @@
 kvp2p/docs/reference/compatibility.md says.
 """
 
-from __future__ import annotations
-
 import httpx
 import pytest
 

@@ -1,7 +1,5 @@
 """A Worker that keeps logins, in workerd behind round robin: each request goes to the next node."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ other ports and ids.
 They use HTTPS. The tests of bindings and SDKs in this folder use plain HTTP.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

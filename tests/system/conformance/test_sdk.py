@@ -1,7 +1,5 @@
 """Two versions of Cloudflare's Python SDK behave as docs/reference/compatibility.md says."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """Slow visitors of the example site, which runs in workerd and uses one token for all of them."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """The tables of kvp2p/docs/reference/compatibility.md are made from the tested cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.system.conformance.case import Case

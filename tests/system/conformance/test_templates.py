@@ -1,7 +1,5 @@
 """The templates of `scripts/bench` have the bytes that Cloudflare's clients really send."""
 
-from __future__ import annotations
-
 import os
 import re
 import socketserver

@@ -1,7 +1,5 @@
 """wrangler prints what kvp2p/docs/reference/compatibility.md says."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

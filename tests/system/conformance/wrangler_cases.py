@@ -6,8 +6,6 @@ commands find the files of `FILES` in the working directory. A text in `gives` o
 appear in the output.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tests.system.conformance.case import Case, Groups

@@ -1,7 +1,5 @@
 """Runs `kvp2p sync`, `run` and `rollout` as processes, against a real node."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

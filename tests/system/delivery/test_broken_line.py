@@ -4,8 +4,6 @@ Its program must start with a whole state: through `sync --once`, `run --state`,
 file. A `sync` that runs all the time must load no other state either.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import signal

@@ -89,7 +89,7 @@ def mounting(*mounts: tuple[Path, Path, str]) -> list[str]:
 
 
 @contextmanager
-def reader(start: Sequence[str], directory: Path) -> Iterator[tuple["subprocess.Popen[str]", str]]:
+def reader(start: Sequence[str], directory: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Run READER. Yield it and its first line."""
     command = [*start, sys.executable, "-c", READER, str(directory)]
     pipe = subprocess.PIPE
@@ -98,7 +98,7 @@ def reader(start: Sequence[str], directory: Path) -> Iterator[tuple["subprocess.
         yield process, process.stdout.readline().strip()
 
 
-def last_line(process: "subprocess.Popen[str]") -> str:
+def last_line(process: subprocess.Popen[str]) -> str:
     return process.communicate("\n", WAIT_S)[0].strip()
 
 

@@ -51,7 +51,7 @@ class QueuingShop(NamedTuple):
     def value(self, path: str) -> bytes:
         return self.cluster.member.ask("GET", f"/v1/{path}").body
 
-    def with_token(self, *permissions: str, **fields: Any) -> "QueuingShop":
+    def with_token(self, *permissions: str, **fields: Any) -> QueuingShop:
         till = self.till.with_token(self.cluster.member.new_token(*permissions, **fields))
         wait_until(lambda: till.ask("GET", "/outbox").status != 401)
         return QueuingShop(self.cluster, till)

@@ -5,8 +5,6 @@ S3 does. MinIO starts at once, with TLS, Object Lock and credentials that have a
 The requests that obstore cannot send are signed here.
 """
 
-from __future__ import annotations
-
 import hmac
 import json
 import os

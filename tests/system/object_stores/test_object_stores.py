@@ -1,7 +1,5 @@
 """The archive and the bucket of a real node in Azurite, Garage and MinIO."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

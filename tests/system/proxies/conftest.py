@@ -2,8 +2,6 @@
 at the end. With CI=true it runs them, and they fail.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -3,8 +3,6 @@
 Keeps true: only addresses, files and the user differ from the text of the document.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

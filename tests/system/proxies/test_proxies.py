@@ -3,8 +3,6 @@
 The clients trust only the certificate of the proxy. So they cannot reach a node in another way.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

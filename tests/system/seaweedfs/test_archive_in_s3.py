@@ -1,7 +1,5 @@
 """Three real nodes archive to a real S3 server, amid faults, and are restored from it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import Counter, deque

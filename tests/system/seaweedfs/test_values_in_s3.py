@@ -1,7 +1,5 @@
 """A real node stores values in a real S3 server, which fails and returns damaged objects."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

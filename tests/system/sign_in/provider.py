@@ -1,7 +1,5 @@
 """A real OpenID provider on this machine: `oidc-provider` from npm, with three people."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """People sign in at a real provider in Chromium: in the console, and with `kvp2p login`."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """One member and one edge for this folder, and a place for each test without any token."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from pathlib import Path

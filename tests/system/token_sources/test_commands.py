@@ -1,7 +1,5 @@
 """Commands that keep running get a new token from KVP2P_TOKEN_FILE, without a restart."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

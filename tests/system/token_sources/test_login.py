@@ -1,7 +1,5 @@
 """`kvp2p login` with a JWT and with a browser, and how later commands find the token."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Clients with a JWT file or a token file get each new token, and keep the old one as needed."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An HTTP relay in front of a node. It records the requests of bindings, and can break them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager

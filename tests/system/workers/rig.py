@@ -1,7 +1,5 @@
 """Runs `kvp2p worker serve` as a process, with real workerd and the Worker of `application.js`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress

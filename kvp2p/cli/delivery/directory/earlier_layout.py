@@ -9,8 +9,6 @@
 Keeps true: each path shows the same file at each moment, and a crash only repeats the conversion.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 
@@ -67,5 +65,5 @@ def convert_earlier_layout(
 def _manifest_of(private: OpenFolder, state: str) -> StateManifest | None:
     try:
         return msgspec.json.decode(private.read_bytes(f"{state}.json"), type=StateManifest)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None

@@ -6,8 +6,6 @@ Keeps true:
 * A folder stays, also when it is empty, unless a file needs its place.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

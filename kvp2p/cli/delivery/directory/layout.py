@@ -4,8 +4,6 @@ A layout shows a `FileChange`. It keeps no record, and does not know whether a c
 undoes one. So it may get the same change again after a crash.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Collection, Iterator, Mapping

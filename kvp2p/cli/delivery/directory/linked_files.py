@@ -16,8 +16,6 @@ Keeps true:
 Source: the atomic writer of Kubernetes' kubelet.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -5,8 +5,6 @@ folder in the tree, or above it, cannot lead a process of root to other files.
 In and out: names are relative, with `/` between their parts. The methods raise OSError.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

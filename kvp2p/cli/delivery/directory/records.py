@@ -1,7 +1,5 @@
 """What `kvp2p sync` stores about its directory. One `DirectoryRecord` is one file of JSON."""
 
-from __future__ import annotations
-
 from msgspec import field
 
 from kvp2p.core.formats import MapStruct

@@ -18,8 +18,6 @@ Keeps true:
 In and out: the methods raise OSError and StateRefused.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

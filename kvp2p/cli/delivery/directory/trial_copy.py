@@ -5,8 +5,6 @@ would load files that are then refused.
 Keeps true: a user who cannot read a file in the directory cannot read its copy.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -4,8 +4,6 @@ Keeps true: no record has a command. A writer of keys could otherwise run it on 
 continues the rollout. A later release may add fields; any other change raises `format`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from enum import StrEnum

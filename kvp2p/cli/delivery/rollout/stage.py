@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from io import BytesIO
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -53,7 +53,6 @@ from kvp2p.core.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
-_T = TypeVar("_T")
 RulesChange = Callable[[StageRules], StageRules]
 
 _BATCH_BYTES_MAX: Final = ATOMIC_BYTES_MAX - 8 * 1024  # the rest is for the reserved key
@@ -128,7 +127,7 @@ class Stage:
             return UNSET
         return self.record.changed or (self.version if self.record.has_change else UNSET)
 
-    def entry_in(self, by_namespace: Mapping[str, _T]) -> _T | None:
+    def entry_in[T](self, by_namespace: Mapping[str, T]) -> T | None:
         """Return what a part of a report has for this stage."""
         return by_namespace.get(self.id, by_namespace.get(self.title))
 
@@ -421,7 +420,7 @@ class Stage:
             self.changed_versions.add(version)
         return version
 
-    def retrying(self, attempt: Callable[[], _T]) -> _T:
+    def retrying[T](self, attempt: Callable[[], T]) -> T:
         """Repeat a step from the present state of the reserved key.
 
         This is safe after an unknown outcome: of two writes with one condition, one fails [I10].
@@ -429,7 +428,7 @@ class Stage:
         for _ in range(_ATTEMPTS_MAX - 1):
             try:
                 return attempt()
-            except (OutcomeUnknown, ConditionFailed):
+            except OutcomeUnknown, ConditionFailed:
                 pass
             except RequestFailed as error:
                 if not (error.retryable or error.code == "bad_expiry"):

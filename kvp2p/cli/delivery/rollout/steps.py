@@ -11,8 +11,6 @@ Keeps true:
 In and out: files and options in; writes, and lines on stderr, out.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time

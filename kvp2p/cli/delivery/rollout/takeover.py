@@ -114,7 +114,7 @@ def _stages_named_in(other: Stage) -> list[str]:
         record = other.read()
     except Unavailable:
         raise
-    except (Failure, RequestFailed):  # the record is invalid, or this token may not read it
+    except Failure, RequestFailed:  # the record is invalid, or this token may not read it
         return []
     return record.stages if record else []
 

@@ -18,8 +18,6 @@ Source: Leitão, Pereira and Rodrigues, *Epidemic Broadcast Trees* (2007). Here 
 parent and catches up by position, and any node can become the source of its site.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import structs

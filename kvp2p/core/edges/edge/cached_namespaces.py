@@ -8,8 +8,6 @@ Keeps true: a row lacks chunks only if it is pending, or its namespace is cached
 In and out: a write transaction in. Each call changes a limited number of rows [I9].
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

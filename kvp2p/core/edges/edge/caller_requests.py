@@ -13,8 +13,6 @@ Keeps true
 * E6. The edge adds no right of its own: the member judges the caller's token.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

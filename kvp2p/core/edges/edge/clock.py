@@ -12,8 +12,6 @@ In and out: signed readings in; milliseconds since 1970 out.
 Source: Cristian, *Probabilistic clock synchronization* (1989).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -7,8 +7,6 @@ Decides: which neighbour the edge asks for a chunk before it asks a member.
 Keeps true: a neighbour that is slow or lies can waste only a limited time of each load.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.edges.connection import MS

@@ -12,8 +12,6 @@ Keeps true
 * I9: the chain has a limited size and age, and a limited number of deltas wait.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import dropwhile

@@ -16,8 +16,6 @@ signing key that this edge knows. Its link closes before this edge passes on a r
 revocation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ Keeps true: E5. The lag counts from the last signed time at which the store had 
 time is stored, so a restart does not hide the lag.
 """
 
-from __future__ import annotations
-
 from typing import Final, assert_never
 
 from msgspec import structs

@@ -14,8 +14,6 @@ may count once more, when it has all its large values.
 Keeps true: a repair goes on after a restart, or when a full disk has room again.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

@@ -11,8 +11,6 @@ Keeps true: I9. An edge sends at most four reports a second, and usually one for
 reports use little of the allowance of a link.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvp2p.core.data.outbox import OutboxReport

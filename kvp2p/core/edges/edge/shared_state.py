@@ -6,8 +6,6 @@ The parts have no timers. After each event, each part does what is due, and call
 time that it waits for.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ Decides
   longer than a write may.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.edges.connection import MS, NEVER

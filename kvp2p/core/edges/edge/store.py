@@ -10,12 +10,10 @@ Keeps true
 In and out: a batch in, an `EdgeResult` out. The machine has checked all signatures.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from itertools import islice, takewhile
+from itertools import islice, pairwise, starmap, takewhile
 from operator import itemgetter, lt
 from typing import NamedTuple, assert_never
 
@@ -494,7 +492,7 @@ def _hide_new_namespaces(txn: WriteTransaction, arriving: Iterable[KeyedRow]) ->
 def _ascends(part: RangeDelta) -> bool:
     """Return whether the keys ascend within the range. A removed member may sign anything [E10]."""
     keys = [part.after or (SYSTEM_NAMESPACE, b""), *map(itemgetter(0, 1), part.rows)]
-    return all(map(lt, keys, keys[1:])) and (part.upto is None or keys[-1] <= part.upto)
+    return all(starmap(lt, pairwise(keys))) and (part.upto is None or keys[-1] <= part.upto)
 
 
 def _end_snapshot(txn: WriteTransaction, rows: RowJoiner, end: SnapshotEnd) -> None:

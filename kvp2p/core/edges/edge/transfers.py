@@ -17,8 +17,6 @@ is one of this edge's own. A patch must be the answer to this very request. A ch
 its hash is the id in a signed row.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import accumulate, chain
 from operator import attrgetter

@@ -15,8 +15,6 @@ Keeps true
 In and out: `FetchValue` in; `Fetched` out. The host limits the number of fetches and their time.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from heapq import heappop, heappush

@@ -11,8 +11,6 @@ Keeps true
 In and out: `core/edges/outbox/DESIGN.md` has the whole way of a write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -10,8 +10,6 @@ In and out: the host calls `check` once. Then it repeats `settle` and `next_batc
 batch, until none is left or the leader refuses one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple

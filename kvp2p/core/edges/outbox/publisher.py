@@ -9,8 +9,6 @@ Keeps true
 * I13: no batch is submitted before the cluster has the version that adds them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 

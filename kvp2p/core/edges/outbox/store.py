@@ -10,8 +10,6 @@ Keeps true
 In and out: an `OutboxBatch` in, an `OutboxResult` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice, takewhile

@@ -7,8 +7,6 @@ Keeps true
 * I9: at most OUTBOX_UNSTORED_RECEIPTS_MAX are kept. Then the drain waits for the disk.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Keeps true: after `update`, it agrees with the transaction. It follows the log, 
 the same with ten edges as with ten thousand.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections.abc import Collection
 from itertools import islice

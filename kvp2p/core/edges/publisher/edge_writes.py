@@ -14,8 +14,6 @@ Keeps true
   read shares the next one that is submitted after it has arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -10,13 +10,11 @@ its title and its tokens, the id of an account, the id of the stream itself, or 
 Each row has topics, and only a stream with one of them can have the row.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, StreamId, literal_of, matches
@@ -38,8 +36,6 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
 Topic = bytes
 EVERYBODY: Final[Topic] = SYSTEM_NAMESPACE
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 
 
 @dataclass(slots=True, eq=False)
@@ -210,7 +206,7 @@ def _topics_of_token(key: bytes, row: bytes) -> Collection[Topic]:
     return sorted(map(system_topic, token.namespaces))
 
 
-def _unlist(index: dict[_K, dict[_V, None]], keys: Iterable[_K], value: _V) -> None:
+def _unlist[K, V](index: dict[K, dict[V, None]], keys: Iterable[K], value: V) -> None:
     for key in keys:
         del index[key][value]
         if not index[key]:

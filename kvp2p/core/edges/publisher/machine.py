@@ -12,8 +12,6 @@ In and out: `handle(event, now, txn) -> effects`. It only reads the store, as a 
 can run in a process of its own, and edges cannot delay elections or writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, assert_never

@@ -12,8 +12,6 @@ Keeps true
 In and out: a read transaction in; the content of deltas out, still without clock and signature.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Collection, Iterator

@@ -9,8 +9,6 @@ Keeps true
 In and out: `Awaited` events in; the call of a stream, and the namespaces with a new call, out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ Keeps true
 In and out: signed reports in; `contacts` out. They never enter the log.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec import structs

@@ -11,8 +11,6 @@ Keeps true
 In and out: a read transaction in; the content of deltas out, still without clock and signature.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from hashlib import blake2b

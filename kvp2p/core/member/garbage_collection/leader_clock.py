@@ -35,8 +35,6 @@ steps back if it is far ahead of both a later term's reading and this node's wal
 of an earlier term causes no jump.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

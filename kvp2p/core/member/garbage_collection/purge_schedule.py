@@ -10,8 +10,6 @@ Keeps true
 In and out: the garbage of the store in; `PurgeLimits` and `LogTrim` out.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.ids import version_stamp
 from kvp2p.core.limits import LOG_TRIM_MAX, PURGE_ROWS_MAX
 from kvp2p.core.member.garbage_collection.stamp_ages import StampAges

@@ -7,8 +7,6 @@ seen them, by the monotonic clock. A restart begins that count again.
 In and out: the store's position and the clocks in; a stamp out.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

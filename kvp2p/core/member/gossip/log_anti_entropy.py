@@ -10,8 +10,6 @@ Source: Demers et al., *Epidemic Algorithms* (1987). Digests announce new entrie
 messages of Plumtree (Leitao et al. 2007). One position stands for all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

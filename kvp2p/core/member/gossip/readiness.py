@@ -10,8 +10,6 @@ Decides: when a node is ready.
 In and out: digests and positions in; results for `status` and `/readyz`, and log lines, out.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, version_ms
 from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS, STORE_CURRENT_MS

@@ -20,8 +20,6 @@ In and out: `RepairStore`, digests and SnapshotPart in; DigestRequest, SnapshotR
 out. `state/repair_rows.py` applies the batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum

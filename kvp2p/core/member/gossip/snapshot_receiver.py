@@ -14,8 +14,6 @@ Keeps true
 In and out: SnapshotPart in; SnapshotRequest, `HashBatch` and `SnapshotBatch` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

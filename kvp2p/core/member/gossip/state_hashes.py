@@ -11,8 +11,6 @@ all nodes and leaves the offsets alone. Peers with equal offsets have equal data
 compared at different positions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

@@ -27,8 +27,6 @@ about half of the time of a processor, disk or link. A pause is never longer tha
 CHUNK_PAUSE_MS_MAX, so a busy cluster delays large values but never stops them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@
 What happens to chunks when rows change is decided in the store's transaction (`chunk_rows.py`).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count

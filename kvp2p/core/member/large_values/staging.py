@@ -11,8 +11,6 @@ Keeps true
 In and out: lists of chunks, StageChunks and ReleaseChunks in; chunk pulls and ChunksStaged out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial

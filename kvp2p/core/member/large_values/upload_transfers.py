@@ -13,8 +13,6 @@ In and out: stored chunks, ChunkPull and ChunksStaged in; replies, StageChunks a
 out. `staging.py` answers at the next hop.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Final

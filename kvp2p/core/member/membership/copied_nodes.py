@@ -8,8 +8,6 @@ texts for `status` and `/readyz` out. A report ends when the peer in question op
 or after COPY_REPORT_MS without another event.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvp2p.core.ids import NodeId

@@ -12,8 +12,6 @@ In and out: rosters in; Connect, rosters and NodeStateBatch out. A new node need
 member, which sends it the whole roster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec import structs

@@ -15,8 +15,6 @@ questions and answers out. The machine does not read the documents.
 Source: the echo algorithm, Chang (1982). Here a node passes on the first document at once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kvp2p.core.data.messages import MemberAnswer, Question

@@ -17,8 +17,6 @@ all offers. Its digest says so, and the peers that still have a route answer at 
 new route ends at once too, the node takes no other for half a second (a *hold-down*, as in RIP).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvp2p.core.data.admission import AUTHORITY_KEY

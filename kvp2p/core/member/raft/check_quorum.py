@@ -10,8 +10,6 @@ Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.2. T
 steps down. Here it keeps its term, and goes on when a majority answers again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

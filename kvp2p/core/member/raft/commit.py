@@ -12,8 +12,6 @@ In and out: acks in; the commit position out. `replication.py` passes it to the 
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), sections 3.5 and 3.6.2.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvp2p.core.data.messages import Ack

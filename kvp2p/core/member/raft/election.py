@@ -20,8 +20,6 @@ Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014): elections (3.4
 voters that are being removed (4.2), and pre-vote (9.6).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Final

@@ -13,8 +13,6 @@ Source: Ongaro and Ousterhout, *Raft* (2014), section 5.3. There, the leader loo
 at which the logs agree. Here, a follower pulls committed entries from any peer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from kvp2p.core.data.log_entry import LogEntry

@@ -11,8 +11,6 @@ In and out: `MoveLeader` and the state of the leader in; TimeoutNow and a reply 
 Source: leadership transfer, Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.10.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.data.messages import TimeoutNow
 from kvp2p.core.data.operations import Ending, Outcome, refused, unknown
 from kvp2p.core.data.voters import VoterId

@@ -8,8 +8,6 @@ Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4. T
 entry is empty. Here it writes the system row that names the leader.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.data import system_rows
 from kvp2p.core.ids import NodeId
 from kvp2p.core.member.membership.peer_selection import Membership

@@ -19,8 +19,6 @@ In and out: entries and committed positions in; `AppendBatch` and `ApplyBatch` o
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.5.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

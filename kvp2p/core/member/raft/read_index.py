@@ -14,8 +14,6 @@ In and out: the rounds of acks in; `may_answer` out. The requests wait in `write
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4. There is no lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvp2p.core.ids import Version

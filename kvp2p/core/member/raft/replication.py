@@ -10,8 +10,6 @@ Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014): replication (3
 while the leader's own disk syncs (10.2.1).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -12,8 +12,6 @@ In and out: digests and the settings of the cluster in; the row `voters` out. Th
 Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).
 """
 
-from __future__ import annotations
-
 from itertools import starmap
 from typing import Final
 

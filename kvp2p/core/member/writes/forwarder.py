@@ -17,8 +17,6 @@ are on another route, and a refused write is not sent again if a later one was a
 large write, or one whose outcome is unknown, can be overtaken.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Decides: when a held reply is sent, and what it says if its deadline passes firs
 In and out: outcomes of writes and the versions of waiting readers in; replies out.
 """
 
-from __future__ import annotations
-
 import heapq
 from typing import Final, NamedTuple
 

@@ -14,8 +14,6 @@ A node pulls the chunks of a write from the peer that has forwarded it. So a tra
 them before it passes the write on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

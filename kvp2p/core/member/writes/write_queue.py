@@ -14,8 +14,6 @@ Source: group commit, DeWitt et al., *Implementation Techniques for Main Memory 
 (1984).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import islice

@@ -11,8 +11,6 @@ Keeps true
 In and out: a Pull in; entries of at most ENTRY_BYTES_MAX plus one row, and a PullEnd out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
 

@@ -5,8 +5,6 @@ Keeps true: I5. Only the store is read, so everything that is sent is committed.
 In and out: a request in; messages out, each at most ENTRY_BYTES_MAX plus one row and its chunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvp2p.core.data.messages import (

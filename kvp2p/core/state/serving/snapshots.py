@@ -9,8 +9,6 @@ Keeps true
 In and out: a SnapshotRequest in; a part of at most ENTRY_BYTES_MAX plus one row and its chunk out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from kvp2p.core.data.log_entry import KeyedRow, RowKey

@@ -6,8 +6,6 @@ no leader confirms this. The leader refuses the writes of a revoked token, so a 
 revocation has every grant that this token has created.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ the cluster changes a quota.
 `http/api/cloudflare_rest/accounts.py` uses the functions of this module, too.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Mapping

@@ -8,12 +8,10 @@ Keeps true
 * The key of the archive is in no response and in no log.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec import structs
@@ -47,7 +45,6 @@ from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
 _ATTEMPTS_MAX: Final = 4  # the uploader changes the row once a second
-_T = TypeVar("_T")
 
 
 class AdminArchive:
@@ -157,7 +154,7 @@ def require_apart(url: str, other: str | None) -> None:
         )
 
 
-async def run_probe(probe: Callable[[], _T]) -> _T:
+async def run_probe[T](probe: Callable[[], T]) -> T:
     """Run the check of a bucket in a thread. Raises ArchiveError, also if it takes too long."""
     with trio.move_on_after(_PROBE_SECONDS_MAX):
         return await trio.to_thread.run_sync(probe, abandon_on_cancel=True)

@@ -7,8 +7,6 @@ Keeps true:
   the new authority, and certificates of the old one stay valid until then.
 """
 
-from __future__ import annotations
-
 import time
 
 import trio

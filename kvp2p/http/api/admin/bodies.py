@@ -5,10 +5,8 @@ come from the declaration. A type with a pattern explains it in its `description
 Keeps true: no error repeats a value, because a value may be a secret key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import convert, inspect, structs
 from starlette.requests import Request
@@ -16,8 +14,6 @@ from starlette.requests import Request
 from kvp2p.client.admin_requests import AdminRequest, ChangeRequest
 from kvp2p.core.errors import RequestError
 from kvp2p.http.api.json_responses import parse_object, read_body
-
-_Body = TypeVar("_Body", bound=AdminRequest)
 
 
 class _ValidValues(NamedTuple):
@@ -28,12 +24,12 @@ class _ValidValues(NamedTuple):
     error_code: str = "bad_request"
 
 
-async def read_request(request: Request, kind: type[_Body]) -> _Body:
+async def read_request[Body: AdminRequest](request: Request, kind: type[Body]) -> Body:
     """Read and parse a body. An empty one has no fields. Raises RequestError if it is invalid."""
     return parse_request(parse_object(await read_body(request) or b"{}"), kind)
 
 
-def parse_request(given: Mapping[str, object], kind: type[_Body]) -> _Body:
+def parse_request[Body: AdminRequest](given: Mapping[str, object], kind: type[Body]) -> Body:
     """Return the body with the given JSON fields. Raises RequestError if it is invalid."""
     fields = {field.encode_name: field for field in structs.fields(kind)}
     advice = f"this request takes {', '.join(fields)}"

@@ -9,8 +9,6 @@ Keeps true
 * The bucket and the archive never share a prefix. Operators delete an archive by its prefix.
 """
 
-from __future__ import annotations
-
 import secrets
 from functools import partial
 from typing import Final

@@ -6,8 +6,6 @@ namespace. It reaches every member like any other write. Admin commands about th
 node process, which knows whether they are possible.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@ only with the proof of `core/edges/arrival.py`.
 In and out: a report and the facts of the cluster in; the fields of an `EdgeInfo` out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 

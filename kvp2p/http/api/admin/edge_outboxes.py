@@ -8,8 +8,6 @@ Keeps true
 In and out: reports in; fields of `EdgeInfo` and `EdgeTotals`, and samples out.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -12,8 +12,6 @@ In and out: the rows of the store, and the contacts of each member's publisher, 
 writes out. `core/edges/contacts.py` joins the contacts, and decides which edges to forget.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter, defaultdict

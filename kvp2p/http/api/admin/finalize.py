@@ -7,8 +7,6 @@ Keeps true
   (`core/state/apply.py`), and continues when it has the new release again.
 """
 
-from __future__ import annotations
-
 from starlette.requests import Request
 from starlette.responses import Response
 

@@ -9,8 +9,6 @@ Keeps true:
 * A token for members yields all data and keys of the cluster. So it lasts for a day at most.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ That needs an admin of the whole account.
 Keeps true: a deleted namespace is listed until a Purge has removed it [I7].
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ sent, and the leader judges it with the rights of the edge's site.
 Keeps true: the operations pass the checks of an atomic write, because the file may be forged.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from itertools import pairwise

@@ -12,8 +12,6 @@ Keeps true:
 Errors: RequestError `unauthorized`, `forbidden` or `not_ready`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

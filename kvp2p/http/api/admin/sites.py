@@ -9,8 +9,6 @@ Keeps true:
   site of the same name.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

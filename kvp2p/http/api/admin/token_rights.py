@@ -5,8 +5,6 @@ Keeps true: `with_more_rights` takes no right away, and lifts no write prefix.
 In and out: the functions raise RequestError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import product

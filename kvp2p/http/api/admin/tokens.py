@@ -12,8 +12,6 @@ Keeps true:
 `http/api/cloudflare_rest/tokens.py` uses the functions of this module, too.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

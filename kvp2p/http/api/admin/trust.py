@@ -7,8 +7,6 @@ Keeps true:
 * A rule's row goes only after all its tokens, so an interrupted removal can be repeated.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -9,8 +9,6 @@ kvp2p has no users, so `/user` describes the token. The email address in this re
 domain that cannot exist (RFC 2606).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from starlette.responses import Response

@@ -12,8 +12,6 @@ Keeps true:
 * The RequestError for an invalid item contains the number of the item.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
@@ -301,7 +299,7 @@ def _guess_run(body: bytearray, begin: int, parse_item: ParseItem) -> _ItemRun |
         return None
     try:
         operations = _decode_run(body, (begin, end), parse_item)
-    except (ValueError, RecursionError, RequestError):
+    except ValueError, RecursionError, RequestError:
         return None
     return _ItemRun((begin, end), operations) if operations else None
 

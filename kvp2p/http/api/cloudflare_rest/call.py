@@ -3,12 +3,10 @@
 Decides: the size of a page, and how slowly a client may send.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from starlette.requests import ClientDisconnect, Request
@@ -36,7 +34,6 @@ from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.store.reads.replica import Replica, View
 
-_T = TypeVar("_T")
 _PAGE_DEFAULT: Final = 20
 _PAGE_MAX: Final = 1_000  # wrangler requests pages of this size
 # The time limit for a body is HTTP_BODY_TIMEOUT_SECONDS, plus one second for each
@@ -57,8 +54,8 @@ class Call:
         """Raise RequestError if the client asks for a linearizable read, which this API lacks."""
         require_local(self.request.headers.get("kv-consistency", "local").encode("latin-1"))
 
-    def page_response(
-        self, items: Sequence[_T], as_json: Callable[[_T], object] = lambda item: item
+    def page_response[T](
+        self, items: Sequence[T], as_json: Callable[[T], object] = lambda item: item
     ) -> Response:
         """Return the page of `items` that the query requests. Raises RequestError `bad_query`.
 

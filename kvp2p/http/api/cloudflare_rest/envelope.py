@@ -1,7 +1,5 @@
 """Responses with the JSON envelope of Cloudflare's REST API."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

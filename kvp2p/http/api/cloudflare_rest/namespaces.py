@@ -4,8 +4,6 @@ Decides: the order of a list, and the JSON of a namespace.
 Keeps true: all namespaces of an account have different titles. The leader checks this.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 

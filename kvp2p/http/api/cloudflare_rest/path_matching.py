@@ -7,8 +7,6 @@ In and out: an ASGI request in, a response out. Responses are counted by the pat
 In a pattern, `{name}` matches one segment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import unquote

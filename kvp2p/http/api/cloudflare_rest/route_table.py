@@ -4,8 +4,6 @@ Source: Cloudflare's API as its clients use it. `/workers/namespaces` is an olde
 `/storage/kv/namespaces`.
 """
 
-from __future__ import annotations
-
 from kvp2p.http.api.cloudflare_rest.accounts import account_routes
 from kvp2p.http.api.cloudflare_rest.bulk import Bulk
 from kvp2p.http.api.cloudflare_rest.call import Authorizer

@@ -7,8 +7,6 @@ Keeps true:
 * The stream is always closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import structlog

@@ -15,8 +15,6 @@ Source: Cloudflare's API for tokens. `/accounts/{account}/tokens` has the tokens
 `/user/tokens` those of all accounts that the caller's token sees.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime

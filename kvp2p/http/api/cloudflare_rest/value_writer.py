@@ -7,8 +7,6 @@ Keeps true:
   disconnected, the rest of the request is not sent. At most two writes are under way by then.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing

@@ -7,8 +7,6 @@ Source: OpenAPI 3.1.0. It allows one operation for each path and method. So wher
 selects another *form* of a request, as `?watch` does, the forms are merged.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

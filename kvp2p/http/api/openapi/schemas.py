@@ -6,8 +6,6 @@ There is no union of objects, because generators of clients cannot tell its memb
 object has the fields of all members instead.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, Meta, defstruct

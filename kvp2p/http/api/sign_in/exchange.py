@@ -10,8 +10,6 @@ Source: OAuth 2.0 Token Exchange (RFC 8693, 2020), and PKCE (RFC 7636, 2015). Er
 of all other errors of kvp2p, because clients must know when another node may serve them.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping, Sequence

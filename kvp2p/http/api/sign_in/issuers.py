@@ -12,8 +12,6 @@ In and out: the methods raise RequestError `issuer_unavailable` and `sign_in_ref
 Source: OpenID Connect Discovery 1.0 (2014), section 4; Core 1.0, sections 3.1.3 and 5.3.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 import ssl

@@ -10,8 +10,6 @@ In and out: the functions raise RequestError `sign_in_refused`, except for `pars
 Source: JWT Best Current Practices (RFC 8725, 2020), section 3.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

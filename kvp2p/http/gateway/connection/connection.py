@@ -13,8 +13,6 @@ A connection has no timer of its own: one task of the gateway compares the `dead
 connection with the clock.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Decides: when each connection is read (`ClientPoll`), when it continues after a 
 (`ResumeQueue`), and for how long it may work before other connections and tasks run.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ Keeps true:
   Otherwise the client's connection ends without a response: the outcome is unknown.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable
@@ -174,7 +172,7 @@ class Forwarding:
                 async with await self._connect() as stream, trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_request, stream)
                     await self._copy_response(stream)
-        except* (OSError, trio.BrokenResourceError, trio.TooSlowError):
+        except* OSError, trio.BrokenResourceError, trio.TooSlowError:
             pass
         except* Exception:  # noqa: BLE001  a bug may end this connection, but not the others
             _LOG.exception("connection_failed")

@@ -6,8 +6,6 @@ Keeps true: because of TLS, a plain connection needs four more system calls, onc
 bytes arrive. [I9] Clients whose TLS handshake is slow count as connections.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import suppress

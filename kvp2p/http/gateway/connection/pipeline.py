@@ -16,8 +16,6 @@ In and out: requests come from the parser, responses go to a `ResponseSender`.
 Source: RFC 9112 (2022) section 9.3.2.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from functools import partial

@@ -14,8 +14,6 @@ In and out: `remember` gets the GETs that the general path has answered. `answer
 that an idle connection has received.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import hexlify, unhexlify
 from collections.abc import Sequence

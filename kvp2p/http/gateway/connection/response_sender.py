@@ -9,8 +9,6 @@ In and out: `flush` sends all ready bytes in one call, and the first step of a d
 task sends the rest, and lets other tasks run after each step.
 """
 
-from __future__ import annotations
-
 import fcntl
 import math
 import socket

@@ -12,8 +12,6 @@ Without a queue, a request is timed by the monotonic clock, which is cheap. But 
 counts the time of other processes. So only the processor time within a queue makes requests wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import monotonic, thread_time

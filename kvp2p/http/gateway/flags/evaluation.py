@@ -8,8 +8,6 @@ In and out: the value of a key and a context in; the JSON of OFREP out. `rules.p
 Source: flagd's *Flag Definitions*; `tests/http/flags/test_flagd_core.py` compares the answers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from sys import getsizeof
 from time import time

@@ -10,8 +10,6 @@ In and out: exchanges in; their responses are returned, or set later. Raises one
 Source: *OpenFeature Remote Evaluation Protocol* 0.3.0. The reason DEFAULT is flagd's.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import hexlify
 from collections.abc import Iterator, Sequence

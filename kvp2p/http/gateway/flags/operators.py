@@ -7,8 +7,6 @@ Source: jsonlogic.com, and flagd's *Custom Operations*. Where they leave a case 
 that of `@openfeature/flagd-core`.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re
@@ -71,7 +69,7 @@ def compare(test: Test, left: Any, right: Any, budget: Budget) -> bool:
 def _calculate(step: Callable[[float, float], float], values: list[Any], budget: Budget) -> float:
     try:
         result = reduce(step, [number_of(value, budget) for value in values])
-    except (ZeroDivisionError, ValueError):
+    except ZeroDivisionError, ValueError:
         wrong_type()
     return wrong_type() if math.isnan(result) else result
 

@@ -7,8 +7,6 @@ In and out: JSON in; None, bool, float, str, list and dict out. Raises RuleFaile
 Source: ECMA-262 (2024), sections 7.1.4 *ToNumber* and 7.1.17 *ToString*.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -11,8 +11,6 @@ A compiled *part* is a constant value, or a tuple of a function and its operands
 tuple. The function gets the whole tuple, the *data* that `var` reads, and the `RuleRun`.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -13,8 +13,6 @@ Keeps true:
 In and out: a request in. Its response is set when each key has its outcome.
 """
 
-from __future__ import annotations
-
 from binascii import hexlify
 from collections import deque
 from dataclasses import dataclass, field

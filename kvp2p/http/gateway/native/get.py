@@ -6,8 +6,6 @@ KV-Min-Version, or is linearizable (`read_router.py`).
 The handlers raise RequestError and StoreError.
 """
 
-from __future__ import annotations
-
 from binascii import hexlify
 from bisect import bisect_right
 from collections.abc import Iterable

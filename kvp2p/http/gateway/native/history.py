@@ -6,8 +6,6 @@ Keeps true: all pages of the keys at a time show the same state, because the cur
 The handlers raise RequestError and StoreError.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -4,8 +4,6 @@ Keeps true: E6. The entry has the id of the caller's token, and never its text.
 Source: RFC 7240 (2014), section 4.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ StoreError.
 Source: ReadIndex; Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Decides: what a URL token may do: get its key, or get, list and watch the keys w
 The functions raise RequestError and StoreError.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -13,8 +13,6 @@ In and out: the store is polled, so watches go on without the node process. Even
 Source: WHATWG, *HTML Standard*, section 9.2, "Server-sent events".
 """
 
-from __future__ import annotations
-
 import json
 import re
 from binascii import hexlify

@@ -4,8 +4,6 @@ Decides: which writes are rejected before anything is sent. The functions raise 
 StoreError.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass

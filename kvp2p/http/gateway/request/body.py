@@ -7,8 +7,6 @@ A token has a share of it.
 Each is held in one piece: a list of parts took twenty times the memory when the parts were tiny.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -96,7 +94,7 @@ class BodyRules:
             return bytes_max
         try:
             token = self.view.token(exchange.authorization)
-        except (RequestError, StoreError):
+        except RequestError, StoreError:
             return 0  # the router will answer with the error
         return bytes_max if token.has(permission) else 0
 

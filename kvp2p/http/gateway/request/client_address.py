@@ -11,8 +11,6 @@ are logged, limited or sent to the api process need it, so other reads do not pa
 Source: RFC 7239 (2014), sections 6.2, 7.4 and 8.1.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ In and out: `routes.py` creates an exchange from the head of a request, and the 
 body. A handler, or the outcome of the write, sets the response.
 """
 
-from __future__ import annotations
-
 from binascii import hexlify
 from collections.abc import Callable, Sequence
 from enum import Enum, auto

@@ -5,8 +5,6 @@ Keeps true: each request passes here once if it is logged, or if its token is no
 of limits.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

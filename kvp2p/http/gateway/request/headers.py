@@ -9,8 +9,6 @@ connection reuses it while only unknown headers change, such as `traceparent`.
 Source: RFC 9112 (2022) sections 3.2 and 6; RFC 9110 sections 10.1.1 and 13.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from itertools import groupby, product

@@ -12,8 +12,6 @@ longer than the rest of a GET. So this module cuts the checked head into lines, 
 the body.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """The query parameters of the native API. The functions raise RequestError."""
 
-from __future__ import annotations
-
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, KEY_BYTES_MAX, LIST_KEYS_MAX
 from kvp2p.runtime.key_validation import require_key

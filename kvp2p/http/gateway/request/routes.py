@@ -6,8 +6,6 @@ Source: RFC 9112 (2022) section 3.2. workerd (`kv.c++`) sends every request to t
 which has no meaning. In the REST API, `workers` is an older name of `storage/kv`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -9,13 +9,10 @@ Keeps true:
   many reads while it is within its limit, and get all their values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic, thread_time
-from typing import TypeVar
 
 import structlog
 import trio
@@ -31,8 +28,6 @@ from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.store.reads.arriving_values import is_pending, read_when_arrived
 
 _LOG = structlog.get_logger("kvp2p.gateway")
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +50,7 @@ class DelayedResponses:
         """Return whether a costly request must let other requests run first."""
         return self._paid_at - monotonic() > HTTP_LISTS_AHEAD_SECONDS_MAX
 
-    def timed(self, work: Callable[[T], R], argument: T) -> R:
+    def timed[T, R](self, work: Callable[[T], R], argument: T) -> R:
         """Do the work of a costly request, and count its processor time for `must_wait`.
 
         The duration of the call never counts as time for other requests, even if other processes

@@ -13,8 +13,6 @@ Keeps true:
 In and out: a row in. `connection/response_sender.py` takes the bytes with `unsent` and `advance`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from time import monotonic
 from typing import Final

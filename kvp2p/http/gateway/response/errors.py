@@ -8,8 +8,6 @@ Keeps true:
 The statuses are in `http/error_statuses.py`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import unquote
 

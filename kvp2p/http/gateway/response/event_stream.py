@@ -8,8 +8,6 @@ Keeps true:
 Source: WHATWG, *HTML Standard*, section 9.2, "Server-sent events".
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

@@ -6,8 +6,6 @@ joins parts of two versions.
 Source: RFC 9110 (2022), sections 13.1.5 and 14.
 """
 
-from __future__ import annotations
-
 import re
 from binascii import hexlify
 from typing import Final

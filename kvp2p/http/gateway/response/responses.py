@@ -7,8 +7,6 @@ Source: RFC 9110 (2022) for `Allow`, `Date`, `Retry-After` and `WWW-Authenticate
 `refresh_heads` rebuilds the head of each status every second, because it contains the date.
 """
 
-from __future__ import annotations
-
 import base64
 import codecs
 import json

@@ -5,8 +5,6 @@ Keeps true: a damaged value is not sent, and its key is logged. [B7] A value tha
 is 503, unless its key has changed.
 """
 
-from __future__ import annotations
-
 from binascii import hexlify
 from dataclasses import dataclass
 from functools import lru_cache

@@ -10,8 +10,6 @@ same protocol.
 Lags below LAG_SHOWN_MS_MIN count as 0. That is enough here: every valid `cacheTtl` is longer.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from functools import partial

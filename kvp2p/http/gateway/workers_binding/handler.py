@@ -15,8 +15,6 @@ Keeps true:
 Source: the behaviour of workerd (`kv.c++`) and Miniflare (`kv/validator`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures what one real edge costs its shop: the bytes of its first copy, and disk wear."""
 
-from __future__ import annotations
-
 import json
 import time
 from itertools import islice

@@ -1,7 +1,5 @@
 """Admits and links the many bare edges that several parts need, and sends their writes."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Callable, Sequence

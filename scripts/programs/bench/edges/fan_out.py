@@ -4,8 +4,6 @@ Both compare two cases that take turns: writes with and without edges, and reads
 and at its member.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

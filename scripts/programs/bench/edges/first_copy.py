@@ -1,7 +1,5 @@
 """Measures how long a new edge needs for many keys, against a new member."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping, Sequence
 from functools import partial

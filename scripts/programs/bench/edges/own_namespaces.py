@@ -3,8 +3,6 @@
 Each site is then a stream.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Sequence

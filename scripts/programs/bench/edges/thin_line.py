@@ -3,8 +3,6 @@
 The line is a TCP proxy before the mesh port of the member. All links of the site share its rate.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import socket

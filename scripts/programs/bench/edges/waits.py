@@ -1,7 +1,5 @@
 """Measures how soon `wait` ends after the last edge has a write."""
 
-from __future__ import annotations
-
 import random
 import time
 from functools import partial

@@ -3,8 +3,6 @@
 The clients write through the leader.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 from scripts.programs.bench.effort import Effort

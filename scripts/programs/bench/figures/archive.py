@@ -4,8 +4,6 @@ The figures are the writes that are missing after all machines are lost, the slo
 the price of the requests, and the time of a restore.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import random

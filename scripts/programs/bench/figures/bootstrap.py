@@ -3,8 +3,6 @@
 The speed is compared with the speed of a plain websocket on this machine, measured in the same run.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.state.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival
 from scripts.programs.bench.bare_websocket import mb_per_s, other_end

@@ -2,8 +2,6 @@
 misses, the hit ratio, and what each key costs a member.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Measures bulk writes for the figure `peers`: their speed, and how much they delay reads."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -3,8 +3,6 @@
 It gets them from the log of another member.
 """
 
-from __future__ import annotations
-
 from kvp2p.core.ids import Version
 from kvp2p.core.state.store_port import ReadTransaction
 from scripts.programs.bench.arrival_time import measure_arrival

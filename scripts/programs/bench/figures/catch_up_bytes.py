@@ -12,8 +12,6 @@ reports a gap. So these writes may arrive twice, and a few three times. If the l
 after the cut, that can exceed the budget.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass

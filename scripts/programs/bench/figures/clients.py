@@ -4,8 +4,6 @@ Each row is compared with another one of the same repetition. The clients and th
 only as a user would: by their public API, and on the command line.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -4,8 +4,6 @@ The kernel keeps pages that a process has mapped. So the node is stopped before 
 from the cache. Another checkout runs on the same file, in turn with this one.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

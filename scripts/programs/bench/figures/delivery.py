@@ -1,7 +1,5 @@
 """Measures `kvp2p sync` and `rollout` as real processes, with their defaults and limited tokens."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

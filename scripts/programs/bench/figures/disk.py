@@ -6,8 +6,6 @@ folio of the page cache for each changed page, which can be several times too mu
 Source: the kernel's document *Block layer statistics* (block/stat).
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -3,8 +3,6 @@
 wrk sends the GETs, because a client in Python would be slower than nginx.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

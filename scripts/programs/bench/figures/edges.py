@@ -3,8 +3,6 @@
 Each part is a file in `../edges/`, and starts its own cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

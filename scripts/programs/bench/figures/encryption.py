@@ -3,8 +3,6 @@
 Both nodes run during the whole measurement, and are measured in turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ Clients write through all nodes the whole time, and never repeat a write that th
 client cannot connect to its node, or a write fails, it goes on at the next node.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack

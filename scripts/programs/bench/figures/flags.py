@@ -3,8 +3,6 @@
 The flag and the page are those of `scripts/examples/flags`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ Both nodes run during the whole measurement, and are measured in turn: first whi
 grows, then when it is full. In a full history, each write also drops an old version.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The processor time of the gateway process is compared, because the clients run o
 and also spend time on encryption.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

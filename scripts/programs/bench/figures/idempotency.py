@@ -4,8 +4,6 @@ Each *side* is a cluster of its own, and the sides take short turns. Successive 
 by more than the effect.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Measures what `kvp2p import` of keys in random order writes to the disk, against sorted ones."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

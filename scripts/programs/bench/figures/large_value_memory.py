@@ -4,8 +4,6 @@ Only anonymous memory counts. The requests go to the follower of two nodes. So a
 passes the follower's gateway and node process, the mesh and the leader.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

@@ -13,8 +13,6 @@ read with KV-Min-Version cannot show this moment, because it also waits for all 
 were written before. The program uses such reads only to learn when a large value is at every node.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Measures how long a user's tests wait for the fixtures of `kvp2p.testing`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

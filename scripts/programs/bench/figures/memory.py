@@ -1,7 +1,5 @@
 """Measures the anonymous memory of a node's processes: without keys, with some, and with many."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial

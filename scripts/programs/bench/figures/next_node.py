@@ -4,8 +4,6 @@ takes, and how soon after its answer the next node shows it.
 Both clusters run at the same time, behind the same proxy code, and get their requests in turn.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import statistics

@@ -5,8 +5,6 @@ changes. Two clusters of the same code differ too, by some percent. So both clus
 time and get short bursts alternately, and each repetition starts new ones.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

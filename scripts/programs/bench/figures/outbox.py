@@ -3,8 +3,6 @@
 The parts are in `../outbox/`. Each starts its own cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ The servers of a comparison run at the same time, and get their loads in turn. S
 machine's speed affects all of them. Each ratio compares two measurements of the same repetition.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -13,8 +13,6 @@ marks, and this program fetches the marks four times a second. Recording and fet
 change the other figures.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Three member machines run in this process, on LMDB files and on simulated time. 
 encoded and decoded as on a link. All bytes to and from that member count, also its digests.
 """
 
-from __future__ import annotations
-
 import heapq
 import tempfile
 from collections import Counter, deque

@@ -2,8 +2,6 @@
 transaction.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

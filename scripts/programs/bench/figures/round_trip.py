@@ -1,7 +1,5 @@
 """Measures PUT at the leader of three nodes, first without a delay between them, then with one."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from scripts.programs.bench.effort import Effort

@@ -4,8 +4,6 @@ Each pod has a token of its own, and reads with it. Two members are read in shor
 the renewals and one without. Successive runs would differ by far more than the effect.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

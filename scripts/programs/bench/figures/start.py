@@ -1,7 +1,5 @@
 """Measures how long the start of a node takes when its store has many keys."""
 
-from __future__ import annotations
-
 import time
 
 from kvp2p.core.data.operations import Ending, Put

@@ -4,8 +4,6 @@ Each case gets a new node, because a process keeps memory that it has used once.
 all cases in turn. The first case has no watchers, and the others are compared with it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Measures `kvp2p worker serve` with its defaults and a limited token, against a plain workerd."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -3,8 +3,6 @@
 Keeps true: a repetition counts only if every shop has all its keys, and an exact counter.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from bisect import bisect_right

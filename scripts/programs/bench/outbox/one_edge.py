@@ -3,8 +3,6 @@
 To cut the edge off, all members stop. The fault proxy would slow down the links that are measured.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The writes of all parts, and the processor time that they take in each kind of process."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

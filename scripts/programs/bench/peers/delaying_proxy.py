@@ -4,8 +4,6 @@ It listens at PROXY_HOST, and passes each connection to the same port of HOST. S
 etcd get their delay from the same code as those of kvp2p.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

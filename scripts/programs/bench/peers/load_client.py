@@ -6,8 +6,6 @@ client takes about as much processor time for a request as wrk does. `kvp2p.clie
 than the servers.
 """
 
-from __future__ import annotations
-
 import resource
 import select
 import socket

@@ -3,8 +3,6 @@
 So this module knows a cluster only by the JSON of `scripts/cluster status`, and by its HTTP APIs.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

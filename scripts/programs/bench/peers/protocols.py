@@ -4,8 +4,6 @@ All servers get the keys and values of `templates.py`. `kind` is "GET" or "PUT",
 the numbers of the keys, in the order in which they are used.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import struct

@@ -3,8 +3,6 @@
 All listen on loopback ports, and keep their data in a directory that is removed at the end.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

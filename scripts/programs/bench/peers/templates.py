@@ -5,8 +5,6 @@ The templates of workerd, the SDKs and wrangler were captured from the pinned ve
 writes a form to its socket in several pieces; the benchmarks send each request in one piece.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 treat expired values [I7].
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.operations import (

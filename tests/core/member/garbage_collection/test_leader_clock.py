@@ -1,7 +1,5 @@
 """Estimates of the leader's clock: they are never ahead of that clock, and never step back [I7]."""
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass, field
 

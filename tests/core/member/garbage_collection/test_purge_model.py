@@ -5,8 +5,6 @@ state of the ledger that is not older than the store's position, nor than what i
 a deleted key never returns, not even for a moment [I6, I8].
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import Message, SnapshotRequest

@@ -1,7 +1,5 @@
 """When a leader purges: by the age of the garbage alone [I8]."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

@@ -1,7 +1,5 @@
 """One wrong clock destroys nothing, and a cluster whose clocks were corrected works as usual."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

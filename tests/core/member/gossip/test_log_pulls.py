@@ -1,7 +1,5 @@
 """Log pulls: when a node pulls a gap, and from which peer."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.log_entry import LogEntry

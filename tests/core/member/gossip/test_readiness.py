@@ -1,7 +1,5 @@
 """Readiness after a removal or a change of the epoch. `test_machine.py` has the usual start."""
 
-from __future__ import annotations
-
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.messages import Roster
 from kvp2p.core.ids import EpochId, first_stamp_at

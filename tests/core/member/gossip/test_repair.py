@@ -1,7 +1,5 @@
 """Repair: a damaged store becomes equal to those of the majority, and no other store changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Snapshots: copies of all rows of a peer, in parts."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge

@@ -1,7 +1,5 @@
 """A member behind a thin line: arriving bytes are progress, and nothing is asked for twice."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Chunk pulls: a few at a time, from the leader first, and each chunk only once."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

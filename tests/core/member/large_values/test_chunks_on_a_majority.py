@@ -1,7 +1,5 @@
 """The chunks of a large value are durable on a majority before its row is committed [I3]."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Large writes at the leader: they wait until all their chunks are stored."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Over a slow line, the chunks of an upload reach the next hop before they are acknowledged."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Uploads: chunks are durable when they are acknowledged, and removed when nothing needs them."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.operations import Ending

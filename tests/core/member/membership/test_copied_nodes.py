@@ -1,7 +1,5 @@
 """Two processes run with one node id: which of them serves writes, and what nodes report."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import Forward, ForwardOutcome

@@ -1,7 +1,5 @@
 """Questions find a member over any chain of links, end by themselves, and are limited."""
 
-from __future__ import annotations
-
 from itertools import combinations, pairwise
 from random import Random
 

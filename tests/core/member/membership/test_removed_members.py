@@ -1,7 +1,5 @@
 """Removed members: they have no part in the cluster any more, and nothing waits for them."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.log_entry import LogEntry

@@ -1,7 +1,5 @@
 """Members without a link to the leader choose a transit peer, and digests go to few peers."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

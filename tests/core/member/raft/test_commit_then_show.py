@@ -1,7 +1,5 @@
 """A leader fails in the middle of a write. No node shows a write that is not committed [I5]."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Elections: who votes for whom, and when a voter starts an election [I2]."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import Ack, Heartbeat, Pull, RequestVote, TimeoutNow, Vote

@@ -1,7 +1,5 @@
 """Handing over: the leadership moves to another node, and no write is lost or refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Appends, acks and commits, from the side of the leader and of a follower [I5]."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

@@ -1,7 +1,5 @@
 """The only voter finds that its disk is an older copy, or that it was restored [I2, I11]."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import Pull

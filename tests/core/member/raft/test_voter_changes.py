@@ -1,7 +1,5 @@
 """Changes of the voters: the leader adds new ones, and replaces those that are gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.admission import admission

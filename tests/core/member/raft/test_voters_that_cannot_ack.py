@@ -1,7 +1,5 @@
 """No change of the voters and no handover stops writes because a node cannot ack."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import Append, ChunkPart, Roster

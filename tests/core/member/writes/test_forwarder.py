@@ -1,7 +1,5 @@
 """Forwarding: a follower sends the writes of its clients to the leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import Digest, Forward, ForwardOutcome

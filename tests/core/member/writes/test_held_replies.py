@@ -1,7 +1,5 @@
 """Held replies: they wait until a version is visible on this node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A transit member passes on writes and linearizable reads, and their outcomes are honest [I10]."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvp2p.core.data.messages import ChunkPart, ChunkPull, Forward, ForwardOutcome

@@ -1,7 +1,5 @@
 """The optional limit of one write per interval to each key, like Cloudflare's limit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

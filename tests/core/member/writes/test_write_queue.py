@@ -1,7 +1,5 @@
 """The leader's writes: groups, limits, deadlines and outcomes [I9, I10]."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

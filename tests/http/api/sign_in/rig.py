@@ -1,7 +1,5 @@
 """A member with trust rules, and an issuer that tests can make fail."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import threading

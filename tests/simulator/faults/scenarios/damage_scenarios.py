@@ -5,8 +5,6 @@ state hashes show them. So they are system rows that no client reads. `flipped_b
 damage that checksums show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

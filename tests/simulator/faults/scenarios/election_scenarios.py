@@ -1,7 +1,5 @@
 """Scenarios in which three voters hold an election under bad conditions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """Scenarios in which two nodes lead, a handover fails, or a leader starts from an old disk."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvp2p.core.data.operations import Ending, Outcome

@@ -1,7 +1,5 @@
 """Scenarios in which a node that lacks some writes meets a Purge."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -8,8 +8,6 @@ run counts it as a fault that had an effect only if it reaches its last step. At
 are connected and none is paused, even if the scenario was stopped early.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from random import Random
 from types import TracebackType
@@ -28,7 +26,7 @@ SCENARIO_S_MAX: Final = 60.0
 POLL_S: Final = 0.001  # time between two checks of a condition
 
 Condition = Callable[[], bool]
-Steps = Generator[Condition, None, None]
+Steps = Generator[Condition]
 
 
 def play(

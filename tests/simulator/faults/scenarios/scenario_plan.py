@@ -1,7 +1,5 @@
 """Adapts the plans of a run to its scenario: short intervals between Purges, and much to purge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -5,8 +5,6 @@ few delays of the network. The scenario checks that before and after it disturbs
 members.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 from typing import Final

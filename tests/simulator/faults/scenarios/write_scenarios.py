@@ -1,7 +1,5 @@
 """Scenarios in which writes arrive late, or are lost in a crash."""
 
-from __future__ import annotations
-
 from random import Random
 
 from kvp2p.core.state.batches import ApplyBatch

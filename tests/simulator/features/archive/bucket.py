@@ -4,8 +4,6 @@ Keeps true: it has the interface of a real bucket, and stores the same encrypted
 each name that is written twice [A1]. The hosts add delays and faults.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

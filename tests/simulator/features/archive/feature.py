@@ -5,8 +5,6 @@ Keeps true: it reports a violation of L unless the archive gets all writes after
 then needs no more uploads. `restores.py` judges each restore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ Keeps true: the contract of `kvp2p/core/archive/uploader.py`. Each request gets 
 the process ends first. A request that is on its way may still take effect after that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

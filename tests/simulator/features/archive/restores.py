@@ -9,8 +9,6 @@ Keeps true: it reports a violation unless all of this holds.
 In and out: the batches that disks have stored in; violations and counts out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import nullcontext

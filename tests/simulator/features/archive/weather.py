@@ -4,12 +4,10 @@ Decides: how long a request takes, how it fails, and when the weather changes.
 Keeps true: a fault counts only if it has hit a request or a process.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from kvp2p.core.errors import BucketError
 from tests.simulator.world.cluster import Cluster
@@ -22,8 +20,6 @@ _FAULTS: Final = ("errors", "outage", "one_member", "read_only", "slow", "crash"
 _FAILURES: Final = ("refused", "stored", "hangs", "late")
 _DELAY_MS: Final = 20.0
 _CALM: Final = "no_fault"
-
-_T = TypeVar("_T")
 
 
 def weather_kinds(feature: str) -> tuple[str, ...]:
@@ -72,12 +68,12 @@ class BucketWeather:
         """Return whether the process that uses the bucket has crashed at a member."""
         return host is self._victim and self._hits("crash")
 
-    def send(
+    def send[T](
         self,
         host: Host,
         random: Random,
-        at_bucket: Callable[[], _T],
-        answer: Callable[[_T | BucketError], None],
+        at_bucket: Callable[[], T],
+        answer: Callable[[T | BucketError], None],
         *,
         writes: bool,
     ) -> str:

@@ -5,8 +5,6 @@ also write to the namespaces of all other clients, and move their values to the 
 Keeps true: no two puts have the same value. One namespace always stays local.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from random import Random
 from typing import Final

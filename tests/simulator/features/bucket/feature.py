@@ -5,8 +5,6 @@ Keeps true: it reports a violation of L unless, after the faults, all moves and 
 the epoch's folder has just the objects that rows name. `promises.py` judges all steps before.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

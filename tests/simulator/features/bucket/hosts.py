@@ -7,8 +7,6 @@ An object has the plain value here, and a value moves back without chunks. Tests
 cover encryption and chunks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

@@ -12,8 +12,6 @@ Keeps true: it reports a violation unless all of this holds.
 In and out: the states of the stores and the requests at the bucket in; alarms and counts out.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

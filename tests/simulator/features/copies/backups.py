@@ -6,8 +6,6 @@ position of the log. It reports one of L unless each member can be backed up aft
 `bucket/promises.py` judges the time that a backup states for its values.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -5,8 +5,6 @@ has received. An epoch begins with the rows of its first store.
 In and out: the batches that disks have stored, and a copy in; a wrong key of the copy out.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ gives it one time in three. Only a write with consent changes the bucket's `mark
 write is unknown.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from random import Random

@@ -6,8 +6,6 @@ the checks judge the machine alone.
 In and out: reads and the requests of neighbours in; fetches and slices out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -11,8 +11,6 @@ Keeps true: it raises an alarm unless all of this holds.
 These writes also enter the history, so the checkers of the members judge them, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random

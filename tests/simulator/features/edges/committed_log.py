@@ -5,8 +5,6 @@ get them. It replays the entries of the leaders, and uses no rule of `kvp2p/core
 In and out: the batches of members in; states and rights out.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

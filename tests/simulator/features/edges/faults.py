@@ -4,8 +4,6 @@ Decides: which faults there are, and how long they last.
 Keeps true: `stop` ends every fault. What an administrator has done stays.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial

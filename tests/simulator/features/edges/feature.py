@@ -10,8 +10,6 @@ Keeps true: the run is slow or stuck [L] unless, in this order and in the usual 
 5. transfers over a thin uplink end (`thin_lines.py`).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Final

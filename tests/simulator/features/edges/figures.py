@@ -6,8 +6,6 @@ Processors take no time, and links have no limit of bandwidth.
 In and out: a number of edges in; `Figure`s out.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar, Final, NamedTuple

@@ -6,8 +6,6 @@ exception, or wakes up for ever at one time, the run ends.
 In and out: events from links, disks and clients in; effects out.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace

@@ -18,8 +18,6 @@ Keeps true: it raises an alarm unless all of this holds.
 * C24. It is catching up as `observers/catch_ups.py` says, and only to a committed position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,10 +4,8 @@ It appends a field to each message and each signed document, and sends a message
 Nodes of this release must go on as if it did not.
 """
 
-from __future__ import annotations
-
 from functools import cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct, defstruct, structs
 
@@ -20,7 +18,6 @@ from kvp2p.version import EDGE_PROTOCOLS, VersionRange
 
 LATER_PROTOCOLS: Final = VersionRange(EDGE_PROTOCOLS.oldest, EDGE_PROTOCOLS.newest + 1)
 LATER_VALUE: Final = ("later", 1)
-_S = TypeVar("_S", bound=Struct)
 
 
 class LaterMessage(ArrayStruct, frozen=True, tag=999):
@@ -39,9 +36,9 @@ def grown_type(kind: type[Struct]) -> Any:
     return defstruct(kind.__name__, fields, bases=(kind,), tag=kind.__struct_config__.tag)
 
 
-def grown(array: _S) -> _S:
+def grown[S: Struct](array: S) -> S:
     """Return a message or a document with a further field."""
-    return cast("_S", grown_type(type(array))(*structs.astuple(array), LATER_VALUE))
+    return cast("S", grown_type(type(array))(*structs.astuple(array), LATER_VALUE))
 
 
 def as_later_release(message: EdgeMessage) -> list[EdgeMessage]:

@@ -5,8 +5,6 @@ send more. The liar knows every delta and part that any node has sent, of all st
 Decides: which lies there are.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from random import Random

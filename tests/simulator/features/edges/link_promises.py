@@ -6,8 +6,6 @@ Keeps true: it raises an alarm unless all of this holds [I10].
 In and out: each message that is sent, and each that arrives, in; alarms out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakKeyDictionary

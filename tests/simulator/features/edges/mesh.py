@@ -4,8 +4,6 @@ Decides: what an edge has after it has joined, and how an administrator writes s
 Keeps true: a publisher learns at once that the store of its member has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

@@ -8,8 +8,6 @@ silently.
 In and out: dials and messages in; `LinkOpened`, `Arrived`, `Progress` and `LinkEnded` out.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

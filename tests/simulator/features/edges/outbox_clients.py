@@ -7,8 +7,6 @@ copies of a sale share theirs.
 In and out: requests to edges out. `outbox_promises.py` judges what becomes of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from itertools import count

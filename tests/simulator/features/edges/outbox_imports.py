@@ -6,8 +6,6 @@ Keeps true: the product's own code makes the batches. It raises an alarm if an i
 applied that is not committed [O3]. `outbox_promises.py` judges the commits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from random import Random

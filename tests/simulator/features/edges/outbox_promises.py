@@ -15,8 +15,6 @@ members judge their values, conditions, titles and lifetimes. `sales/books.py` j
 writes with an idempotency key.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace

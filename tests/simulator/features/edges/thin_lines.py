@@ -9,8 +9,6 @@ Keeps true: the run is slow or stuck [L] unless the usual times of `docs/guides/
 4. After a power cut of the whole site, all its edges are current again within a minute.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Final

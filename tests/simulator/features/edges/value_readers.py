@@ -8,8 +8,6 @@ A read finds its row as any other read does. So the inspector checks that this r
 than an earlier one, nor absent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random

@@ -9,8 +9,6 @@ An edge may lose a write after its report, in ways that the member cannot know: 
 change or an epoch that this member lacks. Such edges, and copied ones, are not checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from random import Random

@@ -10,8 +10,6 @@ Keeps true: it reports a problem unless all of this holds [O4].
 In and out: answers, outboxes and totals in; problems out. The log only decides the exemptions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -7,8 +7,6 @@ Keeps true: a sale enters the history as one write with its true outcome. So the
 members judge its condition and its values. `books.py` judges the totals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial

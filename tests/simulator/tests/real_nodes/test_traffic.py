@@ -1,7 +1,5 @@
 """The bytes that a member sends do not grow with the number of members."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulator.real_nodes import traffic
