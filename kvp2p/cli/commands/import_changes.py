@@ -21,7 +21,6 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
 from itertools import islice, tee
-from os.path import commonprefix
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvp2p.cli.bulk_reads import name_groups, pages_ahead, unless_forbidden
@@ -36,6 +35,7 @@ from kvp2p.client import KeyInfo, Unavailable
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.row import join_metadata
+from kvp2p.core.data.system_rows import common_prefix
 from kvp2p.core.limits import (
     ATOMIC_BYTES_MAX,
     ATOMIC_OPERATIONS_MAX,
@@ -185,7 +185,7 @@ def _pairs(
         return
     if len(writes) > BULK_GET_KEYS_MAX:
         ends = [next(writes.names()), *deque(writes.names(), maxlen=1)]
-        prefix = commonprefix(ends)  # noqa: RUF071  keys are no paths
+        prefix = common_prefix(ends)
         keys_max = _LISTED_PER_ENTRY_MAX * len(writes)
         with unless_forbidden():  # a token with several prefixes may still read each key
             yield from _listed(client, namespace, prefix, waiting, keys_max)

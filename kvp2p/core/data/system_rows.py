@@ -22,7 +22,7 @@ In and out: converts typed values to (key, compact JSON), and back. In JSON, byt
 """
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, ClassVar, Final, TypeGuard
@@ -378,6 +378,13 @@ class _RemovedRow(Record, frozen=True):
 
     name: str = field(name="name")
     removed_ms: int = field(name="removed_ms")
+
+
+def common_prefix[T: (str, bytes)](keys: Sequence[T]) -> T:
+    """Return the longest start that one or more keys, or prefixes, share."""
+    first, last = min(keys), max(keys)
+    length = next((at for at in range(len(first)) if first[at] != last[at]), len(first))
+    return first[:length]
 
 
 def shown_prefixes(prefixes: Iterable[bytes]) -> str:

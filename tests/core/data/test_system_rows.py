@@ -15,6 +15,7 @@ from kvp2p.core.data.system_rows import (
     Permission,
     StoredNamespace,
     Token,
+    common_prefix,
 )
 from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
@@ -259,3 +260,9 @@ def test_limit_of_zero_is_a_quota() -> None:
     plain = StoredNamespace(SPACE, ACCOUNT, "title", 0)
     assert not plain.has_quota
     assert structs.replace(plain, quota_keys=0).has_quota
+
+
+def test_common_prefix_ends_at_the_first_difference_or_with_the_shortest_key() -> None:
+    assert common_prefix([b"web/b", b"web/a1", b"web/a2"]) == b"web/"
+    assert common_prefix(["web/a", "web"]) == common_prefix(["web"]) == "web"
+    assert common_prefix([b"a", b""]) == common_prefix([b"a", b"b"]) == b""

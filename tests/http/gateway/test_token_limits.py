@@ -101,6 +101,7 @@ def test_tokens_do_not_share_their_rates() -> None:
     assert {rates.spare_ns(other, later)[0] for other in others} == {0}
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_limit_holds_for_all_processes_together() -> None:
     rates = SharedRates()
     processes = []

@@ -14,7 +14,6 @@ import re
 from binascii import hexlify
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
-from os.path import commonprefix
 from time import monotonic, thread_time
 from typing import Final
 from urllib.parse import quote
@@ -22,7 +21,7 @@ from urllib.parse import quote
 import trio
 from xxhash import xxh3_128_hexdigest
 
-from kvp2p.core.data.system_rows import ALL_KEYS, Permission
+from kvp2p.core.data.system_rows import ALL_KEYS, Permission, common_prefix
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version, parse_version
 from kvp2p.core.limits import (
@@ -180,7 +179,7 @@ class OfrepHandler:
         """Start the event stream. Its first event comes at once, so no change is missed."""
         namespace = self._namespace(exchange)
         prefixes = self._view.token(exchange.authorization).prefixes or ALL_KEYS
-        watch = Watch(namespace, commonprefix(prefixes) or b"", None, skips_existing=True)  # noqa: RUF071
+        watch = Watch(namespace, common_prefix(prefixes), None, skips_existing=True)
         # After an event, each page evaluates, and that request may need a place to wait.
         self._delayed.require_half_free(exchange, "streams of flags")
         return self._watchers.start(exchange, watch, _encoder_for(prefixes), _FlagWatcher)
