@@ -28,7 +28,14 @@ LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
 # A package of kvp2p imports only those before it.
 PACKAGES = ("core", "store", "net", "client", "runtime", "http", "server", "testing", "cli")
-TOP_MODULES = ("__init__.py", "__main__.py", "extras.py", "replica.py", "version.py")
+TOP_MODULES = (
+    "__init__.py",
+    "__main__.py",
+    "extras.py",
+    "path_checks.py",
+    "replica.py",
+    "version.py",
+)
 _OTHER_MACHINES = ("core.edges", "core.archive", "core.bucket")
 # Inside a package: the folders that a folder must not import.
 MAY_NOT_IMPORT = {
@@ -218,6 +225,13 @@ def offset_outside_its_module(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{line_of(text, found)}: use a name from row.py or ids.py"
 
 
+def path_check_that_hides_errors(path: str, text: str) -> Iterator[str]:
+    """Find the methods of `Path` that take an unreadable file for an absent one."""
+    if path.startswith("kvp2p/"):
+        for found in re.finditer(r"\.(exists|is_file|is_dir)\b(?!\(follow_symlinks)", text):
+            yield f"{path}:{line_of(text, found)}: use the function of path_checks.py"
+
+
 def note_or_skipped_test(path: str, text: str) -> Iterator[str]:
     """Find notes for later, unfinished functions and skipped tests."""
     for pattern in (NOTE_FOR_LATER, SKIPPED_TEST):
@@ -321,6 +335,7 @@ PYTHON_RULES: list[Rule] = [
     name_that_some_builds_lack,
     loop_variable_without_a_name,
     offset_outside_its_module,
+    path_check_that_hides_errors,
     note_or_skipped_test,
     deadline_beyond_the_watchdog,
     module_without_docstring,
@@ -486,6 +501,7 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (offset_outside_its_module, "kvp2p/store/a.py", "row[12:32], row[ROW_VERSION]\n", 1),
     (offset_outside_its_module, "kvp2p/store/a.py", "row[ROW_HEAD_BYTES:], row_body(row)\n", 1),
     (offset_outside_its_module, "kvp2p/core/data/row.py", "row[12:32]\n", 0),
+    (path_check_that_hides_errors, "kvp2p/a.py", "a.exists(), map(Path.is_dir, b), is_dir(c)", 2),
     (note_or_skipped_test, "kvp2p/a.py", "# TO" + "DO: more\nraise NotImplemented" + "Error\n", 2),
     (
         note_or_skipped_test,

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
+from kvp2p.path_checks import exists, is_file
+
 
 @contextmanager
 def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[bytes]]:
@@ -26,7 +28,7 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
     """
     # Resolve nothing else: a user may swap the real path of a `private_folder`.
     target = path.resolve() if path.is_symlink() else path.absolute()
-    if target.exists() and not target.is_file():
+    if exists(target) and not is_file(target):
         with target.open("wb") as stream:
             yield stream
         return
@@ -35,7 +37,7 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
     try:
         opener = partial(os.open, mode=0o600 if is_secret else 0o666)
         with open(beside, "x+b", opener=opener) as stream:
-            if target.exists() and not is_secret:
+            if exists(target) and not is_secret:
                 shutil.copymode(target, beside)
             yield stream
             stream.flush()

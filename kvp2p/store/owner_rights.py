@@ -18,6 +18,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from kvp2p.path_checks import exists
+
 _SHARED: Final = stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -56,7 +58,7 @@ def private_folder(path: Path) -> Iterator[Path]:
     For root, that path leads to the folder even after a user has renamed it. Raises OSError, also
     if root finds a link, or a folder that another user can enter. `path` must be absolute.
     """
-    existing = next(parent for parent in path.parents if parent.exists())
+    existing = next(parent for parent in path.parents if exists(parent))
     with as_owner_of(existing) as place:
         (place / path.parent.relative_to(existing)).mkdir(parents=True, exist_ok=True)
     path.mkdir(mode=0o700, exist_ok=True)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvp2p.core.errors import ConfigError
+from kvp2p.path_checks import exists
 from kvp2p.testing.node_processes import (
     exit_status,
     launch,
@@ -81,7 +82,7 @@ class ClusterControl:
         process = KnownProcess.of(owner) if owner else None
         if process and not process.is_alive():
             raise ConfigError(f"the owner must be a running process, and {owner} is not")
-        had_directory = self.directory.exists()
+        had_directory = exists(self.directory)
         is_new = self._claim_directory(plan)
         with changing(self.directory) as state:
             if process or not (state.owner and state.owner.is_alive()):
@@ -103,7 +104,7 @@ class ClusterControl:
 
     def stop(self) -> None:
         """Stop all processes, and end all faults. Delete a temporary directory."""
-        if not (self.directory / STATE_FILE).exists():
+        if not exists(self.directory / STATE_FILE):
             return
         with changing(self.directory) as state:
             state.rules.clear()
@@ -129,7 +130,7 @@ class ClusterControl:
                     "name a new directory"
                 )
             with locked(self.directory):
-                if (self.directory / STATE_FILE).exists():
+                if exists(self.directory / STATE_FILE):
                     return False
                 state = ClusterState(
                     settings={"gateways": 1, **plan.settings},

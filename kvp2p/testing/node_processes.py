@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvp2p.path_checks import exists, is_dir
 from kvp2p.server.supervisor.process_group import (
     POLL_SECONDS,
     Process,
@@ -66,7 +67,7 @@ def exit_status(known: KnownProcess) -> int | None:
 
 def require_data(node: NodeRecord) -> None:
     """Raise LocalClusterError if the data directory of a node is missing."""
-    if not node.directory.is_dir():
+    if not is_dir(node.directory):
         raise LocalClusterError(
             f"{node.name} has no data directory ({node.directory}). Put it back, remove the node, "
             "or start a new cluster"
@@ -93,7 +94,7 @@ def launch(
         command = [python, "-P", _NODE_MAIN, node.data_dir, *program, node.data_dir]
         if node.clock_offset_ms is not None:
             command += ["--clock-offset-ms", str(node.clock_offset_ms)]
-        node.log_from = node.log.stat().st_size if node.log.exists() else 0
+        node.log_from = node.log.stat().st_size if exists(node.log) else 0
         node.supervisor = spawn(command, node.log, variables or {})
         if node.file_bytes_max is not None:
             limit_files(node)

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import trio
 
+from kvp2p.path_checks import exists
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from kvp2p.testing.control import ClusterControl
 from kvp2p.testing.fault_proxy import FaultProxy, ProxyRoute
@@ -83,7 +84,7 @@ async def _watch(directory: Path) -> None:
             try:
                 found = read_state(directory)
             except LocalClusterError:
-                is_deleted = not await trio.Path(directory, STATE_FILE).exists()
+                is_deleted = not await trio.to_thread.run_sync(exists, Path(directory, STATE_FILE))
             else:
                 is_deleted = found.watchdog != own.watchdog  # a new cluster took over this path
                 is_orphan = has_ended and found.owner == own.owner  # a start may set a new owner

@@ -35,6 +35,7 @@ from kvp2p.cli.workers.workerd_config import COMPATIBILITY_DATE, MachineSettings
 from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import LOOPBACK
+from kvp2p.path_checks import is_dir, is_file
 
 _POLL_S: Final = 0.25  # for changes of the source files; guess
 _NOT_WATCHED: Final = ("node_modules", ".git", ".wrangler", ".next", ".venv")
@@ -96,8 +97,8 @@ def dev(
       kvp2p dev worker.js --bind FLAGS=flags --var GREETING=hello --compatibility-flag nodejs_compat
       kvp2p dev worker.js --print-config > config.capnp
     """
-    is_project = worker.is_dir()
-    if not is_project and not worker.is_file():
+    is_project = is_dir(worker)
+    if not is_project and not is_file(worker):
         usage(f"there is no file or folder {worker}")
     has_settings = compatibility_flag or compatibility_date != COMPATIBILITY_DATE
     if is_project and (print_config or has_settings):
@@ -213,7 +214,7 @@ def _reload_forever(
 
 def _times_of(sources: Sequence[Path]) -> dict[Path, int]:
     """Return when each file was changed, also in the folders."""
-    paths = [source for source in sources if not source.is_dir()]
+    paths = [source for source in sources if not is_dir(source)]
     for folder, inner, names in chain.from_iterable(map(os.walk, sources)):
         inner[:] = [name for name in inner if name not in _NOT_WATCHED]
         paths += [Path(folder, name) for name in names if not name.endswith(".log")]
@@ -225,7 +226,7 @@ def _times_of(sources: Sequence[Path]) -> dict[Path, int]:
 
 
 def _digest_of(folder: Path) -> dict[Path, bytes]:
-    files = filter(Path.is_file, folder.rglob("*"))
+    files = filter(is_file, folder.rglob("*"))
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in files}
 
 

@@ -26,6 +26,7 @@ from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.spool import Spool
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
+from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.runtime.key_validation import require_key
 
 # A few links to folders can make any number of paths [I9]. Guess.
@@ -61,7 +62,7 @@ def read_directory(directory: Path, spool: Spool, skipped: SkippedKeys) -> list[
             for count, (key, path) in enumerate(paths, start=1):
                 if count > PATHS_MAX:
                     usage(f"{directory} has more than {PATHS_MAX} paths; import it in parts")
-                if path.is_file():
+                if is_file(path):
                     writes.append(_read_file(key, path, spool))
                     advance()
     except OSError as error:
@@ -82,8 +83,8 @@ def refuse_link_of_checkout(path: Path) -> None:
     """
     if any(map(_is_git, Path(os.path.realpath(path)).parts)):
         usage(f"{path} leads into .git, which is never read")
-    for link in _links_on(_as_in_the_shell(path)) if path.exists() else ():
-        if link.resolve() in link.parents or any((up / ".git").exists() for up in link.parents):
+    for link in _links_on(_as_in_the_shell(path)) if exists(path) else ():
+        if link.resolve() in link.parents or any(exists(up / ".git") for up in link.parents):
             usage(
                 f"{link} is a link in a git checkout, or to a folder that contains it. A commit "
                 "could lead it to secret files. If you mean its target, name that"
@@ -93,7 +94,7 @@ def refuse_link_of_checkout(path: Path) -> None:
 def _as_in_the_shell(path: Path) -> Path:
     """Return an absolute path that still has the links which `cd` has followed."""
     shell = Path(os.environ.get("PWD", ""))
-    return (shell / path if shell.exists() and shell.samefile(".") else path).absolute()
+    return (shell / path if exists(shell) and shell.samefile(".") else path).absolute()
 
 
 def _links_on(path: Path) -> Iterator[Path]:
@@ -120,7 +121,7 @@ def _paths(
             continue
         path = Path(os.path.realpath(entry)) if entry.is_symlink() else entry
         # `realpath` gives up at a loop, and may then return a path that still has links.
-        why = _why_skipped(entry, path, folders) if entry.exists() else "the link leads nowhere"
+        why = _why_skipped(entry, path, folders) if exists(entry) else "the link leads nowhere"
         if why:
             say(f"Skipped {shown(key)}: {why}.")
             skipped.paths.add(key)
@@ -130,14 +131,14 @@ def _paths(
         except RequestError as error:
             usage(f"the path {shown(key)} cannot be a key: {error.message}. Rename it")
         yield key, path
-        if path.is_dir():
+        if is_dir(path):
             yield from _paths([*folders, path], f"{key}/", skipped, targets)
 
 
 def _is_of_layout(entry: Path) -> bool:
     """Return whether an entry beside `..data` belongs to the layout, and is none of its files."""
-    is_file = entry.is_symlink() and entry.readlink() == Path(DATA_LINK, entry.name)
-    return entry.name == CURRENT_FOLDER or (entry.name.startswith("..") and not is_file)
+    is_own_file = entry.is_symlink() and entry.readlink() == Path(DATA_LINK, entry.name)
+    return entry.name == CURRENT_FOLDER or (entry.name.startswith("..") and not is_own_file)
 
 
 def _is_git(name: str) -> bool:
@@ -153,7 +154,7 @@ def _why_skipped(entry: Path, path: Path, folders: list[Path]) -> str:
         return "the link is absolute; to import its target, make it relative"
     if path in folders:
         return "the link leads to a folder that contains it"
-    return "" if path.is_file() or path.is_dir() else "it is neither a file nor a folder"
+    return "" if is_file(path) or is_dir(path) else "it is neither a file nor a folder"
 
 
 def _read_file(key: str, path: Path, spool: Spool) -> KeyWrite:

@@ -19,6 +19,7 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, print_json
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.net.addresses import CONSOLE_PATH
+from kvp2p.path_checks import exists
 
 if TYPE_CHECKING:
     from kvp2p.testing.cluster import LocalCluster
@@ -95,7 +96,7 @@ def start(
     say("\n".join(f"{node['name']}  {node['url']}  {node['state']}" for node in document["nodes"]))
     say(f"Console: {cluster.urls[0]}{CONSOLE_PATH}")
     earlier = Path(os.environ.get("KVP2P_LOCAL_DIR") or cluster.directory)
-    if earlier != cluster.directory and earlier.exists():
+    if earlier != cluster.directory and exists(earlier):
         say(f"This is another cluster than the one in {earlier}, which may still run.")
     say(f"Stop it with: kvp2p local stop --dir {shlex.quote(str(cluster.directory))}")
 
@@ -126,7 +127,7 @@ def stop(directory: Directory) -> None:
       kvp2p local stop
     """
     _cluster_in(directory).stop()
-    say(f"Stopped; {directory} has the data." if directory.exists() else "Stopped and deleted.")
+    say(f"Stopped; {directory} has the data." if exists(directory) else "Stopped and deleted.")
 
 
 def add_member(directory: Directory, settings: Settings = None, as_json: Json = False) -> None:

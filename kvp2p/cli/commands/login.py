@@ -22,6 +22,7 @@ from kvp2p.cli.session import Json, Session, Url, print_json, report, session_of
 from kvp2p.client.tokens import sign_in
 from kvp2p.client.tokens.logins import Login, login_path, save_login, stored_login
 from kvp2p.client.tokens.sources import FILE_BYTES_MAX, TokenSource
+from kvp2p.path_checks import is_file
 
 # Guesses.
 ARRIVAL_S_MAX: Final = 15.0
@@ -76,7 +77,7 @@ def login(
     else:
         form = sign_in.jwt_form(_jwt_in(jwt_file))
         # A path such as /dev/stdin means another file in the next command.
-        if jwt_file != DASH and jwt_file.is_file() and not _is_descriptor(jwt_file):
+        if jwt_file != DASH and is_file(jwt_file) and not _is_descriptor(jwt_file):
             new = structs.replace(new, jwt_file=str(jwt_file.absolute()))
     new = session.perform(lambda nodes: sign_in.exchange(nodes, new, form))
     deadline = time.monotonic() + ARRIVAL_S_MAX

@@ -31,6 +31,7 @@ from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
+from kvp2p.path_checks import is_file
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome
@@ -490,7 +491,7 @@ def _require_node(directory: Path) -> None:
     from kvp2p.runtime.config import CONFIG_FILE, SOCKET_FILE
 
     try:
-        if not (directory / CONFIG_FILE).is_file():
+        if not is_file(directory / CONFIG_FILE):
             raise Failure(
                 USAGE, "usage", f"{directory} is not the data directory of a node", "Check --dir."
             )

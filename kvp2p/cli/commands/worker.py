@@ -46,6 +46,7 @@ from kvp2p.cli.workers.workerd_config import MachineSettings
 from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.client import RequestFailed, Unavailable
 from kvp2p.client.status.wording import counted
+from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.runtime.log_stream import stderr_without_waiting
 
 # An import is one write, or marks itself as incomplete. So there is no burst to wait for.
@@ -80,11 +81,11 @@ def build(
       kvp2p worker build . --to ../release --env production --without IMAGES
       kvp2p namespace create my-app && kvp2p import my-app ./release --replace
     """
-    if not project.is_dir():
+    if not is_dir(project):
         usage(f"there is no folder {project}")
     to = to.resolve()
     try:
-        is_used = to.exists() and not (to / MANIFEST).is_file() and any(to.iterdir())
+        is_used = exists(to) and not is_file(to / MANIFEST) and any(to.iterdir())
     except OSError as error:
         usage(f"cannot use {to}: {error.strerror}")
     if is_used:
@@ -101,7 +102,7 @@ def build(
             new.rename(to)
     except OSError as error:
         raise not_written(error.filename or to, error) from error
-    files = counted(sum(path.is_file() for path in to.rglob("*")), "file")
+    files = counted(sum(is_file(path) for path in to.rglob("*")), "file")
     needs = [f"--bind {name}=NAMESPACE" for name in release.names_of("kv")]
     needs += [
         f"--secret {name}"

@@ -31,6 +31,7 @@ import httpcore2
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.net.addresses import connection_failure
 from kvp2p.net.tls.contexts import joining_context
+from kvp2p.path_checks import exists
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, build_config
 from kvp2p.server.offline.data_directory import create_cluster, create_member, settings_text
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
@@ -170,7 +171,7 @@ def create_node(
         created = create_cluster(first, name, settings, more_names=pods)
         fields = {_TOKEN: created.admin_token, CA_FILE: created.ca_file.read_text()}
         secret.write(fields)
-    if (first / CA_FILE).exists() and (first / CA_FILE).read_text() == fields[CA_FILE]:
+    if exists(first / CA_FILE) and (first / CA_FILE).read_text() == fields[CA_FILE]:
         first.rename(directory)
         sync_directory(directory.parent)
         return f"created a cluster; its admin token is in the Secret {secret.name}"
@@ -222,7 +223,7 @@ def main() -> None:
     reason = ""
     try:
         settings = read_settings(given.settings, directory)
-        while not (directory / CONFIG_FILE).exists():
+        while not exists(directory / CONFIG_FILE):
             try:
                 done = create_node(directory, name, settings, secret, given.url)
                 sys.stderr.write(f"{name} has {done}\n")

@@ -36,6 +36,7 @@ from kvp2p.cli.workers.release import (
 )
 from kvp2p.cli.workers.wrangler import WranglerUpload
 from kvp2p.core.limits import VALUE_BYTES_MAX
+from kvp2p.path_checks import is_dir, is_file
 
 _MODULE_TYPES: Final[dict[str, ModuleType]] = {
     "application/javascript+module": "esModule",
@@ -196,7 +197,7 @@ def _write_modules(upload: WranglerUpload, folder: Path) -> list[WorkerModule]:
 
 def _write_assets(source: Path, folder: Path, not_assets: Sequence[Path]) -> None:
     rules = source / ".assetsignore"
-    lines = rules.read_text("utf-8-sig", "replace").splitlines() if rules.is_file() else []
+    lines = rules.read_text("utf-8-sig", "replace").splitlines() if is_file(rules) else []
     # Cloudflare reads these two files even if they are ignored.
     ignored = IgnorePatterns([*_NOT_IN_ASSETS, *lines, "!/_headers", "!/_redirects"])
     for name, path in _files_in(source, ignored, not_assets):
@@ -227,14 +228,14 @@ def _files_in(
 ) -> Iterator[tuple[str, Path]]:
     """Yield the name and the path of each file. A link could lead to a secret, so it is skipped."""
     for path in sorted(source.iterdir()):
-        name = prefix + path.name + ("/" if path.is_dir() else "")
-        if ignored.matches(name) or (path.is_dir() and path.resolve() in not_assets):
+        name = prefix + path.name + ("/" if is_dir(path) else "")
+        if ignored.matches(name) or (is_dir(path) and path.resolve() in not_assets):
             continue
         if path.is_symlink():
             say(f"Skipped {path}: it is a link.")
-        elif path.is_dir():
+        elif is_dir(path):
             yield from _files_in(path, ignored, not_assets, name)
-        elif path.is_file():
+        elif is_file(path):
             yield name, path
 
 

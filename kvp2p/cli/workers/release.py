@@ -20,6 +20,7 @@ from msgspec import Meta, field
 from kvp2p.cli.delivery.followed_keys import StateRefused
 from kvp2p.cli.delivery.safe_names import why_no_path
 from kvp2p.core.formats import MapStruct
+from kvp2p.path_checks import is_file
 
 MANIFEST: Final = "worker.json"
 MODULES: Final = "modules"
@@ -103,6 +104,6 @@ def read_release(folder: Path) -> WorkerRelease:
     for name in files:
         if why := why_no_path(name):
             raise StateRefused(f"the module name {name!r} is invalid: {why}")
-        if not (folder / MODULES / name).is_file():
+        if not is_file(folder / MODULES / name):
             raise StateRefused(f"the key {MODULES}/{name} is missing")
     return release

@@ -30,6 +30,7 @@ from kvp2p.cli.output import shown_lines
 from kvp2p.cli.workers.workerd_config import CONTROL_SOCKET, PUBLIC_SOCKET, flags_config
 from kvp2p.net.addresses import LOOPBACK
 from kvp2p.net.linux import ending_with_parent
+from kvp2p.path_checks import is_file
 
 # The oldest workerd whose services `assets` and `cache` were tried. They are experimental.
 VERSION_MIN: Final = "2026-11-29"
@@ -111,13 +112,13 @@ def _installed_above(project: Path) -> Iterator[str]:
         modules = folder / "node_modules"
         of_wrangler = [modules / "wrangler/node_modules", (modules / "wrangler").resolve().parent]
         programs = [inner / "workerd/bin/workerd" for inner in (modules, *of_wrangler)]
-        yield from map(str, filter(Path.is_file, programs))
+        yield from map(str, filter(is_file, programs))
 
 
 def _behind_script(path: Path) -> Path:
     """Return the real program for npm's script, which needs Node.js and passes no socket on."""
     package = path.resolve().parent.parent
-    if (package / "package.json").is_file():
+    if is_file(package / "package.json"):
         for modules in (package / "node_modules", package.parent):
             for program in modules.glob("@cloudflare/workerd-*/bin/workerd"):
                 return program

@@ -21,6 +21,7 @@ import msgspec
 from kvp2p.cli.delivery.followed_keys import StateRefused
 from kvp2p.cli.session import Session
 from kvp2p.cli.workers.release import ASSETS, MODULES, SITE, WorkerBinding, WorkerRelease
+from kvp2p.path_checks import is_file
 
 RELEASE: Final = "release"  # its folder, beside the configuration
 PUBLIC_SOCKET: Final = "http"
@@ -231,7 +232,7 @@ def _binding(binding: WorkerBinding, first: str) -> str:
 def _assets(release: WorkerRelease, folder: Path) -> str:
     settings = msgspec.to_builtins(release.assets)
     for name in ("headers", "redirects"):
-        if (file := folder / f"_{name}").is_file():
+        if is_file(file := folder / f"_{name}"):
             settings[name] = file.read_text(encoding="utf-8", errors="replace")
     worker = 'userWorker = "main"'
     if not release.modules:

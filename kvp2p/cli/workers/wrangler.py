@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from kvp2p.cli.failures import REFUSED, Failure, usage
 from kvp2p.cli.output import say
+from kvp2p.path_checks import is_file
 
 _VARIABLES: Final = {
     "WRANGLER_SEND_METRICS": "false",
@@ -78,7 +79,7 @@ def _find_programs(project: Path) -> tuple[str, Path]:
         places.append(Path(on_path).resolve().parent.parent)
     too_old = ""
     for place in places:
-        if (place / "bin/wrangler.js").is_file():
+        if is_file(place / "bin/wrangler.js"):
             version = json.loads((place / "package.json").read_bytes())["version"]
             if tuple(map(int, version.split(".")[:2])) >= _VERSION_MIN:
                 if too_old:

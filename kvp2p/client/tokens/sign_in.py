@@ -43,6 +43,7 @@ from kvp2p.client.tokens.sources import (
     text_of,
 )
 from kvp2p.core.errors import ConfigError
+from kvp2p.path_checks import exists
 
 VARIABLES: Final = ("KVP2P_TOKEN", "KVP2P_TOKEN_FILE", "KVP2P_JWT_FILE")  # the first one counts
 
@@ -254,7 +255,7 @@ class SignedInTokens(TokenSource):
     def _keep(self, login: Login) -> None:
         self._login = login
         with suppress(OSError):  # a pod may have no folder to write to
-            if self._file and (self._is_cache or self._file.path.exists()):  # not after `logout`
+            if self._file and (self._is_cache or exists(self._file.path)):  # not after `logout`
                 save_login(self._file.path, login)
 
 

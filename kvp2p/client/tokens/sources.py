@@ -22,6 +22,7 @@ from msgspec import Struct
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
 from kvp2p.client.steps import ConnectionLost, Headers, Pause, Plan, Response, SendRequest
 from kvp2p.core.errors import ConfigError
+from kvp2p.path_checks import exists, is_file
 
 ARRIVAL_S: Final = 10.0  # a node that lacks a write for longer reports a lag
 LOOK_EVERY_S: Final = 1.0  # at a file, and whether a node knows the newest token now; guess
@@ -173,7 +174,7 @@ class TokenFile(TokenSource):
         super().__init__()
         self._file = WatchedFile(path)
         try:
-            if self._file.path.exists() and not self._file.path.is_file():
+            if exists(self._file.path) and not is_file(self._file.path):
                 raise ConfigError(f"the token file {path} is not a regular file")
             self._read(is_urgent=True)
         except OSError as error:

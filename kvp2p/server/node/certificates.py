@@ -63,6 +63,7 @@ from kvp2p.net.members.mesh import Mesh
 from kvp2p.net.tcp import PeerCertificate
 from kvp2p.net.tls.contexts import last_certificate, link_client_context, link_server_context
 from kvp2p.net.tls.names import covered
+from kvp2p.path_checks import exists
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.config import CA_FILE, NodeConfig
 from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
@@ -349,7 +350,7 @@ def _write_ca_file(certificate: str) -> None:
     path = Path(CA_FILE)
     content = certificate.encode()
     try:
-        if not path.exists() or path.read_bytes() != content:
+        if not exists(path) or path.read_bytes() != content:
             with replace_atomically(path) as file:
                 file.write(content)
     except OSError as error:  # for example a full disk; the node itself works without this file

@@ -38,6 +38,7 @@ from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError, StoreVersionError
 from kvp2p.core.formats import INT64_MAX, Count, MapStruct, between
 from kvp2p.core.state.whole_state import why_store_is_not_whole
+from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
 from kvp2p.server.offline.data_directory import NAME_FORM
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
@@ -128,15 +129,15 @@ def make_backup(
     the finished backup cannot be synced, the backup stays.
     """
     file = file.absolute()
-    if file.exists() and not file.is_file():
+    if exists(file) and not is_file(file):
         raise ConfigError(
             f"{file} exists and is not a regular file; choose another name, or - for stdout"
         )
-    if file.exists() and not overwrites:
+    if exists(file) and not overwrites:
         raise ConfigError(
             f"{file} already exists; choose another name, or replace it with --overwrite"
         )
-    if not file.parent.is_dir():
+    if not is_dir(file.parent):
         raise ConfigError(f"the directory {file.parent} does not exist")
     with _contents_of(directory) as (settings, file_copy):
         try:
@@ -148,7 +149,7 @@ def make_backup(
                 manifest = _manifest(file_copy, settings, store)
                 stream.seek(0)
                 stream.write(_head(manifest, settings))
-                if file.exists() and not overwrites:
+                if exists(file) and not overwrites:
                     raise ConfigError(
                         f"another program has created {file} in the meantime; choose another name"
                     )

@@ -59,6 +59,7 @@ from kvp2p.net.tls.authority import (
 )
 from kvp2p.net.tls.contexts import last_certificate
 from kvp2p.net.tls.names import is_covered
+from kvp2p.path_checks import exists, is_dir
 from kvp2p.runtime.config import (
     AUTO,
     CA_FILE,
@@ -352,9 +353,9 @@ def new_directory(directory: Path) -> Iterator[Path]:
 
 def require_unused(directory: Path) -> None:
     """Raise ConfigError unless a directory is missing or empty."""
-    if not directory.exists():
+    if not exists(directory):
         return
-    if not directory.is_dir():
+    if not is_dir(directory):
         raise ConfigError(f"{directory} is a file; choose a directory that does not exist yet")
     found = sorted(path.name for path in directory.iterdir())
     if CONFIG_FILE in found or STORE_DIRECTORY in found:

@@ -40,6 +40,7 @@ from kvp2p.core.ids import ID_BYTES, LAST_POSITION, SYSTEM_NAMESPACE, NodeId, Ve
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_DEFAULT
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import Identity
+from kvp2p.path_checks import exists, is_dir
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
 from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
 from kvp2p.runtime.objects.object_store import sealed_archive_key
@@ -69,16 +70,16 @@ class _Workplace:
         purpose = f"{snapshot} {self._master and self._master.fingerprint}"
         path = self.store_path = self._directory / blake2b(purpose.encode()).hexdigest()[:32]
         for other in self._directory.iterdir():
-            if other.is_dir() and other != path:
+            if is_dir(other) and other != path:
                 shutil.rmtree(other)
-        if path.exists():
+        if exists(path):
             # An attempt for an earlier time is continued too: '2 hours ago' moves with the clock.
             with LmdbStore.open(path, map_bytes=MAP_BYTES_DEFAULT) as store, store.read() as txn:
                 has_forked = txn.bootstrapped and txn.epoch != origin.epoch
                 is_beyond = has_forked or version_ms(txn.position) > self._at_ms
             if is_beyond:
                 shutil.rmtree(path)
-        if not path.exists():
+        if not exists(path):
             new = self._directory / "new"
             node = NodeId(secrets.token_bytes(ID_BYTES))
             identity = Identity(origin.cluster, origin.account, node, "restored")
@@ -150,7 +151,7 @@ def restore_archive(
 def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_Workplace]:
     """Yield the locked directory of a restore. Remove it unless the restore can be continued."""
     advice = f"The same command continues the restore; or remove {place}"
-    has_earlier_work = place.exists()
+    has_earlier_work = exists(place)
     try:
         with private_folder(place) as private, (private / "lock").open("w") as lock:
             workplace = _Workplace(private, at_ms, master)
@@ -167,7 +168,7 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
                 raise
             except ArchiveError, StoreError:
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.
-                if workplace.store_path != private or not any(map(Path.is_dir, place.iterdir())):
+                if workplace.store_path != private or not any(map(is_dir, place.iterdir())):
                     shutil.rmtree(place)
                 raise
             shutil.rmtree(place)

@@ -18,6 +18,7 @@ from pathlib import Path
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.limits import API_BACKLOG_MAX
 from kvp2p.net.link_security import EdgeHandover
+from kvp2p.path_checks import is_dir
 from kvp2p.runtime import log_output, running_release
 from kvp2p.runtime.child_process import ChildProcess
 from kvp2p.runtime.config import (
@@ -64,7 +65,7 @@ def serve(config: NodeConfig) -> int:
     StoreError (the directory is not writable), ConfigError (a port is in use), StoreFormatError (no
     store, or one for another release) or MasterKeyError (the master key cannot be read).
     """
-    if not (config.directory / STORE_DIRECTORY).is_dir():
+    if not is_dir(config.directory / STORE_DIRECTORY):
         raise StoreFormatError(
             f"{config.directory} has no {STORE_DIRECTORY}; create a node with"
             f" `kvp2p init --dir {config.directory}`"

@@ -67,6 +67,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.member.garbage_collection.leader_clock import OFFSET_CHANGE_MS_MIN
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.path_checks import exists
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore
@@ -284,7 +285,7 @@ class Replica:
         readahead: bool = False,
     ) -> None:
         directory = Path(path)
-        if file_key(directory) is None and (directory / STORE_DIRECTORY).exists():
+        if file_key(directory) is None and exists(directory / STORE_DIRECTORY):
             directory /= STORE_DIRECTORY
         self._given_now = now
         self._wall_s = wall_s

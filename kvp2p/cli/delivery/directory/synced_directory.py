@@ -58,6 +58,7 @@ from kvp2p.cli.delivery.directory.records import (
 from kvp2p.cli.delivery.directory.trial_copy import trial_copy
 from kvp2p.cli.delivery.followed_keys import CopyValue
 from kvp2p.cli.output import say
+from kvp2p.path_checks import exists, is_file
 
 _RECORD: Final = "record"
 _NO_STATE: Final = StateManifest({}, [], [], {})
@@ -197,7 +198,7 @@ class SyncedDirectory:
 
         Yields a function that returns whether the paths still lead to it, and to its own folder.
         """
-        if not self.path.exists():
+        if not exists(self.path):
             with OpenFolder.at(self.path.parent) as parent:
                 make_folder(parent, self.path.name, self._modes.of_folders)
                 parent.sync()
@@ -225,7 +226,7 @@ class SyncedDirectory:
         has_prefix = manifest.prefix in (None, self._prefix)
         if not has_prefix or list(manifest.versions) != list(dict.fromkeys(namespaces)):
             return False
-        return all((self.path / name).is_file() for name in manifest.files)
+        return all(is_file(self.path / name) for name in manifest.files)
 
     @property
     def is_reload_due(self) -> bool:
