@@ -118,13 +118,13 @@ Host: {host}
 Accept-Encoding: gzip, deflate
 Connection: keep-alive
 Accept: application/%s
-User-Agent: Cloudflare/Python 5.11.0
+User-Agent: Cloudflare/Python 5.12.0
 X-Stainless-Lang: python
-X-Stainless-Package-Version: 5.11.0
+X-Stainless-Package-Version: 5.12.0
 X-Stainless-OS: Linux
 X-Stainless-Arch: x64
 X-Stainless-Runtime: CPython
-X-Stainless-Runtime-Version: 3.11.7
+X-Stainless-Runtime-Version: 3.15.1
 Authorization: Bearer {token}
 X-Stainless-Async: false
 x-stainless-retry-count: 0
@@ -153,7 +153,7 @@ X-Stainless-Package-Version: 7.3.0
 X-Stainless-OS: Linux
 X-Stainless-Arch: x64
 X-Stainless-Runtime: node
-X-Stainless-Runtime-Version: v24.16.0
+X-Stainless-Runtime-Version: v26.10.0
 authorization: Bearer {token}
 """
 TYPESCRIPT_GET: Final = Template(
@@ -168,7 +168,7 @@ TYPESCRIPT_PUT: Final = Template(
     f'--{_BOUNDARY}\nContent-Disposition: form-data; name="value"\n\n{{value}}\n--{_BOUNDARY}--\n',
 )
 
-_WRANGLER = _REST + _NODE + "Authorization: Bearer {token}\nUser-Agent: wrangler/4.177.0\n"
+_WRANGLER = _REST + _NODE + "Authorization: Bearer {token}\nUser-Agent: wrangler/4.178.0\n"
 WRANGLER_GET: Final = Template(_ESCAPED, f"GET {_WRANGLER}accept: */*\n{_FETCH}{_GZIP}")
 WRANGLER_PUT: Final = Template(
     _ESCAPED,
