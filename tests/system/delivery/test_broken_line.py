@@ -82,6 +82,7 @@ class BreakingLine:
                     self._ends += [near, far := socket.socket()]
                     if self.is_broken or far.connect_ex((HOST, self.target_port)):
                         near.close()
+                        far.close()
                         continue
                 for ends in ((near, far, False), (far, near, True)):
                     threading.Thread(target=self._pump, args=ends, daemon=True).start()
