@@ -32,7 +32,8 @@ def test_get_imports_no_more_modules_than_the_baseline_allows() -> None:
 def test_get_imports_no_library_that_it_does_not_use() -> None:
     packages = {name.partition(".")[0] for name in imports_of_get()}
     used = {"click", "kvp2p", "msgspec", "typing_extensions", "xxhash"}
-    assert packages - sys.stdlib_module_names <= used
+    standard = {*sys.stdlib_module_names, "_missing_stdlib_info"}  # the build of 3.15 makes it
+    assert packages - standard <= used
     assert "asyncio" not in packages
 
 
