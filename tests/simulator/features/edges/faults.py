@@ -41,7 +41,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Now
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.features.edges.committed_log import Grant, grant_of
 from tests.simulator.features.edges.hosts import CLUSTER_KEY, EdgeHost, PublisherHost
-from tests.simulator.features.edges.inspector import Inspector
+from tests.simulator.features.edges.inspector import Inspector, Past
 from tests.simulator.features.edges.lies import LIES, Liar, Loot
 from tests.simulator.features.edges.network import End, uplink_of
 from tests.simulator.features.edges.outbox_clients import OutboxClients
@@ -416,19 +416,20 @@ def put_edge_back(nemesis: EdgeNemesis, edge: EdgeHost) -> None:
 
     def take_copy() -> None:
         copy = nemesis.callers.promises.copy_directory(edge)
+        past = nemesis.inspector.past_of(edge)
         nemesis.callers.queue(edge, 1)
         if nemesis.random.random() < 0.5:
-            nemesis.repair_later(lambda: put_back(copy))
+            nemesis.repair_later(lambda: put_back(copy, past))
         else:  # the cluster drops the session of the copy
             _begin_sessions(nemesis, edge, _MANY_SESSIONS)
-            nemesis.repair_at_end(lambda: put_back(copy))
+            nemesis.repair_at_end(lambda: put_back(copy, past))
 
-    def put_back(copy: MemoryStore) -> None:
+    def put_back(copy: MemoryStore, past: Past) -> None:
         if edge.is_alive:
             edge.note("its directory is put back")
             nemesis.crash(edge)
             edge.store = copy
-            nemesis.inspector.on_put_back(edge)
+            nemesis.inspector.on_put_back(edge, past)
             edge.start()
             nemesis.callers.queue(edge, 2)
 

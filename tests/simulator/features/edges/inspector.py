@@ -22,7 +22,7 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import REVOKED_PREFIX, REWIND_KEY, edge_key
@@ -87,6 +87,13 @@ class _Seen:
     versions: dict[RowKey, Version] = field(default_factory=dict)
 
 
+class Past(NamedTuple):
+    """What the inspector knew of an edge when its directory was copied."""
+
+    seen: _Seen
+    mixes_logs: bool
+
+
 def _name(row_key: RowKey) -> str:
     return f"{row_key[1][:32]!r} of {row_key[0].hex()[:8]}"
 
@@ -143,20 +150,29 @@ class Inspector:
 
     # --- stores
 
-    def on_put_back(self, edge: EdgeHost) -> None:
+    def past_of(self, edge: EdgeHost) -> Past:
+        """Return what belongs to a copy of the directory of an edge that is made now."""
+        seen = self._seen.get(edge, _Seen())
+        return Past(_Seen(seen.position, dict(seen.versions)), edge in self._mixing_logs)
+
+    def on_put_back(self, edge: EdgeHost, past: Past) -> None:
         """Note that an edge has an older copy of its directory. Its readers go back with it."""
         self.unreliable.add(edge.name)
-        self._seen.pop(edge, None)
+        self._give_past(edge, past)
 
     def on_copied(self, edge: EdgeHost, twin: EdgeHost) -> None:
         """Note that `twin` starts from a copy of the directory of an edge, and so has its past."""
         self.unreliable.add(edge.name)
         if edge in self.blind:
             self.blind[twin] = 0
-        if seen := self._seen.get(edge):
-            self._seen[twin] = _Seen(seen.position, dict(seen.versions))
-        if edge in self._mixing_logs:
-            self._mixing_logs.add(twin)
+        self._give_past(twin, self.past_of(edge))
+
+    def _give_past(self, edge: EdgeHost, past: Past) -> None:
+        self._seen.pop(edge, None)
+        if past.seen.position != VERSION_ZERO:
+            self._seen[edge] = past.seen
+        if past.mixes_logs:
+            self._mixing_logs.add(edge)
 
     def _on_stored(self, edge: EdgeHost, batch: EdgeBatch) -> None:
         if edge.name not in self.unreliable:
