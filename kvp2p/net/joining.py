@@ -36,6 +36,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from kvp2p.core.base64url import decode_base64url
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.system_rows import decode_value
@@ -439,7 +440,7 @@ def _base64(data: bytes) -> str:
 
 def _from_base64(part: str) -> bytes:
     try:
-        data = base64.b64decode(part + "=" * (-len(part) % 4), altchars="-_", validate=True)
+        data = decode_base64url(part)
     except ValueError:
         data = b""
     if len(data) != _FINGERPRINT_BYTES:

@@ -37,6 +37,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from kvp2p.core.base64url import decode_base64url
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
 from kvp2p.core.data.system_rows import (
     Permission,
@@ -174,11 +175,11 @@ def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
     if later := _LATER_FORMAT.match(text):
         raise RequestError("upgrade_required", later_format("the URL token", int(later[1]), 1))
     if found := _STREAM.fullmatch(text):
-        content = base64.urlsafe_b64decode(found[1] + b"=")
+        content = decode_base64url(found[1])
         return StreamTokenClaims(*_STREAM_FIELDS.unpack(content))
     digits = text.removeprefix(_START)
     try:
-        content = base64.b64decode(digits + b"=" * (-len(digits) % 4), b"-_", validate=True)
+        content = decode_base64url(digits)
         parent_id, namespace, expires_at, is_key = _FIELDS.unpack_from(content, _SIGNATURE_BYTES)
     except (ValueError, struct.error) as error:
         raise _invalid() from error

@@ -13,8 +13,7 @@ Keeps true
 In and out: a read transaction and a cursor in; copies of the listed keys and their metadata out.
 """
 
-import binascii
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64encode
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from kvp2p.core.base64url import decode_base64url
 from kvp2p.core.data.row import (
     FLAG_METADATA,
     PLAIN_HEAD,
@@ -284,8 +284,8 @@ def decode_cursor(namespace: NamespaceId, cursor: str) -> bytes:
     """
     raw = b""
     if len(cursor) <= CURSOR_CHARS_MAX:
-        with suppress(UnicodeEncodeError, binascii.Error):
-            raw = urlsafe_b64decode(cursor.encode("ascii") + b"=" * (-len(cursor) % 4))
+        with suppress(ValueError):
+            raw = decode_base64url(cursor)
     body, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
     key = body[_KEY_AT:]
     if body[:1] > _VERSION and checksum == _checksum(body):
@@ -294,7 +294,7 @@ def decode_cursor(namespace: NamespaceId, cursor: str) -> bytes:
         raise RequestError("bad_cursor", _DAMAGED)
     if body[1:_KEY_AT] != namespace:
         raise RequestError("bad_cursor", "the cursor belongs to another namespace")
-    # the decoder ignores invalid characters, so a changed cursor may get this far
+    # the last character has unused bits, so a changed cursor may get this far
     if encode_cursor(namespace, key) != cursor:
         raise RequestError("bad_cursor", _DAMAGED)
     return key

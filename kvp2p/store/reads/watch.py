@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh32_digest
 
+from kvp2p.core.base64url import decode_base64url
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
 from kvp2p.core.data.row import (
     is_tombstone,
@@ -356,7 +357,7 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
     if text == NO_POSITION:
         return None
     try:
-        checked = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+        checked = decode_base64url(text)
     except ValueError:
         checked = b""
     is_intact = checked[:4] == xxh32_digest(namespace + prefix + checked[4:])
