@@ -30,7 +30,7 @@ import httpcore2
 
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.net.addresses import connection_failure
-from kvp2p.net.tls.contexts import joining_context
+from kvp2p.net.tls.contexts import joining_context, verifying_context
 from kvp2p.path_checks import exists
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, build_config
 from kvp2p.server.offline.data_directory import create_cluster, create_member, settings_text
@@ -87,7 +87,7 @@ class AdminSecret:
             "Authorization": f"Bearer {(self._service_account / 'token').read_text().strip()}",
             "Content-Type": "application/merge-patch+json",
         }
-        trust = ssl.create_default_context(cafile=self._service_account / "ca.crt")
+        trust = verifying_context(cafile=self._service_account / "ca.crt")
         try:
             return _json_of(method, url, headers, trust, document)
         except NotYet as error:
@@ -180,7 +180,7 @@ def create_node(
             "POST",
             f"{url}/admin/v1/join-tokens",
             {"Authorization": f"Bearer {fields[_TOKEN].strip()}"},
-            ssl.create_default_context(cadata=fields[CA_FILE]),
+            verifying_context(cadata=fields[CA_FILE]),
         )["join_token"]
         create_member(directory, name, join_token, settings)
     except (NotYet, ConfigError, ssl.SSLError) as error:

@@ -107,10 +107,21 @@ def file_stamp(ca_file: str | None) -> tuple[int, ...]:
     return found.st_ino, found.st_size, found.st_mtime_ns
 
 
+def verifying_context(cafile: Path | None = None, cadata: str | None = None) -> ssl.SSLContext:
+    """Return the settings of a client that trusts these authorities, or else the machine's.
+
+    Like curl, it accepts an authority without the extension for key usage. `openssl req -x509`
+    makes such ones, and Python's default would refuse them.
+    """
+    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
 # Loading all authorities takes 10 ms, which is longer than a request.
 @lru_cache(maxsize=4)
 def _client_context(ca_file: str | None, _stamp: tuple[int, ...]) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    context = verifying_context()
     # OpenSSL does not check a wildcard in this old field against the names of the authority.
     context.hostname_checks_common_name = False
     if ca_file:

@@ -14,7 +14,6 @@ Source: OpenID Connect Discovery 1.0 (2014), section 4; Core 1.0, sections 3.1.3
 
 import base64
 import math
-import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from typing import Final, NamedTuple
@@ -31,6 +30,7 @@ from kvp2p.core.errors import LinkClosed, RequestError
 from kvp2p.core.limits import ISSUER_KEYS_SECONDS_MAX, TRUST_RULES_MAX
 from kvp2p.http.api.sign_in.jwt_check import Claims, keys_with_id, parse_key_set
 from kvp2p.net.edges.proxy import proxy_for
+from kvp2p.net.tls.contexts import verifying_context
 from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 from kvp2p.version import __version__
 
@@ -101,7 +101,7 @@ class Issuer:
 
     def __init__(self, url: str, certificates: str) -> None:
         self._url = url
-        self._tls = ssl.create_default_context(cadata=certificates or None)
+        self._tls = verifying_context(cadata=certificates or None)
         self._discovery: _Discovery | None = None
         self._discovering = trio.Lock()
         self._tried_at = -math.inf
