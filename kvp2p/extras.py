@@ -34,3 +34,8 @@ def require_extra(extra: Extra, user: str) -> None:
     if not all(map(find_spec, MODULES[extra])):
         command = f"pip install '.[{extra}]'"
         raise MissingExtra(f"{user} needs more packages; in the clone of kvp2p, run: {command}")
+    if extra == "server" and not find_spec("_zstd"):  # archives and buckets need it
+        raise MissingExtra(
+            f"{user} needs the module compression.zstd, which {sys.executable} lacks. Use another "
+            "Python, or build this one with the headers of libzstd"
+        )

@@ -76,3 +76,12 @@ def test_base_imports_no_extra_and_nothing_that_only_linux_has() -> None:
     command = [sys.executable, "-c", WITHOUT_LINUX, "--version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.stdout[:6], done.stderr) == ("kvp2p ", "")
+
+
+def test_python_without_zstd_is_refused_before_a_node_starts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(sys.modules, "_zstd", None)
+    require_extra("replica", "kvp2p.Replica")
+    with pytest.raises(MissingExtra, match=r"compression\.zstd"):
+        require_extra("server", "`kvp2p serve`")
