@@ -169,6 +169,7 @@ class Inspector:
 
     def _give_past(self, edge: EdgeHost, past: Past) -> None:
         self._seen.pop(edge, None)
+        self._mixing_logs.discard(edge)
         if past.seen.position != VERSION_ZERO:
             self._seen[edge] = past.seen
         if past.mixes_logs:
