@@ -156,7 +156,7 @@ def _unmatched_brackets(text: bytes) -> tuple[int, bytes]:
 
 
 def _require_json(text: bytes) -> None:
-    """Raise ValueError for invalid JSON, and RecursionError for more than about 1 000 levels."""
+    """Raise ValueError for invalid JSON, and RecursionError if its levels fill the stack."""
     try:
         _RAW_DECODER.decode(text)
     except msgspec.DecodeError as error:
