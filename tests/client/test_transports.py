@@ -16,6 +16,7 @@ from kvp2p.client import ConfigError, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.steps import SendRequest
 from kvp2p.client.transport import asynchronous, connections
 from kvp2p.client.transport.asynchronous import REQUESTS_MAX
+from kvp2p.client.transport.blocking import StrictResponse
 from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
 from tests.client.fake_server import Caller, Handler, Seen, answer, fake_server, refusal, saying
 from tests.client.rig import KINDS, client_of_kind
@@ -363,3 +364,9 @@ def test_url_gives_the_address_and_the_host_header(
 def test_url_with_an_invalid_host_is_rejected(url: str) -> None:
     with pytest.raises(ConfigError, match="neither an IP address nor a host name"):
         Client(url)
+
+
+def test_response_whose_creation_was_interrupted_can_be_closed() -> None:
+    response = StrictResponse.__new__(StrictResponse)  # Ctrl-C has ended `__init__`
+    response.close()  # as its finalizer does, which would print a traceback
+    assert response.closed

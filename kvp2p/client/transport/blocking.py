@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
-from typing import IO, Final, cast
+from typing import IO, Any, Final, cast
 
 from kvp2p.client import steps
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
@@ -71,9 +71,11 @@ class _Head:
 class StrictResponse(http.client.HTTPResponse):
     """A response that raises IncompleteRead wherever it is cut short."""
 
+    fp: Any = None  # the finalizer reads it, also if Ctrl-C has interrupted `__init__`
+
     def begin(self) -> None:
         file, head = self.fp, _Head(self.fp)
-        self.fp = head  # type: ignore[assignment]
+        self.fp = head
         try:
             super().begin()
         finally:
