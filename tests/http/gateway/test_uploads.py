@@ -1,7 +1,6 @@
 """Uploads of large values: checks, chunks, limits, errors, and the cleanup after each of them."""
 
 import os
-import re
 import time
 from functools import partial
 from pathlib import Path
@@ -22,6 +21,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.http import uploads
 from kvp2p.http.gateway import server
+from kvp2p.http.gateway.connection.connection import Connection
 from kvp2p.http.uploads import BUFFER_BYTES, BodyMemory, Upload
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc.messages import LocalOutcome, encode_local
@@ -189,7 +189,17 @@ async def test_value_at_the_limit_is_stored_and_a_larger_one_is_413(
 
 
 @pytest.mark.long
-async def test_endless_body_is_413_and_ends_the_connection(short_tmp_path: Path) -> None:
+async def test_endless_body_is_413_and_ends_the_connection(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shut, received = Connection._shut, []
+
+    def count_and_shut(connection: Connection) -> None:
+        """From now on, the gateway only drains the socket for a second."""
+        received.append(connection._context.counters.bytes_received)
+        shut(connection)
+
+    monkeypatch.setattr(Connection, "_shut", count_and_shut)
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         head = request("PUT", "/v1/words/k", headers={"Transfer-Encoding": "chunked"})
 
@@ -209,13 +219,11 @@ async def test_endless_body_is_413_and_ends_the_connection(short_tmp_path: Path)
                 "value_too_large",
                 "close",
             )
-            read = re.match(r"the value is (\d+) bytes or more", reply.error["message"])
+            assert "bytes or more" in reply.error["message"]
             nursery.cancel_scope.cancel()
         await no_upload_is_left(r)
         assert not r.node.submitted
-        # The gateway's counter also has what it drains from the socket while it closes.
-        assert read is not None
-        assert int(read[1]) < HTTP_DISCARDED_BODY_BYTES_MAX + 2 * MIB
+        assert received[0] < HTTP_DISCARDED_BODY_BYTES_MAX + 2 * MIB
 
 
 REJECTED: list[tuple[str, str | None, dict[str, str], int, str]] = [
