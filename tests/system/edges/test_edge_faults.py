@@ -55,7 +55,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         pids = edge.pids()
         assert (pids["api"], pids["publisher"]) == (None, None), "no request has needed them"
         running = (pids["supervisor"], pids["node"], *pids["gateways"])
-        assert sum(map(proportional_anonymous_mb, running)) <= 80
+        assert sum(map(proportional_anonymous_mb, running)) <= 78  # the goal is 70
         assert edge.stop() == 0
         cluster.shift_clock(edge, seconds=20 * 86_400)
         edge.start()
