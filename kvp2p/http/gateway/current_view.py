@@ -26,7 +26,7 @@ from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, TokenChecker, require_keys
 from kvp2p.store.reads.replica import Replica, View
 
-# Reading a member of an enum takes 0.1 µs, so frequent requests use these names.
+# Reading a member of an enum is slower, so frequent requests use these names.
 READ, WRITE = Permission.READ, Permission.WRITE
 
 

@@ -45,7 +45,7 @@ from kvp2p.http.uploads import LargeWriteQueue, Upload
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.url_paths import title_in
 
-_KEY: Final = Route.KEY  # reading a member of an enum takes 0.1 µs
+_KEY: Final = Route.KEY  # reading a member of an enum is slower
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ Resolver = Callable[[bytes, bytes, HeaderFields], Exchange]
 
 _ABSOLUTE: Final = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
 _SLASH: Final = ord("/")
-# Reading a member of an enum takes 0.1 µs.
+# Reading a member of an enum is slower than reading a name.
 _KEY = Route.KEY
 _BINDING_KEY = Route.BINDING_KEY
 _FLAG = Route.FLAG
