@@ -257,9 +257,9 @@ class Cluster:
     def assert_unharmed(self, figures: Figures, *, grown_mib_max: float) -> None:
         """Assert that honest clients got correct responses in time, and no process grew much."""
         assert len(figures.latencies_ms) >= 10, "the witness sent too few requests"
-        assert figures.wrong == ()
-        assert self.ended() == []
-        assert figures.p99_ms <= P99_MS_MAX
+        assert figures.wrong == (), figures.wrong
+        assert self.ended() == [], self.ended()
+        assert figures.p99_ms <= P99_MS_MAX, figures.p99_ms
         grown = {name: kib / 1024 for name, kib in figures.grown_kib.items()}
         assert max(grown.values()) <= grown_mib_max, grown
 
