@@ -112,9 +112,9 @@ async def test_handshakes_of_many_clients_leave_time_for_others(
     rounds, steps = Rounds(), Counter[int]()
     original = ssl.SSLSocket.do_handshake
 
-    def do_handshake(tls: ssl.SSLSocket) -> None:
+    def do_handshake(tls: ssl.SSLSocket, block: bool) -> None:
         steps[rounds.number] += 1
-        original(tls)
+        original(tls, block)
 
     async def open_and_close() -> None:
         async with connected():

@@ -133,6 +133,8 @@ async def test_nodes_are_equal_and_linked_and_no_process_has_ended(
         lines = cluster.log_lines(name)
         assert any(line.startswith("link_up") for line in lines), "its log is read"
         assert not [line for line in lines if line.startswith(FAULTS)]
+    # The only link of n2 is that to n1.
+    assert not [line for line in cluster.log_lines("n2") if line.startswith("link_down")]
 
 
 def test_honest_clients_were_not_affected_by_bad_peers(cluster: Cluster, began: float) -> None:
