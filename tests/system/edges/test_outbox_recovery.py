@@ -153,6 +153,28 @@ def test_export_of_a_till_that_died_before_its_answer_counts_once(
     assert sold(member) == 30
 
 
+def test_import_does_not_call_a_write_rejected_if_a_copy_was_applied(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    """The operator would repeat a rejected write by hand, and it would count twice."""
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    cluster.admin.put("menu", "sold", "no counter")
+    sell(till, 1, KV_Idempotency_Key="receipt-1")
+    wait_until(lambda: till.status()["outbox"]["failed"] == 1)
+    (file := tmp_path / "outbox.json").write_text(kvp2p_at(till, "outbox", "export").stdout)
+    assert "1 write of till: 1 rejected" in imported(member, "till", file, status=3)
+    cluster.admin.put("menu", "sold", "0")
+    kvp2p_at(till, "outbox", "retry", "--rejected")
+    wait_until(lambda: sold(member) == 1)
+    assert "1 write of till: 1 already applied." in imported(member, "till", file)
+
+    document = json.loads(file.read_text())
+    destroyed = {"id": document["writes"][0]["id"], "state": "unknown"}
+    file.write_text(json.dumps(document | {"writes": [destroyed]}))
+    assert "1 cannot be judged" in imported(member, "till", file, status=4)
+    assert sold(member) == 1
+
+
 def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 

@@ -205,13 +205,15 @@ class OutboxImport:
         row = self._sessions(txn) or SessionsRow(self._edge.public_key)
         waiting = self._waiting()
         for write in waiting:
-            self.results[write] = self._result(txn, row, write)
+            end = self._result_by_id(txn, row, write)
+            has_failed = end.result in (Result.REJECTED, Result.UNKNOWN)
+            if has_failed and _has_applied_copy(txn, self.entries[write]):  # such as its retry
+                end = ImportResult(Result.ALREADY_APPLIED)
+            self.results[write] = end
         return sorted(self._sent.intersection(waiting).difference(self._waiting()))
 
-    def _result(self, txn: ReadTransaction, row: SessionsRow, write: WriteId) -> ImportResult:
+    def _result_by_id(self, txn: ReadTransaction, row: SessionsRow, write: WriteId) -> ImportResult:
         entry = self.entries[write]
-        if entry.code and _has_applied_copy(txn, entry):  # such as by a retry at another edge
-            return ImportResult(Result.ALREADY_APPLIED)
         if entry.code:
             return ImportResult(Result.UNKNOWN if entry.code == UNKNOWN_CODE else Result.REJECTED)
         if entry.applied is not None and not txn.epoch.excludes(entry.applied):

@@ -123,9 +123,8 @@ class AdminOutboxImport:
 
 
 def _entry(write: ExportedWriteRequest, account: AccountId) -> OutboxEntry:
-    """Return the entry that the edge had. That of a failed write is never sent, and is empty."""
-    if write.state in _CODE_OF_STATE:
-        return OutboxEntry((), account, "", code=_CODE_OF_STATE[write.state])
+    """Return the entry that the edge had. A failed one is not sent, but it may have a copy."""
+    code = _CODE_OF_STATE.get(write.state, "")
     try:
         if (
             not 1
@@ -138,6 +137,8 @@ def _entry(write: ExportedWriteRequest, account: AccountId) -> OutboxEntry:
         namespace = NamespaceId(bytes.fromhex(write.namespace_id))
         first, *others = atomic_operations(namespace, write.operations)
     except RequestError as error:
+        if code:  # damage may have destroyed its operations
+            return OutboxEntry((), account, "", code=code)
         message = f"the write {write.id} is invalid: {error.message}; nothing was sent"
         raise RequestError("bad_request", message) from error
     title = "" if write.namespace == write.namespace_id else write.namespace or ""
@@ -148,6 +149,7 @@ def _entry(write: ExportedWriteRequest, account: AccountId) -> OutboxEntry:
         (structs.replace(first, by_title=title), *others),
         account,
         "",
+        code=code,
         idempotency_key=key if write.idempotency_key else None,
         applied=Version(bytes.fromhex(write.min_version)) if write.min_version else None,
     )

@@ -21,7 +21,7 @@ from kvp2p.core.edges.outbox.importing import ExportedEdge, Objections, OutboxIm
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, first_stamp_at, make_version
-from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_REMOVED_S
+from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_REMOVED_S, OUTBOX_SESSIONS_MAX
 from tests.core.edges.outbox.test_leader import KEY, SALE, LeaderOfTill, doomed, session_id
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS
 
@@ -109,6 +109,29 @@ def test_failed_writes_are_not_sent_and_are_not_missing(office: Office) -> None:
     assert office.run_import(entries)[::3] == ["already_applied"] * 2
     assert office.run_import(export(entry(), first=2)) == ["unknown"]
     assert office.sold() == 2
+
+
+def test_write_that_the_leader_has_rejected_counts_as_applied_after_its_retry(
+    office: Office,
+) -> None:
+    key = IdempotencyKey(b"receipt")
+    waiting = export(entry(idempotency_key=key))
+    office.set_site("shop", Rights())
+    assert office.run_import(waiting) == ["rejected"]
+    office.set_site("shop", Rights(queue=("menu",), read=("menu",)))
+    retry = entry(idempotency_key=structs.replace(key, is_retry=True))
+    assert office.run_import(export(retry, first=2)) == ["applied"]
+    assert (office.run_import(waiting), office.sold()) == (["already_applied"], 1)
+
+
+def test_idempotency_key_proves_a_write_whose_session_was_dropped(office: Office) -> None:
+    entries: Export = {}
+    for session in range(1, OUTBOX_SESSIONS_MAX + 3):
+        key = IdempotencyKey(b"receipt") if session == 1 else None
+        entries |= export(entry(idempotency_key=key), session=session)
+    office.run_import(entries)
+    assert office.run_import(entries)[:3] == ["already_applied", "unknown", "already_applied"]
+    assert office.sold() == len(entries)
 
 
 def test_check_counts_the_writes_that_neither_the_file_nor_the_cluster_has(office: Office) -> None:
