@@ -4,8 +4,8 @@ Decides: the file of each key. If a key has several rows from one epoch, the las
 whose order is unknown all go to the file of conflicts. The operator chooses among them. So does
 a put that a member had got past, if the journal of this member lacks its key.
 Keeps true:
-* If a site may queue writes to a namespace in either epoch, all its keys are conflicts. The edges
-  send these writes again, so an import would count them twice.
+* If a site may queue writes to a namespace, now or by a row of a journal, all its keys are
+  conflicts. The edges send these writes again, so an import would count them twice.
 * A command that needs a decision of the operator is printed as a comment.
 * File names and commands contain only the letters, digits and underscores of a title.
 * The keys are in memory, as in an import. The values wait in a spool [I9].

@@ -67,7 +67,7 @@ def import_writes(
     edge's site, and can overwrite newer values. Rejected and unknown writes are not sent.
 
     It sends nothing if a right, a namespace or an earlier write is missing. After --force, no
-    later import can apply these writes. The exit code is 0 only if all writes are in.
+    later import can apply these writes. The exit code is 0 only if the whole file is in.
 
     Examples:
       kvp2p outbox import till-1 outbox.json
@@ -159,7 +159,8 @@ def _require_sound(checks: list[OutboxImportResult], *, force: bool) -> None:
         problems.insert(
             0,
             f"the file lacks {counted(missing, 'write')} that the cluster does not know either. "
-            "If the edge still has them, export again with --dir, and without --state",
+            "If the edge still has them, export again with --dir, and without --state. "
+            "After a restore, this also counts the writes that were retried or dropped",
         )
     for problem in problems[:_PROBLEMS_MAX]:
         say(f"Warning: {shown(problem)}.")

@@ -27,8 +27,9 @@ _SESSION_DROPPED: Final = (
     "this write; it may have been applied. Check its keys, and then retry or drop it"
 )
 _OUTCOME_FORGOTTEN: Final = (
-    "later writes were sent by a copy of this directory, or while its disk was full. The cluster "
-    "no longer knows whether this one was applied. Check its keys, and then retry or drop it"
+    "later writes were sent by an import, by a copy of this directory, or while its disk was full. "
+    "The cluster no longer knows whether this one was applied. Check its keys, and then retry or "
+    "drop it"
 )
 _MESSAGE_FORGOTTEN: Final = "it was refused at an earlier attempt, whose answer was not stored"
 

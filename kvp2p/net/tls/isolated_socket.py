@@ -4,7 +4,7 @@ OpenSSL keeps one queue of errors for each thread. With OpenSSL 3.6, a write to 
 leaves its error there, and CPython 3.14 and 3.15 do not clear it. The next call that would block,
 on any connection, then fails with that error. So a stranger could end a link between two members.
 
-Keeps true: a call that has failed leaves the queue empty.
+Keeps true: a failed call leaves the queue empty. Only the deprecated `write` is not covered.
 In and out: `contexts.py` makes each of our contexts use this class.
 Source: https://github.com/python/cpython/issues/148594 (2026). Remove this module when each
 supported CPython clears the queue itself.
