@@ -359,6 +359,7 @@ def test_missing_data_directory_is_reported_before_any_node_starts(tmp_path: Pat
         assert refused.startswith(f"cluster: n2 has no data directory ({cluster.directory}/n2). ")
         assert "Put it back, remove the node, or start a new cluster" in refused
         assert list((cluster.directory / "n1").iterdir()) == []
+    script(cluster, "stop")  # `restart` has started the watchdog
 
 
 @pytest.mark.parametrize("name", ["check", "test", "lock"])
