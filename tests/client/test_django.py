@@ -12,6 +12,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.testing.ports import choose_ports
+from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import DJANGO, installed
 from tests.documents.test_documents import ROOT
 from tests.programs import is_listening, running_program
@@ -64,9 +65,19 @@ def page(port: int) -> object:
 @pytest.mark.parametrize(
     ("options", "head"), [((), ""), (("--preload",), PATCH)], ids=["plain", "preload"]
 )
+@pytest.mark.parametrize("scheme", ["http", "https"])  # gevent has its own class of TLS sockets
 def test_queries_work_and_two_mirrors_stay_current(
-    admin: Client, space: str, tmp_path: Path, options: tuple[str, ...], head: str
+    cluster: Cluster,
+    admin: Client,
+    space: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: tuple[str, ...],
+    head: str,
+    scheme: str,
 ) -> None:
+    monkeypatch.setenv("KVP2P_URL", cluster.urls[0].replace("http", scheme, 1))
+    monkeypatch.setenv("KVP2P_CA_FILE", cluster.node("n1").ca_file)
     admin.put(space, "price", "0")
     (tmp_path / "shop.py").write_text(head + APPLICATION)
     (port,) = choose_ports(1)

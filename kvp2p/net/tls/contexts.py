@@ -14,7 +14,7 @@ from typing import Final
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.linux import create_memory_file
-from kvp2p.net.tls.isolated_socket import IsolatedSocket
+from kvp2p.net.tls.isolated_socket import isolate_sockets
 
 # The first byte of a TLS connection (RFC 8446, section 5.1: a handshake record). No HTTP request
 # begins with it.
@@ -116,7 +116,7 @@ def verifying_context(cafile: Path | None = None, cadata: str | None = None) -> 
     """
     context = ssl.create_default_context(cafile=cafile, cadata=cadata)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.sslsocket_class = IsolatedSocket
+    isolate_sockets(context)
     return context
 
 
@@ -175,7 +175,7 @@ def _no_password() -> str:
 def _context(protocol: int, minimum: ssl.TLSVersion) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = minimum
-    context.sslsocket_class = IsolatedSocket
+    isolate_sockets(context)
     return context
 
 

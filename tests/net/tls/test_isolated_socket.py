@@ -19,6 +19,7 @@ from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY, contexts
 NODE = NodeId(b"n" * 16)
 CALLS: dict[str, Callable[[ssl.SSLSocket], object]] = {
     "send": lambda tls: tls.send(b"x"),
+    "write": lambda tls: tls.write(b"x"),
     "recv": lambda tls: tls.recv(16_384),
     "recv_into": lambda tls: tls.recv_into(bytearray(16_384)),
     "unwrap": lambda tls: tls.unwrap(),
@@ -55,13 +56,19 @@ def dial(request: pytest.FixtureRequest) -> Iterator[Dial]:
         yield open_ends
 
 
+def wait_for(end: ssl.SSLSocket, event: int) -> None:
+    poll = select.poll()
+    poll.register(end, event)
+    assert poll.poll(10_000)
+
+
 def connected(dial: Dial) -> Ends:
     """Open a connection, and do the three steps of a handshake of TLS 1.3."""
     server, client = dial()
     for sender, receiver in ((client, server), (server, client), (client, server)):
         with suppress(ssl.SSLWantReadError):
             sender.do_handshake()
-        select.select([receiver], [], [], 10)
+        wait_for(receiver, select.POLLIN)
     server.do_handshake()
     return server, client
 
@@ -70,9 +77,7 @@ def reset(end: ssl.SSLSocket, other_end: ssl.SSLSocket) -> None:
     """Reset a connection, and wait until the kernel of the other end knows that."""
     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     end.close()
-    hang_up = select.poll()
-    hang_up.register(other_end, select.POLLHUP)
-    assert hang_up.poll(10_000)
+    wait_for(other_end, select.POLLHUP)
 
 
 def assert_open(healthy: ssl.SSLSocket) -> None:
@@ -98,7 +103,7 @@ def test_reset_during_a_handshake_does_not_end_another_connection(dial: Dial) ->
     server, client = dial()
     with suppress(ssl.SSLWantReadError):
         client.do_handshake()
-    select.select([server], [], [], 10)
+    wait_for(server, select.POLLIN)
     reset(client, server)
     with pytest.raises((ConnectionError, ssl.SSLEOFError)):
         server.do_handshake()

@@ -110,17 +110,18 @@ async def test_handshakes_of_many_clients_leave_time_for_others(
             self.number += 1
 
     rounds, steps = Rounds(), Counter[int]()
-    original = ssl.SSLSocket.do_handshake
+    socket_class = contexts(NODE)[0].sslsocket_class
+    original = socket_class.do_handshake
 
-    def do_handshake(tls: ssl.SSLSocket, block: bool) -> None:
+    def do_handshake(tls: ssl.SSLSocket) -> None:
         steps[rounds.number] += 1
-        original(tls, block)
+        original(tls)
 
     async def open_and_close() -> None:
         async with connected():
             pass
 
-    monkeypatch.setattr(ssl.SSLSocket, "do_handshake", do_handshake)
+    monkeypatch.setattr(socket_class, "do_handshake", do_handshake)
     trio.lowlevel.add_instrument(rounds)
     async with trio.open_nursery() as nursery:
         for _ in range(10):
