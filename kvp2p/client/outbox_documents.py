@@ -87,7 +87,10 @@ class OutboxExport(Struct, kw_only=True):
 
 
 class ImportedWrite(Struct, kw_only=True, omit_defaults=True):
-    """`result` is `applied`, `already_applied`, `rejected`, `unknown` or `waiting`."""
+    """`result` is `applied`, `already_applied`, `rejected`, `unknown` or `waiting`.
+
+    A write with a `code` has failed. It is `already_applied` if another copy of it has not.
+    """
 
     id: str
     result: str

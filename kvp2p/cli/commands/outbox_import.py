@@ -207,7 +207,7 @@ def _report(
         raise Failure(UNKNOWN, "outcome_unknown", summary, advice, document)
     advice = (
         "A rejected write has changed nothing. If another edge has a copy, retry it there. "
-        "Otherwise repeat it by hand, if you still want it."
+        "Otherwise repeat it by hand, unless its edge has retried it since the export."
     )
     raise Failure(REFUSED, "refused", summary, advice, document)
 

@@ -175,6 +175,29 @@ def test_import_does_not_call_a_write_rejected_if_a_copy_was_applied(
     assert sold(member) == 1
 
 
+def test_export_from_after_a_retry_counts_once_in_a_restored_cluster(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    """The write has no idempotency key, and the export lacks its first id."""
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    kvp2p_at(member, "backup", member.directory, tmp_path / "night")
+    cluster.admin.put("menu", "sold", "no counter")
+    sell(till, 1)
+    wait_until(lambda: till.status()["outbox"]["failed"] == 1)
+    cluster.admin.put("menu", "sold", "0")
+    kvp2p_at(till, "outbox", "retry", "--rejected")
+    wait_until(lambda: sold(member) == 1 and not till.status()["outbox"]["waiting"])
+    file = export(till, tmp_path / "outbox.json")
+
+    restore(member, tmp_path / "night")
+    assert "retried or dropped" in imported(member, "till", file, status=3)
+    assert "1 applied now." in imported(member, "till", file, "--force")
+    kvp2p_at(member, "edge", "rewind", "--yes")
+    sell(till, 1)
+    drain(till, 2)
+    assert sold(member) == 2
+
+
 def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 

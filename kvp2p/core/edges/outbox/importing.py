@@ -71,7 +71,7 @@ class Result(StrEnum):
 
 
 class ImportResult(NamedTuple):
-    """A result, and the leader's reason for a rejected or unknown one."""
+    """A result, and the leader's reason if this copy of the write has failed."""
 
     result: Result
     code: str = ""
@@ -208,7 +208,7 @@ class OutboxImport:
             end = self._result_by_id(txn, row, write)
             has_failed = end.result in (Result.REJECTED, Result.UNKNOWN)
             if has_failed and _has_applied_copy(txn, self.entries[write]):  # such as its retry
-                end = ImportResult(Result.ALREADY_APPLIED)
+                end = end._replace(result=Result.ALREADY_APPLIED)
             self.results[write] = end
         return sorted(self._sent.intersection(waiting).difference(self._waiting()))
 

@@ -124,6 +124,17 @@ def test_write_that_the_leader_has_rejected_counts_as_applied_after_its_retry(
     assert (office.run_import(waiting), office.sold()) == (["already_applied"], 1)
 
 
+def test_refused_copy_of_an_applied_write_keeps_its_reason_for_the_audit_log(
+    office: Office,
+) -> None:
+    copy = export(entry(idempotency_key=IdempotencyKey(b"receipt")))
+    office.run_import(copy)
+    office.write(edge_put("stranger", EdgeRow(KEY, "other"), None))
+    work = office.begin(copy, name="stranger")
+    assert (office.finish(work), office.sold()) == (["already_applied"], 1)
+    assert [end.code for end in work.results.values()] == ["forbidden"]
+
+
 def test_idempotency_key_proves_a_write_whose_session_was_dropped(office: Office) -> None:
     entries: Export = {}
     for session in range(1, OUTBOX_SESSIONS_MAX + 3):
