@@ -525,7 +525,7 @@ class ChangeReader:
             version, row, keys = _write_at(txn, position, row_key)
             keys = [key for key in keys if self._wants(key)]
             # A snapshot removes the tombstones that its sender has purged. It ends with a reset.
-            is_gone = txn.uncovered != VERSION_ZERO and txn.row(*row_key) is None
+            is_gone = txn.uncovered != VERSION_ZERO and any(txn.row(*key) is None for key in keys)
             if is_gone or any(
                 _is_hidden(txn, key, version) and self._must_wait(key) for key in keys
             ):

@@ -10,7 +10,7 @@ from kvp2p.core.state.batches import ForkBatch, SnapshotBatch
 from kvp2p.store.reads.watch import StopReason, Watch, encode_position
 from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import apply, at
-from tests.store.reads.test_watch import NOW_S, SPACE, Client, Log, ready_client
+from tests.store.reads.test_watch import NOW_S, SPACE, Client, Log, atomic, ready_client
 
 
 def forked(store: MemoryStore, epoch: bytes = b"next") -> Log:
@@ -97,19 +97,22 @@ def test_watcher_does_not_pass_an_expiry_whose_row_a_snapshot_has_removed() -> N
     assert client.move_to(log.store).read(NOW_S + 99) == ["reset", "ready"]
 
 
-def test_watcher_does_not_skip_a_delete_whose_tombstone_a_snapshot_has_removed() -> None:
+@pytest.mark.parametrize("others", [{}, {"a": b"1"}], ids=["alone", "after a put"])
+def test_watcher_does_not_skip_a_delete_whose_tombstone_a_snapshot_has_removed(
+    others: dict[str, bytes],
+) -> None:
     log = Log()
     log.put(b"k")
     follower = log.replicate()
     client = ready_client(follower)
-    log.delete(b"k")
+    log.write(*atomic(**others, k=None))
     log.replicate(follower)
     log.purge(before_s=NOW_S + 60)
     apply(follower, SnapshotBatch(structs.replace(log.snapshot(), upto=(SPACE, b"z")), None))
     assert client.read(NOW_S + 99) == []
     part = log.snapshot()
     apply(follower, SnapshotBatch(part, part.position))
-    assert client.read(NOW_S + 99) == ["reset", "ready"]
+    assert client.read(NOW_S + 99) == ["reset", *(f"put {key} 1" for key in others), "ready"]
 
 
 def test_watcher_starts_over_if_it_has_missed_one_of_the_purged_expiries_of_a_second() -> None:
