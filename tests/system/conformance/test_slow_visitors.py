@@ -3,7 +3,7 @@
 import os
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse
 from typing import Final
@@ -27,6 +27,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("storage", ["local", "bu
 VIDEO: Final = os.urandom(VALUE_BYTES_MAX)
 PICTURE: Final = os.urandom(300_000)
 BYTES_PER_SECOND: Final = 125_000  # 1 Mbit/s
+# A stalled visitor of workerd fills 2 MB of the kernel's buffers, and a direct download 0.3 MB.
+# With 1 000 visitors, Linux drops packets of the whole machine (`net.ipv4.tcp_mem`).
+VISITORS_OF_THE_SITE: Final = 100
 
 
 @contextmanager
@@ -47,15 +50,15 @@ def running_site(storage: str) -> Iterator[tuple[Cluster, httpx.Client]]:
 
 
 @contextmanager
-def visitor(site: httpx.Client) -> Iterator[HTTPResponse]:
-    """Ask for the video, and read only the head. The small buffers are those of a thin line."""
-    with closing(HTTPConnection("site")) as connection:
+def visitor(url: httpx.URL, headers: Mapping[str, str] | None = None) -> Iterator[HTTPResponse]:
+    """Send a GET, and read only the head. The small buffers are those of a thin line."""
+    with closing(HTTPConnection(url.host, url.port)) as connection:
         connection.sock = socket.socket()
         connection.sock.settimeout(WAIT_S)
         connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
         connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_400)
-        connection.sock.connect((site.base_url.host, site.base_url.port))
-        connection.request("GET", "/video.mp4")
+        connection.sock.connect((url.host, url.port))
+        connection.request("GET", url.path, headers=headers or {})
         response = connection.getresponse()
         assert response.status == 200
         yield response
@@ -63,25 +66,33 @@ def visitor(site: httpx.Client) -> Iterator[HTTPResponse]:
 
 @pytest.mark.long
 @pytest.mark.deadline_s(300)
-def test_thousand_stalled_visitors_keep_no_one_from_a_picture(storage: str) -> None:
+def test_thousand_stalled_downloads_keep_no_one_from_a_picture(storage: str) -> None:
     with running_site(storage) as (cluster, site), ExitStack() as stack:
         node = cluster.leader()
         gateways = node.pids()["gateways"]
         before_mb = sum(map(anonymous_mb, gateways))
-        visitors = [stack.enter_context(visitor(site)) for _ in range(1_000)]
+        at_site = site.base_url.join("/video.mp4")
+        visitors = [stack.enter_context(visitor(at_site)) for _ in range(VISITORS_OF_THE_SITE)]
+        at_node = httpx.URL(f"http://127.0.0.1:{node.data_port}/v1/site/video.mp4")
+        token_of_the_site = {"Authorization": f"Bearer {cluster.state.token}"}
+        for _ in range(1_000 - VISITORS_OF_THE_SITE):
+            stack.enter_context(visitor(at_node, token_of_the_site))
         assert site.get("/picture.jpg", timeout=WAIT_S).content == PICTURE
-        # A chunk for each visitor would be 262 MB.
+        # A chunk for each download would be 262 MB.
         assert sum(map(anonymous_mb, gateways)) - before_mb < 120
         with node.client() as client:
             client.put("site", "video.mp4", "the next episode")
         assert site.get("/video.mp4").text == "the next episode"
-        assert all(response.read() == VIDEO for response in visitors[::333])
+        assert all(response.read() == VIDEO for response in visitors[::33])
 
 
 @pytest.mark.exhaustive
 @pytest.mark.deadline_s(600)
 def test_largest_value_arrives_at_one_megabit_a_second(storage: str) -> None:
-    with running_site(storage) as (_, site), visitor(site) as response:
+    with (
+        running_site(storage) as (_, site),
+        visitor(site.base_url.join("/video.mp4")) as response,
+    ):
         began = time.monotonic()
         received = bytearray()
         while part := response.read(BYTES_PER_SECOND // 10):
