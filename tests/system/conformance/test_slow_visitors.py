@@ -1,11 +1,18 @@
-"""Slow visitors of the example site, which runs in workerd and uses one token for all of them."""
+"""Slow visitors of the example site, which runs in workerd and uses one token for all of them.
+
+The crowd runs this file as a program, in a network of its own. That needs `ip` and `unshare`, but
+no privilege.
+"""
 
 import os
+import re
 import socket
+import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse
+from pathlib import Path
 from typing import Final
 
 import httpx
@@ -18,8 +25,10 @@ from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.process_usage import anonymous_mb
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
 from tests.documents.test_documents import ROOT
+from tests.programs import output_of
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.test_recipes import environment, example, running_worker
+from tests.system.disks.test_readers_in_containers import OWN_PIDS
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("storage", ["local", "bucket"])]
@@ -27,9 +36,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("storage", ["local", "bu
 VIDEO: Final = os.urandom(VALUE_BYTES_MAX)
 PICTURE: Final = os.urandom(300_000)
 BYTES_PER_SECOND: Final = 125_000  # 1 Mbit/s
-# A stalled visitor of workerd fills 2 MB of the kernel's buffers, and a direct download 0.3 MB.
-# With 1 000 visitors, Linux drops packets of the whole machine (`net.ipv4.tcp_mem`).
-VISITORS_OF_THE_SITE: Final = 100
 
 
 @contextmanager
@@ -50,52 +56,59 @@ def running_site(storage: str) -> Iterator[tuple[Cluster, httpx.Client]]:
 
 
 @contextmanager
-def visitor(url: httpx.URL, headers: Mapping[str, str] | None = None) -> Iterator[HTTPResponse]:
-    """Send a GET, and read only the head. The small buffers are those of a thin line."""
-    with closing(HTTPConnection(url.host, url.port)) as connection:
+def visitor(site: httpx.Client) -> Iterator[HTTPResponse]:
+    """Ask for the video, and read only the head. The small buffers are those of a thin line."""
+    with closing(HTTPConnection("site")) as connection:
         connection.sock = socket.socket()
         connection.sock.settimeout(WAIT_S)
         connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
         connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_400)
-        connection.sock.connect((url.host, url.port))
-        connection.request("GET", url.path, headers=headers or {})
+        connection.sock.connect((site.base_url.host, site.base_url.port))
+        connection.request("GET", "/video.mp4")
         response = connection.getresponse()
         assert response.status == 200
         yield response
 
 
-@pytest.mark.long
-@pytest.mark.deadline_s(300)
-def test_thousand_stalled_downloads_keep_no_one_from_a_picture(storage: str) -> None:
+def stall_a_thousand_visitors(storage: str) -> None:
+    """Follow the advice of limits.md. Without it, Linux drops packets of the whole machine."""
+    output_of(["ip", "link", "set", "lo", "up"])
+    limits = (ROOT / "kvp2p/docs/reference/limits.md").read_text()
+    (sizes,) = re.findall(r'net\.ipv4\.tcp_rmem="(.+?)"', limits)
+    Path("/proc/sys/net/ipv4/tcp_rmem").write_text(sizes)
     with running_site(storage) as (cluster, site), ExitStack() as stack:
         node = cluster.leader()
         gateways = node.pids()["gateways"]
         before_mb = sum(map(anonymous_mb, gateways))
-        at_site = site.base_url.join("/video.mp4")
-        visitors = [stack.enter_context(visitor(at_site)) for _ in range(VISITORS_OF_THE_SITE)]
-        at_node = httpx.URL(f"http://127.0.0.1:{node.data_port}/v1/site/video.mp4")
-        token_of_the_site = {"Authorization": f"Bearer {cluster.state.token}"}
-        for _ in range(1_000 - VISITORS_OF_THE_SITE):
-            stack.enter_context(visitor(at_node, token_of_the_site))
+        visitors = [stack.enter_context(visitor(site)) for _ in range(1_000)]
         assert site.get("/picture.jpg", timeout=WAIT_S).content == PICTURE
-        # A chunk for each download would be 262 MB.
+        # A chunk for each visitor would be 262 MB.
         assert sum(map(anonymous_mb, gateways)) - before_mb < 120
         with node.client() as client:
             client.put("site", "video.mp4", "the next episode")
         assert site.get("/video.mp4").text == "the next episode"
-        assert all(response.read() == VIDEO for response in visitors[::33])
+        assert all(response.read() == VIDEO for response in visitors[::333])
+
+
+@pytest.mark.long
+@pytest.mark.deadline_s(300)
+def test_thousand_stalled_visitors_keep_no_one_from_a_picture(storage: str) -> None:
+    # The program is PID 1, so its nodes end with it, also after a timeout.
+    program = (sys.executable, "-m", "tests.system.conformance.test_slow_visitors", storage)
+    output_of([*OWN_PIDS, "--net", *program], cwd=ROOT, timeout=290)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.deadline_s(600)
 def test_largest_value_arrives_at_one_megabit_a_second(storage: str) -> None:
-    with (
-        running_site(storage) as (_, site),
-        visitor(site.base_url.join("/video.mp4")) as response,
-    ):
+    with running_site(storage) as (_, site), visitor(site) as response:
         began = time.monotonic()
         received = bytearray()
         while part := response.read(BYTES_PER_SECOND // 10):
             received += part
             time.sleep(max(0.0, began + len(received) / BYTES_PER_SECOND - time.monotonic()))
     assert received == VIDEO
+
+
+if __name__ == "__main__":
+    stall_a_thousand_visitors(sys.argv[1])
