@@ -89,7 +89,8 @@ class OutboxExport(Struct, kw_only=True):
 class ImportedWrite(Struct, kw_only=True, omit_defaults=True):
     """`result` is `applied`, `already_applied`, `rejected`, `unknown` or `waiting`.
 
-    A write with a `code` has failed. It is `already_applied` if another copy of it has not.
+    `code` says why this copy of the write has failed. If another copy was applied, `result` is
+    `already_applied` all the same.
     """
 
     id: str

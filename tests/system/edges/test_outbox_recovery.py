@@ -175,6 +175,28 @@ def test_import_does_not_call_a_write_rejected_if_a_copy_was_applied(
     assert sold(member) == 1
 
 
+def test_audit_log_shows_a_refused_import_although_another_copy_was_applied(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    cluster.admin.set_site("kiosk", queue=["menu"])
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    kiosk = cluster.join_edge("kiosk", site="kiosk")
+    sell(till, 1, KV_Idempotency_Key="receipt-1")
+    drain(till, 1)
+    assert member.stop() == 0
+    sell(kiosk, 1, KV_Idempotency_Key="receipt-1")
+    assert kiosk.stop() == 0
+    start_leader(member)
+    cluster.admin.set_site("kiosk", read=["menu"], queue=[])
+    file = export(kiosk, tmp_path / "outbox.json")
+    assert "1 already applied." in imported(member, "kiosk", file, "--force")
+
+    audit = member.directory / "audit.log"
+    wait_until(lambda: '"edge kiosk, imported"' in audit.read_text())
+    (line,) = [line for line in audit.read_text().splitlines() if '"edge kiosk, imported"' in line]
+    assert (json.loads(line)["status"], sold(member)) == (403, 1)
+
+
 def test_export_from_after_a_retry_counts_once_in_a_restored_cluster(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
