@@ -22,7 +22,7 @@ from click.shell_completion import shell_complete
 from kvp2p.cli.command_table import COMMANDS, ListedCommand, ListedGroup
 from kvp2p.cli.commands import completion
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import PROGRAM, DescribedArgument, Option, parameters_of
 from kvp2p.cli.session import Json, Session, given_token, print_json

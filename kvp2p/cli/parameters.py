@@ -22,7 +22,7 @@ PROGRAM: Final = "kvp2p.program"  # the name of the words after `--` in `click.C
 
 @dataclass(frozen=True, kw_only=True)
 class Argument:
-    """Marks a positional parameter. A `Path` needs a `parser` from `file_arguments.py`."""
+    """Marks a positional parameter. A `Path` needs a `parser` from `options/files.py`."""
 
     help: str
     metavar: str | None = None

@@ -17,7 +17,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvp2p.cli import bulk_writes, large_json, spool
+from kvp2p.cli.bulk import spool
+from kvp2p.cli.bulk import writes as bulk_writes
+from kvp2p.cli.bulk.formats import large_json
 from kvp2p.cli.commands import backups, bucket, namespaces
 from kvp2p.cli.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
 from kvp2p.client import RequestFailed

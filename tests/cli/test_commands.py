@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import __version__
+from kvp2p.cli.admin.members import url_of
 from kvp2p.cli.failures import unknown
-from kvp2p.cli.nodes import url_of
 from kvp2p.cli.session import Session
 from kvp2p.cli.standard_streams import Stdout
 from kvp2p.client.admin_documents import Finalization, MemberInfo, NodeStatus

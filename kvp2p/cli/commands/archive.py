@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 from kvp2p.cli.commands.bucket import bucket_url, put_with_consent
 from kvp2p.cli.commands.local_node import absolute_key_file
 from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.options.times import parse_bounded_duration_s, parse_time
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.cli.standard_streams import exiting_on_signals
-from kvp2p.cli.times import parse_bounded_duration_s, parse_time
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.archive import archive_problem, describe_archive

@@ -35,7 +35,7 @@ from kvp2p.cli.commands.local_node import (
     require_socket_version,
 )
 from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
-from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input, path_only
+from kvp2p.cli.options.files import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, print_json

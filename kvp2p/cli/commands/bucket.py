@@ -12,10 +12,10 @@ from typing import Annotated, Final
 from msgspec import structs
 
 from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.output import confirm, say, text_progress
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, with_session
-from kvp2p.cli.times import parse_bounded_duration_s
 from kvp2p.client.admin_documents import BucketStatus
 from kvp2p.client.admin_requests import ArchiveRequest, BucketRequest
 from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_move

@@ -14,13 +14,13 @@ from typing import Annotated, Any, Final, NoReturn
 
 from msgspec import UNSET
 
+from kvp2p.cli.admin.members import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.commands.access import describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.nodes import Node, ask_cluster, ask_members, find_member, leader_session
+from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import (
     AuthorityInfo,
     Finalization,

@@ -21,7 +21,7 @@ from typing import Annotated, Any, Final, NoReturn
 from kvp2p.cli.delivery.followed_keys import StateRefused
 from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.failures import REFUSED, Failure, refused, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of

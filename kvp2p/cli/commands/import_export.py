@@ -26,8 +26,20 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-from kvp2p.cli.bulk_reads import find_large, pages_ahead
-from kvp2p.cli.bulk_writes import (
+from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.formats.entries import BulkFile, DumpFormat, read_items
+from kvp2p.cli.bulk.import_changes import (
+    ImportChanges,
+    compare,
+    fits_atomic_write,
+    print_diff,
+    print_first_changes,
+    require_flags,
+)
+from kvp2p.cli.bulk.import_mark import ImportMark
+from kvp2p.cli.bulk.reads import find_large, pages_ahead
+from kvp2p.cli.bulk.spool import Spool, open_spool
+from kvp2p.cli.bulk.writes import (
     PARALLEL_DEFAULT,
     RETRY_S,
     KeyWrite,
@@ -42,23 +54,12 @@ from kvp2p.cli.bulk_writes import (
 from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
 from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
 from kvp2p.cli.commands.bucket import bucket_url
-from kvp2p.cli.commands.import_changes import (
-    ImportChanges,
-    compare,
-    fits_atomic_write,
-    print_diff,
-    print_first_changes,
-    require_flags,
-)
-from kvp2p.cli.commands.import_directory import SkippedKeys, read_directory
-from kvp2p.cli.commands.import_formats import BulkFile, DumpFormat, read_items
-from kvp2p.cli.commands.import_mark import ImportMark
 from kvp2p.cli.commands.keys import Namespace, Prefix
 from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.commands.undo import Point, find_earlier, keys_at, point_of
 from kvp2p.cli.commands.wait import Site, Timeout, Waits, plan_wait
 from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, not_written, usage
-from kvp2p.cli.file_arguments import DASH, Output, file_or_dash
+from kvp2p.cli.options.files import DASH, Output, file_or_dash
 from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import (
@@ -72,7 +73,6 @@ from kvp2p.cli.session import (
     session_of,
     with_session,
 )
-from kvp2p.cli.spool import Spool, open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
 from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
@@ -225,8 +225,8 @@ def import_file(
     skipped = SkippedKeys()
     with open_spool() as spool:
         if file is None:
-            from kvp2p.cli.from_cloudflare.move import MoveOptions, move, read_all
-            from kvp2p.cli.from_cloudflare.source import open_source
+            from kvp2p.cli.bulk.from_cloudflare.move import MoveOptions, move, read_all
+            from kvp2p.cli.bulk.from_cloudflare.source import open_source
 
             assert from_cloudflare is not None
             own_token = session.current_tokens()[0].text if not session.tokens.is_empty else None

@@ -2,7 +2,7 @@
 
 Keeps true: only --discard removes rows. A list or an export fails if a journal changes meanwhile.
 In and out: one request for each slice of a journal (see `http/api/admin/journal.py`).
-`journal_export.py` makes the files.
+`bulk/journal_export.py` makes the files.
 """
 
 import json
@@ -15,14 +15,14 @@ from typing import Annotated, Final
 
 from msgspec import to_builtins
 
-from kvp2p.cli.commands.journal_export import COLUMNS, JournalExport, cells_of
+from kvp2p.cli.admin.members import ask_members, find_member, session_with
+from kvp2p.cli.bulk.journal_export import COLUMNS, JournalExport, cells_of
+from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, not_written, usage
-from kvp2p.cli.file_arguments import path_only
-from kvp2p.cli.nodes import ask_members, find_member, session_with
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.cli.spool import open_spool
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
 from kvp2p.client.admin_requests import DiscardRequest

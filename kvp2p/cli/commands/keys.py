@@ -30,7 +30,7 @@ from urllib.parse import unquote_to_bytes
 
 from kvp2p.cli.commands.wait import PlannedWait, Site, Timeout, Waits, plan_wait
 from kvp2p.cli.failures import UNKNOWN, Failure, not_written, refused, usage
-from kvp2p.cli.file_arguments import DASH, Output, file_or_dash, open_file
+from kvp2p.cli.options.files import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import (
@@ -365,9 +365,9 @@ def _delete_prefix(
     yes: bool,
 ) -> None:
     # `kvp2p get` is in this module too, and must not load these.
-    from kvp2p.cli.bulk_reads import existing_keys
-    from kvp2p.cli.bulk_writes import KeyWrite, report_tally, say_first_keys, write_all
-    from kvp2p.cli.spool import open_spool
+    from kvp2p.cli.bulk.reads import existing_keys
+    from kvp2p.cli.bulk.spool import open_spool
+    from kvp2p.cli.bulk.writes import KeyWrite, report_tally, say_first_keys, write_all
 
     namespace = wait.namespace if wait else session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)

@@ -14,8 +14,8 @@ from typing import Annotated, Final
 
 from msgspec import structs
 
+from kvp2p.cli.admin.members import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.nodes import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.output import confirm, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session

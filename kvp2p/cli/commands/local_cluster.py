@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from kvp2p.cli.failures import usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, print_json

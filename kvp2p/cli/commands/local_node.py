@@ -22,7 +22,7 @@ from msgspec import structs
 
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json

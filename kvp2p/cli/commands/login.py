@@ -15,7 +15,7 @@ from msgspec import structs
 
 from kvp2p.cli.commands.keys import moment
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
-from kvp2p.cli.file_arguments import DASH, file_or_dash, open_input
+from kvp2p.cli.options.files import DASH, file_or_dash, open_input
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, Url, print_json, report, session_of, with_session

@@ -14,10 +14,10 @@ from msgspec import structs
 
 from kvp2p.cli.commands.bucket import require_bucket, wait_for_move
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
+from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.cli.times import parse_duration_s
 from kvp2p.client.admin_documents import (
     AccountInfo,
     AccountList,

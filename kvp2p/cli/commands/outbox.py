@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 
 from kvp2p.cli.commands.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.failures import Failure, refused, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session

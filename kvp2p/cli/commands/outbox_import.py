@@ -16,7 +16,7 @@ import msgspec
 from msgspec import structs
 
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.file_arguments import file_or_dash, open_input
+from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.output import count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, report, with_session

@@ -23,8 +23,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec.structs import replace
 
-from kvp2p.cli.bulk_writes import RETRY_S
-from kvp2p.cli.commands.import_directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.spool import open_spool
+from kvp2p.cli.bulk.writes import RETRY_S
 from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.delivery.rollout.records import (
     STAGES_MAX,
@@ -51,13 +52,12 @@ from kvp2p.cli.delivery.rollout.takeover import (
     undo_scope,
 )
 from kvp2p.cli.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
+from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.cli.output import say, shown, text_progress
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.reserved_keys import IMPORT_PREFIX
 from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
-from kvp2p.cli.spool import open_spool
-from kvp2p.cli.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.wording import shown_duration

@@ -30,7 +30,7 @@ from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, signal_group
 from kvp2p.cli.delivery.safe_names import require_variables
 from kvp2p.cli.delivery.saved_variables import SavedVariables
 from kvp2p.cli.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.parameters import PROGRAM, Option
 from kvp2p.cli.session import Token, Url, session_of

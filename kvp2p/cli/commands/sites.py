@@ -15,13 +15,13 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from kvp2p.cli.bulk_writes import batches_of
+from kvp2p.cli.bulk.writes import batches_of
 from kvp2p.cli.commands.edges import warn_of_outboxes
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.cli.file_arguments import file_or_dash, open_input
+from kvp2p.cli.options.files import file_or_dash, open_input
+from kvp2p.cli.options.rights import parse_write_prefixes
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.rights_options import parse_write_prefixes
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import Namespace
 from kvp2p.client.admin_documents import EdgeList, SiteSettings

@@ -28,7 +28,7 @@ from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, run_on_folder
 from kvp2p.cli.delivery.reports import Reporter, SyncReport
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Token, Url, session_of

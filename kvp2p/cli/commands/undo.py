@@ -25,8 +25,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from kvp2p.cli.bulk_reads import find_large, pages_ahead
-from kvp2p.cli.bulk_writes import (
+from kvp2p.cli.bulk.formats.entries import BulkFile
+from kvp2p.cli.bulk.import_mark import UndoneMarks
+from kvp2p.cli.bulk.reads import find_large, pages_ahead
+from kvp2p.cli.bulk.spool import Spool, SpooledValue, open_spool
+from kvp2p.cli.bulk.writes import (
     KEYS_SHOWN_MAX,
     RETRY_S,
     KeyWrite,
@@ -35,17 +38,14 @@ from kvp2p.cli.bulk_writes import (
     report_tally,
     write_all,
 )
-from kvp2p.cli.commands.import_formats import BulkFile
-from kvp2p.cli.commands.import_mark import UndoneMarks
 from kvp2p.cli.commands.keys import Namespace, Prefix, moment
 from kvp2p.cli.failures import REFUSED, Failure, not_written
+from kvp2p.cli.options.times import parse_past_time
 from kvp2p.cli.output import confirm, count_progress, print_table, say
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import DRY_RUN_REMARK, DryRun, Session, Yes, is_version, report, with_session
-from kvp2p.cli.spool import Spool, SpooledValue, open_spool
 from kvp2p.cli.standard_streams import utf8_text
-from kvp2p.cli.times import parse_past_time
 from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.client.status.wording import counted, shown_size, shown_time
 from kvp2p.core.ids import Version, version_ms

@@ -32,7 +32,7 @@ from kvp2p.cli.delivery.hooks import require_unix
 from kvp2p.cli.delivery.reports import SyncReport
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
-from kvp2p.cli.file_arguments import path_only
+from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvp2p.cli.bulk_reads import copy_value, read_versions
+from kvp2p.cli.bulk.reads import copy_value, read_versions
 from kvp2p.cli.output import say
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY, is_reserved, marks_incomplete
 from kvp2p.client import Change, RequestFailed, Unavailable

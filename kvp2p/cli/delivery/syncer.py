@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvp2p.cli.bulk_reads import VersionGone
+from kvp2p.cli.bulk.reads import VersionGone
 from kvp2p.cli.delivery.directory.synced_directory import NewState, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import FollowedKeys, KeyState, StateRefused
 from kvp2p.cli.delivery.hooks import run_on_folder

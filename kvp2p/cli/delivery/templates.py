@@ -21,7 +21,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 from kvp2p.cli.delivery.followed_keys import FollowedKey, FollowedKeys, StateRefused
 from kvp2p.cli.delivery.safe_names import why_no_path
 from kvp2p.cli.failures import usage
-from kvp2p.cli.file_arguments import open_file
+from kvp2p.cli.options.files import open_file
 from kvp2p.client import RequestFailed
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, INLINE_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 

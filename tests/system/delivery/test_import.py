@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.commands import import_directory
-from kvp2p.cli.commands.import_directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.formats import directory as directory_format
+from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.cli.failures import Failure
-from kvp2p.cli.spool import open_spool
 from tests.system.delivery.rig import Files, Fleet, write_files
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
@@ -132,7 +132,7 @@ def test_config_map_that_switches_while_it_is_read_is_refused(
 ) -> None:
     config_map(tmp_path, "..1", {"a": b"1", "b": b"1"})
     monkeypatch.setattr(
-        import_directory,
+        directory_format,
         "guessed_type",
         lambda *_, **__: config_map(tmp_path, "..2", {"a": b"2", "b": b"2"}),
     )

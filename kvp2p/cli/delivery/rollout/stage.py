@@ -25,8 +25,9 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from kvp2p.cli.bulk_reads import copy_value, read_versions
-from kvp2p.cli.bulk_writes import KeyWrite, batches_of, expires_too_soon, operation_of
+from kvp2p.cli.bulk.reads import copy_value, read_versions
+from kvp2p.cli.bulk.spool import Spool, SpooledValue
+from kvp2p.cli.bulk.writes import KeyWrite, batches_of, expires_too_soon, operation_of
 from kvp2p.cli.delivery.reports import SyncReport
 from kvp2p.cli.delivery.rollout.records import (
     BakeTimes,
@@ -39,7 +40,6 @@ from kvp2p.cli.delivery.rollout.records import (
 )
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.reserved_keys import ROLLOUT_KEY, SAVED_PREFIX, change_mark, is_reserved
-from kvp2p.cli.spool import Spool, SpooledValue
 from kvp2p.client import (
     ConditionFailed,
     KeyPut,

@@ -22,8 +22,9 @@ from typing import Final
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from kvp2p.cli.bulk_writes import KeyWrite
-from kvp2p.cli.commands.import_directory import SkippedKeys
+from kvp2p.cli.bulk.formats.directory import SkippedKeys
+from kvp2p.cli.bulk.spool import SpooledValue
+from kvp2p.cli.bulk.writes import KeyWrite
 from kvp2p.cli.delivery.hooks import run_hook
 from kvp2p.cli.delivery.rollout.records import (
     BakeTimes,
@@ -38,7 +39,6 @@ from kvp2p.cli.delivery.rollout.stage import Stage
 from kvp2p.cli.delivery.rollout.stage_health import POLL_S, StageFailed, StageHealth
 from kvp2p.cli.failures import NOT_FOUND, Failure
 from kvp2p.cli.output import say, shown
-from kvp2p.cli.spool import SpooledValue
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted
 

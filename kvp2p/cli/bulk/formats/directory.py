@@ -17,13 +17,13 @@ from io import BytesIO
 from pathlib import Path
 from typing import Final
 
-from kvp2p.cli.bulk_writes import KeyWrite
+from kvp2p.cli.bulk.spool import Spool
+from kvp2p.cli.bulk.writes import KeyWrite
 from kvp2p.cli.commands.keys import guessed_type
 from kvp2p.cli.delivery.safe_names import CURRENT_FOLDER, DATA_LINK
 from kvp2p.cli.failures import usage
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
-from kvp2p.cli.spool import Spool
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.path_checks import exists, is_dir, is_file

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from kvp2p.cli.failures import usage
-from kvp2p.cli.file_arguments import open_input
+from kvp2p.cli.options.files import open_input
 from kvp2p.cli.output import say
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024  # it is read whole; twice the usual limit of an environment

@@ -19,9 +19,7 @@ from time import monotonic
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-from kvp2p.cli.bulk_writes import KeyWrite, expires_too_soon
-from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.from_cloudflare.api import (
+from kvp2p.cli.bulk.from_cloudflare.api import (
     KEY_NOT_FOUND,
     CloudflareApi,
     error_of,
@@ -29,9 +27,11 @@ from kvp2p.cli.from_cloudflare.api import (
     open_api,
     refusal_of,
 )
+from kvp2p.cli.bulk.spool import Spool, SpooledList, sorted_on_disk
+from kvp2p.cli.bulk.writes import KeyWrite, expires_too_soon
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import count_progress, say, text_progress
 from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
-from kvp2p.cli.spool import Spool, SpooledList, sorted_on_disk
 from kvp2p.client.status.wording import counted, shown_duration
 from kvp2p.core.limits import BULK_GET_KEYS_MAX
 

@@ -17,11 +17,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvp2p import Client
-from kvp2p.cli import large_json, spool
-from kvp2p.cli.commands.import_mark import mark_key
+from kvp2p.cli.bulk import spool
+from kvp2p.cli.bulk.formats import large_json
+from kvp2p.cli.bulk.import_mark import mark_key
+from kvp2p.cli.bulk.spool import sorted_on_disk
 from kvp2p.cli.reserved_keys import IMPORT_PREFIX
-from kvp2p.cli.spool import sorted_on_disk
-from tests.cli.test_import_export import bulk_file
+from tests.cli.bulk.test_import_export import bulk_file
 
 Run = Callable[..., Any]
 Node = Any

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvp2p.cli.commands.journal_export import JournalExport
-from kvp2p.cli.spool import open_spool
+from kvp2p.cli.bulk.journal_export import JournalExport
+from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.client.admin_documents import JournalRow, JournalValue
 from kvp2p.core.ids import VERSION_ZERO, EpochId, first_stamp_at, make_version
 

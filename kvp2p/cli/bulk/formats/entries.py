@@ -26,17 +26,17 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from kvp2p.cli.bulk_writes import KeyWrite, sorted_writes
-from kvp2p.cli.commands.env_file import read_variables
-from kvp2p.cli.commands.flagd_file import flags_of
-from kvp2p.cli.commands.import_directory import SkippedKeys, refuse_link_of_checkout
+from kvp2p.cli.bulk.formats.directory import SkippedKeys, refuse_link_of_checkout
+from kvp2p.cli.bulk.formats.env_file import read_variables
+from kvp2p.cli.bulk.formats.flagd_file import flags_of
+from kvp2p.cli.bulk.formats.large_json import JsonFraction, read_large_json, repeated_field
+from kvp2p.cli.bulk.spool import Spool, SpooledList, open_spool, sorted_on_disk
+from kvp2p.cli.bulk.writes import KeyWrite, sorted_writes
 from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
-from kvp2p.cli.file_arguments import DASH, open_input
-from kvp2p.cli.large_json import JsonFraction, read_large_json, repeated_field
+from kvp2p.cli.options.files import DASH, open_input
 from kvp2p.cli.output import say, shown, without_none
 from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
-from kvp2p.cli.spool import Spool, SpooledList, open_spool, sorted_on_disk
 from kvp2p.client import ValueInfo
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError

@@ -25,9 +25,9 @@ from typing import Final, NamedTuple, TextIO
 
 import msgspec
 
-from kvp2p.cli.commands.import_formats import BulkFile
+from kvp2p.cli.bulk.formats.entries import BulkFile
+from kvp2p.cli.bulk.spool import Spool, SpooledValue
 from kvp2p.cli.output import say, shown
-from kvp2p.cli.spool import Spool, SpooledValue
 from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.client.admin_documents import JournalRow, JournalValue
 from kvp2p.client.status.wording import counted

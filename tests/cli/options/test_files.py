@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import pytest
 
-from kvp2p.cli.file_arguments import file_or_dash, path_only
+from kvp2p.cli.options.files import file_or_dash, path_only
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli import bulk_writes
+from kvp2p.cli.bulk import writes as bulk_writes
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from tests.cli.conftest import CLOCK, version_of
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from kvp2p.cli.bulk_writes import RETRY_S, batches_of
+from kvp2p.cli.bulk.writes import RETRY_S, batches_of
 from kvp2p.cli.output import count_progress
 from kvp2p.cli.session import Session
 from kvp2p.client import Found, KeyInfo, KeyPage, PageAt, RequestFailed, Unavailable

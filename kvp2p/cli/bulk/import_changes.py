@@ -23,14 +23,14 @@ from io import BytesIO
 from itertools import islice, tee
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from kvp2p.cli.bulk_reads import name_groups, pages_ahead, unless_forbidden
-from kvp2p.cli.bulk_writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
+from kvp2p.cli.bulk.reads import name_groups, pages_ahead, unless_forbidden
+from kvp2p.cli.bulk.spool import Spool, SpooledList
+from kvp2p.cli.bulk.writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
 from kvp2p.cli.commands.undo import described
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import count_progress, print_table, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session
-from kvp2p.cli.spool import Spool, SpooledList
 from kvp2p.client import KeyInfo, Unavailable
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.flags import checked_bytes, why_not_a_flag

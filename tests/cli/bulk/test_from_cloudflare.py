@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.bulk_writes import Tally, write_all
-from kvp2p.cli.from_cloudflare import move
+from kvp2p.cli.bulk.from_cloudflare import move
+from kvp2p.cli.bulk.writes import Tally, write_all
 from kvp2p.cli.reserved_keys import CLOUDFLARE_PREFIX, IMPORT_PREFIX, is_reserved
 from kvp2p.client import KeyInfo
 from scripts.programs.cluster.cluster import Cluster
-from tests.cli.cloudflare_stand_in import (
+from tests.cli.bulk.cloudflare_stand_in import (
     CALLS_MAX,
     SOURCE_ID,
     TOKEN,

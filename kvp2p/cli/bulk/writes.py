@@ -30,10 +30,10 @@ from operator import itemgetter
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from kvp2p.cli.bulk.spool import Spool, SpooledList, SpooledValue, sorted_on_disk
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.session import Session, failure_for, print_json
-from kvp2p.cli.spool import Spool, SpooledList, SpooledValue, sorted_on_disk
 from kvp2p.client import (
     BatchIncomplete,
     ConditionFailed,

@@ -23,18 +23,18 @@ from dataclasses import dataclass
 from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
-from kvp2p.cli.bulk_reads import name_groups
-from kvp2p.cli.bulk_writes import RETRY_S, KeyWrite, Tally, report_tally, say_first_keys, write_all
-from kvp2p.cli.commands.import_changes import ChangeKind, is_stored, kind_of
-from kvp2p.cli.commands.import_mark import ImportMark
+from kvp2p.cli.bulk.from_cloudflare.pass_record import PassRecord, PassState
+from kvp2p.cli.bulk.from_cloudflare.source import CloudflareSource, ListedKey
+from kvp2p.cli.bulk.import_changes import ChangeKind, is_stored, kind_of
+from kvp2p.cli.bulk.import_mark import ImportMark
+from kvp2p.cli.bulk.reads import name_groups
+from kvp2p.cli.bulk.spool import Spool, SpooledList, open_spool
+from kvp2p.cli.bulk.writes import RETRY_S, KeyWrite, Tally, report_tally, say_first_keys, write_all
 from kvp2p.cli.commands.wait import PlannedWait
 from kvp2p.cli.failures import REFUSED, Failure, interrupted
-from kvp2p.cli.from_cloudflare.pass_record import PassRecord, PassState
-from kvp2p.cli.from_cloudflare.source import CloudflareSource, ListedKey
 from kvp2p.cli.output import confirm, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session, failure_for
-from kvp2p.cli.spool import Spool, SpooledList, open_spool
 from kvp2p.client import KeyInfo, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import counted, shown_duration, shown_time
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX

@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvp2p.cli.bulk_reads import pages_ahead, unless_forbidden
-from kvp2p.cli.bulk_writes import RETRY_S, KeyWrite, Tally
+from kvp2p.cli.bulk.reads import pages_ahead, unless_forbidden
+from kvp2p.cli.bulk.writes import RETRY_S, KeyWrite, Tally
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import say
 from kvp2p.cli.reserved_keys import IMPORT_PREFIX, change_mark
