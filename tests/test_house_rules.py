@@ -191,6 +191,13 @@ def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{line}: this file may not import {name}"
 
 
+def import_of_a_command(path: str, text: str) -> Iterator[str]:
+    """Find imports of cli/commands/ in the package. Only the command table names its modules."""
+    for line, name in imported_modules(path, text):
+        if path.startswith("kvp2p/") and f"{name}.".startswith("kvp2p.cli.commands."):
+            yield f"{path}:{line}: no module may import a command; move {name} out of commands/"
+
+
 def script_that_imports_tests(path: str, text: str) -> Iterator[str]:
     """Find imports of tests/ in scripts/. Tests import scripts, never the other way round."""
     for line, name in imported_modules(path, text):
@@ -331,6 +338,7 @@ def line_too_long(path: str, text: str) -> Iterator[str]:
 
 PYTHON_RULES: list[Rule] = [
     import_outside_its_layer,
+    import_of_a_command,
     script_that_imports_tests,
     name_that_some_builds_lack,
     loop_variable_without_a_name,
@@ -477,6 +485,7 @@ def test_project_files_include_known_files() -> None:
 
 
 LONG_LINE = "x" * (LINE_CHARS_MAX + 1)
+A_COMMAND = "kvp2p/cli/commands/a.py"
 
 # Rule, path, content and number of faults. For most rules there is also a similar file without
 # faults.
@@ -492,6 +501,11 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
     (import_outside_its_layer, "kvp2p/limits.py", "", 1),
     (import_outside_its_layer, "kvp2p/utils/a.py", "", 1),
+    (import_of_a_command, A_COMMAND, "from kvp2p.cli.commands.undo import point_of\n", 1),
+    (import_of_a_command, A_COMMAND, "def f():\n    from . import keys\n", 1),
+    (import_of_a_command, A_COMMAND, "if TYPE_CHECKING:\n    from .wait import Site\n", 1),
+    (import_of_a_command, A_COMMAND, "from kvp2p.cli.bulk import undo\n", 0),
+    (import_of_a_command, "kvp2p/cli/bulk/a.py", "from kvp2p.cli import commands\n", 1),
     (script_that_imports_tests, "scripts/a.py", "from tests import simulator\n", 1),
     (script_that_imports_tests, "tests/a.py", "import tests.chaos, scripts.programs\n", 0),
     (name_that_some_builds_lack, "a.py", "from os import P_PIDFD\nos.mem" + "fd_create('')\n", 2),

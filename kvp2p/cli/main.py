@@ -20,11 +20,16 @@ import click
 from click.shell_completion import shell_complete
 
 from kvp2p.cli.command_table import COMMANDS, ListedCommand, ListedGroup
-from kvp2p.cli.commands import completion
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
-from kvp2p.cli.parameters import PROGRAM, DescribedArgument, Option, parameters_of
+from kvp2p.cli.parameters import (
+    COMPLETION_VARIABLE,
+    PROGRAM,
+    DescribedArgument,
+    Option,
+    parameters_of,
+)
 from kvp2p.cli.session import Json, Session, given_token, print_json
 from kvp2p.cli.standard_streams import NotPrinted, run_program
 from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
@@ -202,8 +207,8 @@ def main() -> None:
 
 def _run() -> int:
     """Run the command line, and return the exit code of a failure."""
-    if instruction := os.environ.get(completion.VARIABLE):
-        return shell_complete(program(), {}, "kvp2p", completion.VARIABLE, instruction)
+    if instruction := os.environ.get(COMPLETION_VARIABLE):
+        return shell_complete(program(), {}, "kvp2p", COMPLETION_VARIABLE, instruction)
     try:
         # Not the method `main` of click, which has its own rules for Ctrl-C and for closed pipes.
         with program().make_context("kvp2p", sys.argv[1:]) as context:

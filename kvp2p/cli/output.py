@@ -6,11 +6,14 @@ Keeps true: if a command cannot print the result of a change, its error says tha
 applied. If it cannot print a new token, it undoes the change.
 """
 
+import base64
+import json
 import os
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import zip_longest
 from typing import Any, Final
@@ -18,9 +21,11 @@ from unicodedata import category, east_asian_width
 
 from kvp2p.cli.failures import REFUSED, Failure, interrupted, usage
 from kvp2p.cli.standard_streams import NotPrinted, finish_output, parts_of
+from kvp2p.client.status.wording import shown_size
 from kvp2p.client.steps import OnProgress
 
 _FOLDED_COLUMNS_MIN: Final = 8  # with less room, the terminal wraps the whole line instead
+_VALUE_CHARS_MAX: Final = 24  # in the preview of a change
 _open_bars: list[Any] = []
 
 
@@ -213,3 +218,39 @@ def undone_if_not_printed(undo: Callable[[], object]) -> Iterator[None]:
         except NotPrinted:
             undo()
             raise
+
+
+def moment(seconds: int) -> str:
+    """Return a unix time as text, in UTC."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
+
+
+def value_fields(value: bytes) -> dict[str, Any]:
+    """Return a value for a JSON document: as text if it is UTF-8, otherwise as base64."""
+    try:
+        return {"value": value.decode("utf-8")}
+    except UnicodeDecodeError:
+        return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
+
+
+def described_value(
+    value: bytes | None,
+    size: int,
+    metadata: Any,
+    headers: Mapping[str, str],
+    expires_at: int | None,
+) -> str:
+    """Return the start of a text or else the size of the value, with its metadata and expiry."""
+    text = "\ufffd" if value is None else value.decode("utf-8", "replace")
+    parts = [shown_size(size) if "\ufffd" in text else _brief(text)]
+    if metadata is not None:
+        parts.append(f"metadata {_brief(metadata)}")
+    parts += [f"{name} {_brief(text)}" for name, text in headers.items()]
+    if expires_at is not None:
+        parts.append(f"expires {moment(expires_at)}")
+    return ", ".join(parts)
+
+
+def _brief(document: object) -> str:
+    text = json.dumps(document, ensure_ascii=False)
+    return text if len(text) <= _VALUE_CHARS_MAX else text[: _VALUE_CHARS_MAX - 3] + "..."

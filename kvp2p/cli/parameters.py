@@ -18,6 +18,7 @@ import click
 from click.shell_completion import CompletionItem
 
 PROGRAM: Final = "kvp2p.program"  # the name of the words after `--` in `click.Context.meta`
+COMPLETION_VARIABLE: Final = "_KVP2P_COMPLETE"  # a shell sets it when it asks for completions
 
 
 @dataclass(frozen=True, kw_only=True)

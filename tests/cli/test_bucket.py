@@ -17,10 +17,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvp2p.cli.admin import object_stores, restore_sources
 from kvp2p.cli.bulk import spool
 from kvp2p.cli.bulk import writes as bulk_writes
 from kvp2p.cli.bulk.formats import large_json
-from kvp2p.cli.commands import backups, bucket, namespaces
+from kvp2p.cli.commands import namespaces
 from kvp2p.cli.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
 from kvp2p.client import RequestFailed
 from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
@@ -166,10 +167,10 @@ def test_wait_for_a_move_says_why_it_has_ended_early(
         BucketStatus(namespaces=[moving], problem=problem, moved_values=n) for problem, n in steps
     ]
     asked = Mock(side_effect=[KeyboardInterrupt] if reason == "interrupted" else answers)
-    monkeypatch.setattr(bucket, "_status", asked)
-    monkeypatch.setattr(bucket, "_STUCK_SECONDS", 0)
+    monkeypatch.setattr(object_stores, "find_bucket", asked)
+    monkeypatch.setattr(object_stores, "_STUCK_SECONDS", 0)
     with pytest.raises(Failure, match=f"not all values have moved: {reason}") as raised:
-        bucket.wait_for_move(Mock(), "1")
+        object_stores.wait_for_move(Mock(), "1")
     assert raised.value.status == NOT_WELL
     assert asked.call_count == (1 if reason == "interrupted" else 4), "only its own problem counts"
 
@@ -360,7 +361,7 @@ def test_backup_states_its_limit_and_an_older_one_is_restored_with_a_warning(
     made = kvp2p("backup", str(bucketed.node.directory), f"{tmp_path}/backup")
     until = datetime.fromisoformat(re.findall(r"restored with them until (\S+),", made.err)[0])
     assert 0 <= time.time() + bucketed.status()["keep_s"] - until.timestamp() < 120
-    monkeypatch.setattr(backups, "time", Mock(time=lambda: until.timestamp() + 1))
+    monkeypatch.setattr(restore_sources, "time", Mock(time=lambda: until.timestamp() + 1))
     assert "reads of them get 503" in kvp2p("restore", f"{tmp_path}/backup", f"{tmp_path}/n").err
 
 

@@ -26,9 +26,8 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from kvp2p.cli.bulk.reads import name_groups, pages_ahead, unless_forbidden
 from kvp2p.cli.bulk.spool import Spool, SpooledList
 from kvp2p.cli.bulk.writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
-from kvp2p.cli.commands.undo import described
 from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.output import count_progress, print_table, say, shown
+from kvp2p.cli.output import count_progress, described_value, print_table, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, Unavailable
@@ -365,11 +364,11 @@ def _hunks(before: bytes, after: bytes) -> list[str]:
 
 
 def _described_key(key: KeyInfo) -> str:
-    return described(key.value, key.size or 0, key.metadata, key.headers, key.expires_at)
+    return described_value(key.value, key.size or 0, key.metadata, key.headers, key.expires_at)
 
 
 def _described_write(write: KeyWrite) -> str:
     is_small = write.value is not None and write.size <= INLINE_VALUE_BYTES_MAX
     value = write.value.read() if write.value is not None and is_small else None
     expires_at = int(time.time()) + write.expires_in_s if write.expires_in_s else write.expires_at
-    return described(value, write.size, write.metadata, write.headers or {}, expires_at)
+    return described_value(value, write.size, write.metadata, write.headers or {}, expires_at)

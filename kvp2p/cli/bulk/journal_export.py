@@ -25,7 +25,7 @@ from typing import Final, NamedTuple, TextIO
 
 import msgspec
 
-from kvp2p.cli.bulk.formats.entries import BulkFile
+from kvp2p.cli.bulk.formats.bulk_file import BulkFile
 from kvp2p.cli.bulk.spool import Spool, SpooledValue
 from kvp2p.cli.output import say, shown
 from kvp2p.cli.standard_streams import utf8_text

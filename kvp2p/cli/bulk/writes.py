@@ -48,7 +48,7 @@ from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
 
 if TYPE_CHECKING:
-    from kvp2p.cli.commands.wait import PlannedWait
+    from kvp2p.cli.options.wait import PlannedWait
     from kvp2p.client.client import Client
 
 

@@ -1,7 +1,5 @@
 """`kvp2p archive`: start, check and stop the archive.
 
-`kvp2p restore` and `kvp2p export` also read an archive through this module.
-
 Decides: `archive start` creates the key file if it is missing. No other command does.
 Keeps true: only `archive start` sends the key to a node. `archive verify` takes each step of a
 restore, on this machine and with the operator's key.
@@ -11,18 +9,23 @@ from __future__ import annotations
 
 import os
 import secrets
-import shlex
 import sys
 import time
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
-from kvp2p.cli.commands.bucket import bucket_url, put_with_consent
-from kvp2p.cli.commands.local_node import absolute_key_file
-from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.cli.options.times import parse_bounded_duration_s, parse_time
+from kvp2p.cli.admin.object_stores import bucket_url, put_with_consent
+from kvp2p.cli.admin.restore_sources import (
+    KEY_FORMS,
+    KEY_HELP,
+    ArchiveKey,
+    key_place,
+    open_archive_reader,
+    read_archive_key,
+)
+from kvp2p.cli.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
+from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
@@ -30,40 +33,14 @@ from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.admin_requests import ArchiveRequest
 from kvp2p.client.status.archive import archive_problem, describe_archive
-from kvp2p.client.status.lost_edges import notes_after_restore
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
-from kvp2p.core.errors import (
-    ArchiveError,
-    BucketError,
-    ConfigError,
-    MasterKeyError,
-    ObjectTooNew,
-    StoreCorrupt,
-)
+from kvp2p.core.errors import ArchiveError, BucketError, ObjectTooNew, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX, ARCHIVE_RETENTION_SECONDS_MIN
 
-if TYPE_CHECKING:
-    from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
-    from kvp2p.store.reads.replica import Replica
-
 _START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for the first snapshot
 _STOP_SECONDS_MAX: Final = 3.0  # for the upload of the last writes
-_CLOCK_ERROR_MS_MAX: Final = 60_000  # between a leader and this machine; guess
-_KEY_FORMS: Final = "file:PATH|environment:NAME|command:TEXT"
 _RENEW: Final = "For a new snapshot, run `kvp2p archive stop`, and `start` with the same options."
-COPIES_OBJECTS: Final = (
-    "Some values are in the bucket, so the members need its credentials. The new epoch copies "
-    "their objects into a folder of its own. `kvp2p bucket status` shows the progress. If the "
-    "URL of the bucket has changed since, start the node and run `kvp2p bucket set NEW-URL`."
-)
-_KEY_HELP: Final = "Where the key of the archive is: 64 hex digits."
-
-ArchiveKey = Annotated[str | None, Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)]
-ArchiveEpoch = Annotated[
-    str | None,
-    Option("--epoch", metavar="ID", help="Which epoch to read, if the archive has several."),
-]
 
 
 @with_session
@@ -73,7 +50,7 @@ def start(
         str,
         Argument(metavar="URL", help="s3://, gs:// or az://BUCKET/PREFIX, or file:///PATH."),
     ],
-    key: Annotated[str, Option("--key", metavar=_KEY_FORMS, help=_KEY_HELP)],
+    key: Annotated[str, Option("--key", metavar=KEY_FORMS, help=KEY_HELP)],
     retention: Annotated[
         str | None,
         Option(
@@ -114,7 +91,7 @@ def start(
     created = _create_key_file(key) if session.status().archive is None else None
     asked = ArchiveRequest(
         url=bucket,
-        key=_read_key(key).hex(),
+        key=read_archive_key(key).hex(),
         key_place=key_place(key),
         retention_s=retention_s,
         is_append_only=is_append_only,
@@ -197,7 +174,7 @@ def verify(
         raise Failure(DAMAGED, "incomplete", archive_problem(found), "Try again later.")
     # Never run a command that a node has named.
     stored = None if found.key_place.startswith("command:") else found.key_place
-    reader = _open_reader(found.url, key or stored)
+    reader = open_archive_reader(found.url, key or stored)
     upto = Version(bytes.fromhex(found.position))
     ends = [found.earliest_ms, *(end for gap in found.gaps for end in gap), found.latest_ms]
     spans = zip(ends[::2], ends[1::2], strict=True)
@@ -290,82 +267,6 @@ def _show(session: Session, found: ArchiveStatus) -> None:
         say(problem)
 
 
-def restore_from_archive(
-    url: str,
-    key: str | None,
-    at: str | None,
-    epoch: str | None,
-    directory: Path,
-    name: str,
-    settings: Mapping[str, object],
-    *,
-    archives: bool,
-    as_json: bool,
-) -> None:
-    """Do the work of `kvp2p restore` for an archive."""
-    from kvp2p.server.offline.restore_archive import restore_archive
-
-    reader = _open_reader(url, key)
-    at_ms = _time_to_restore(at)
-    folder = reader.choose_epoch(epoch, at_ms)
-    if at is not None and not as_json:
-        say(f"Restoring the state at {shown_time(at_ms)}.")
-    with byte_progress("restoring") as on_progress:
-        place = key_place(key or "") if archives else None
-        try:
-            state = restore_archive(
-                reader, folder, at_ms, directory, name, settings, place, on_progress
-            )
-        except ObjectTooNew as error:
-            advice = "To stay with this release, use --at with a time before `finalize`."
-            raise Failure(REFUSED, "refused", str(error), advice) from error
-    _say_detours(state)
-    if state.uses_bucket:
-        say(COPIES_OBJECTS)
-    for note in notes_after_restore(state.queuing_edges):
-        say(note)
-    last_ms = version_ms(state.position)
-    if as_json:
-        found = {"at_ms": last_ms, "position": state.position.hex(), "keys": state.keys}
-        print_json({"directory": str(directory.absolute()), **found})
-        return
-    say(
-        f"Restored {directory.absolute()}: {counted(state.keys, 'key')}, with the writes up to "
-        f"{shown_time(last_ms)}. The node leads a new epoch, "
-        + ("with its own folder in the bucket." if archives else "and has no archive.")
-    )
-    say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
-    say(
-        "Then add members with `kvp2p join-token create`. If the cluster has edges, run "
-        "`kvp2p edge adopt`. Tokens that were revoked after the restored time work again."
-    )
-
-
-def read_archive(url: str, key: str | None, at: str | None, epoch: str | None) -> Replica:
-    """Return a reader of the keys that an archive has at a time. The caller closes it."""
-    from kvp2p.server.offline.restore_archive import open_archive
-
-    reader = _open_reader(url, key)
-    at_ms = _time_to_restore(at)
-    folder = reader.choose_epoch(epoch, at_ms)
-    with byte_progress("restoring") as on_progress:
-        replica, state = open_archive(reader, folder, at_ms, on_progress)
-    _say_detours(state)
-    say(f"The archive, with the writes up to {shown_time(version_ms(state.position))}")
-    return replica
-
-
-# --- for all commands that read an archive
-
-
-def key_place(key: str) -> str:
-    """Return the key's location, to store in the cluster.
-
-    Return "" for a command, because it may contain a password.
-    """
-    return "" if key.startswith("command:") else absolute_key_file(key) or ""
-
-
 def _create_key_file(key: str) -> Path | None:
     """Create the file that --key names, if it is missing. Return its path in that case."""
     kind, _, path = key.partition(":")
@@ -381,45 +282,3 @@ def _create_key_file(key: str) -> Path | None:
         usage(f"the key file {path} cannot be created: {error.strerror}")
     say(f"Created the key {path}. Keep a copy away from the cluster: a restore needs it.")
     return Path(path)
-
-
-def _read_key(key: str | None) -> bytes:
-    """Return the key of an archive from the place that --key names. Raises Failure."""
-    from kvp2p.store.encryption.master_key import read_master_key
-
-    forms = "file:PATH, environment:NAME or command:TEXT"
-    if not key:
-        usage(f"say with --key where the key of the archive is: {forms}")
-    try:
-        return read_master_key(absolute_key_file(key) or "", Path()).key
-    except ConfigError:
-        usage(f"--key must be {forms}; it cannot be the key itself")
-    except MasterKeyError as error:
-        text = str(error).replace("master key", "archive key")
-        usage(text.replace("the setting master_key", "--key").replace(" in kvp2p.toml", ""))
-
-
-def _open_reader(url: str, key: str | None) -> ArchiveReader:
-    """Return a reader of the archive at a URL. Raises Failure."""
-    from kvp2p.runtime.objects.archive_reader import ArchiveReader
-    from kvp2p.runtime.objects.object_store import ObjectStoreBucket
-
-    present_ms = time.time_ns() // 1_000_000 + _CLOCK_ERROR_MS_MAX
-    try:
-        return ArchiveReader(ObjectStoreBucket(url), _read_key(key), present_ms=present_ms)
-    except ArchiveError as error:
-        usage(str(error))
-
-
-def _time_to_restore(at: str | None) -> int:
-    """Return the time that --at names, by default a time after all writes. Raises Failure."""
-    from kvp2p.core.archive.replay import NEWEST_MS
-
-    # The archive has times in the future if a leader's clock was ahead.
-    return NEWEST_MS if at is None else parse_time(at, time.time_ns() // 1_000_000)
-
-
-def _say_detours(state: RestoredState) -> None:
-    """Report the damaged objects that a restore has skipped."""
-    for detour in state.detours:
-        say(f"Warning: {detour}. Other objects have led to the same state.")

@@ -13,17 +13,20 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from kvp2p.cli.commands.archive import (
+from kvp2p.cli.admin.restore_sources import (
     COPIES_OBJECTS,
     ArchiveEpoch,
     ArchiveKey,
+    open_backup_file,
     restore_from_archive,
+    warn_of_removed_values,
 )
-from kvp2p.cli.commands.local_node import (
+from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
+from kvp2p.cli.options.files import DASH, file_or_dash, path_only
+from kvp2p.cli.options.local_node import (
     Advertise,
     DataPort,
     Directory,
@@ -34,8 +37,6 @@ from kvp2p.cli.commands.local_node import (
     absolute_key_file,
     require_socket_version,
 )
-from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
-from kvp2p.cli.options.files import DASH, file_or_dash, open_input, path_only
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, print_json
@@ -44,7 +45,6 @@ from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
 
 if TYPE_CHECKING:
     from kvp2p.server.bucket.scrub import BucketSummary
-    from kvp2p.server.offline.backup import Manifest
     from kvp2p.store.checks.scrub import Finding
 
 _LOST_DAMAGE: Final = "damage was found, but could not be printed"
@@ -273,23 +273,6 @@ def _restore_backup(
     elif made.is_edge:
         say("It is an edge. It fetches the newer writes as soon as it reaches its cluster.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
-
-
-def warn_of_removed_values(manifest: Manifest) -> None:
-    """Warn if a backup is so old that the bucket may lack its values."""
-    if 0 < manifest.values_kept_until_ms < time.time() * 1_000:
-        say(
-            "Warning: the bucket had to keep the values of this backup only until "
-            f"{shown_time(manifest.values_kept_until_ms)}. Those that were replaced or deleted "
-            "may be gone, and reads of them get 503. `kvp2p scrub --bucket` lists their keys."
-        )
-
-
-def open_backup_file(file: Path) -> AbstractContextManager[IO[bytes]]:
-    """Open the argument that names a backup. Raises Failure."""
-    if file == DASH and sys.stdin.isatty():
-        usage("stdin is a terminal; pipe a backup into the command, or name a file")
-    return open_input(file)
 
 
 def scrub(

@@ -5,28 +5,21 @@
 
 import shlex
 import sys
-import time
 from dataclasses import replace
 from typing import Annotated, Final
 
-from msgspec import structs
-
-from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.cli.admin.object_stores import bucket_url, find_bucket, put_with_consent, require_bucket
+from kvp2p.cli.failures import NOT_FOUND, NOT_WELL
 from kvp2p.cli.options.times import parse_bounded_duration_s
-from kvp2p.cli.output import confirm, say, text_progress
+from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, with_session
 from kvp2p.client.admin_documents import BucketStatus
-from kvp2p.client.admin_requests import ArchiveRequest, BucketRequest
-from kvp2p.client.status.bucket import bucket_remarks, describe_bucket, shown_move
-from kvp2p.core.errors import ArchiveError
+from kvp2p.client.admin_requests import BucketRequest
+from kvp2p.client.status.bucket import bucket_remarks, describe_bucket
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
-from kvp2p.runtime.objects.bucket_urls import checked_url
 
 _SET_SECONDS_MAX: Final = 60.0  # the member checks the bucket
-_STUCK_SECONDS: Final = 15.0  # a move may fail this long before the wait ends; guess
-_POLL_SECONDS: Final = 0.2
-_MOVE_GOES_ON: Final = "The cluster continues the move. `kvp2p bucket status` shows it."
 
 
 @with_session
@@ -68,7 +61,7 @@ def change(
     keep_s = parse_bounded_duration_s(
         "--keep", keep, BUCKET_KEEP_SECONDS_MIN, BUCKET_KEEP_SECONDS_MAX
     )
-    before = _status(session)
+    before = find_bucket(session)
     patient = replace(session, timeout_s=_SET_SECONDS_MAX)
     asked = BucketRequest(url, keep_s)
     found = put_with_consent(patient, dict[str, BucketStatus], "/bucket", asked, yes=yes)["bucket"]
@@ -86,34 +79,6 @@ def change(
         )
 
 
-def put_with_consent[T](
-    session: Session,
-    kind: type[T],
-    path: str,
-    settings: ArchiveRequest | BucketRequest,
-    *,
-    yes: bool,
-) -> T:
-    """Send settings. If they shorten a retention, ask the user to confirm, and send them again."""
-    try:
-        return session.ask(kind, "PUT", path, settings)
-    except Failure as failure:
-        if failure.code != "shortens_time":
-            raise
-        say(f"Warning: {failure.message}.")
-    if not yes:
-        confirm("Go on?", "nothing was changed")
-    return session.ask(kind, "PUT", path, structs.replace(settings, may_shorten=True))
-
-
-def bucket_url(text: str) -> str:
-    """Return the URL of an object store in an argument. Raises Failure."""
-    try:
-        return checked_url(text)
-    except ArchiveError as error:
-        usage(str(error))
-
-
 @with_session
 def status(session: Session) -> None:
     """Show the bucket, what the last sweep has found in it, and the namespaces that use it.
@@ -129,19 +94,6 @@ def status(session: Session) -> None:
         raise SystemExit(NOT_WELL)
 
 
-def _status(session: Session) -> BucketStatus | None:
-    return session.ask(dict[str, BucketStatus | None], "GET", "/bucket")["bucket"]
-
-
-def require_bucket(session: Session, exit_code: int = REFUSED) -> BucketStatus:
-    """Return the status of the bucket. Raises Failure if the cluster has none."""
-    found = _status(session)
-    if found is None:
-        advice = "To set one: kvp2p bucket set --help"
-        raise Failure(exit_code, "no_bucket", "the cluster has no bucket", advice)
-    return found
-
-
 def _show(session: Session, found: BucketStatus) -> None:
     if session.as_json:
         print_json(found)
@@ -149,34 +101,3 @@ def _show(session: Session, found: BucketStatus) -> None:
     sys.stdout.writelines(f"{name:<10} {text}\n" for name, text in describe_bucket(found))
     for remark in bucket_remarks(found):
         say(remark.text)
-
-
-def wait_for_move(session: Session, namespace_id: str) -> None:
-    """Show the progress of a namespace's move until it ends. Raises Failure if it is stuck."""
-    moved = -1
-    stuck_at = 0.0
-    try:
-        with text_progress() as show:
-            while True:
-                found = require_bucket(session)
-                if not any(
-                    namespace.is_moving and namespace.id == namespace_id
-                    for namespace in found.namespaces
-                ):
-                    return
-                problem = found.problem if namespace_id in found.problem else ""
-                if found.moved_values != moved or not problem:
-                    moved = found.moved_values
-                    stuck_at = time.monotonic() + _STUCK_SECONDS
-                elif time.monotonic() > stuck_at:
-                    raise Failure(NOT_WELL, "move_stuck", problem)
-                show(problem or f"moving: {shown_move(found)}")
-                time.sleep(_POLL_SECONDS)
-    except KeyboardInterrupt as error:
-        raise Failure(NOT_WELL, "interrupted", _not_ended("interrupted"), _MOVE_GOES_ON) from error
-    except Failure as failure:
-        raise Failure(NOT_WELL, failure.code, _not_ended(failure.message), _MOVE_GOES_ON) from None
-
-
-def _not_ended(reason: str) -> str:
-    return f"the storage is set, but not all values have moved: {reason}"

@@ -14,8 +14,8 @@ from typing import Annotated, Any, Final, NoReturn
 
 from msgspec import UNSET
 
+from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import Node, ask_cluster, ask_members, find_member, leader_session
-from kvp2p.cli.commands.access import describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say

@@ -1,14 +1,12 @@
 """`kvp2p completion`: the script with which a shell completes commands, options and files."""
 
 import sys
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 import click
 from click.shell_completion import get_completion_class
 
-from kvp2p.cli.parameters import Argument
-
-VARIABLE: Final = "_KVP2P_COMPLETE"  # the script sets it when it asks the program
+from kvp2p.cli.parameters import COMPLETION_VARIABLE, Argument
 
 
 def completion(
@@ -24,4 +22,4 @@ def completion(
     of_shell = get_completion_class(shell)
     assert of_shell is not None
     program = click.get_current_context().find_root().command
-    sys.stdout.write(of_shell(program, {}, "kvp2p", VARIABLE).source() + "\n")
+    sys.stdout.write(of_shell(program, {}, "kvp2p", COMPLETION_VARIABLE).source() + "\n")

@@ -3,7 +3,6 @@
 Keeps true: `remove` removes nothing if one of the named edges is unknown.
 """
 
-from collections.abc import Iterable
 from typing import Annotated, Final
 
 from msgspec import to_builtins
@@ -12,13 +11,11 @@ from kvp2p.cli.failures import usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import EdgeInfo
 from kvp2p.client.status.edges import (
     LIST_COLUMNS,
-    SAVE_OUTBOX,
     describe_edges,
     edge_row,
-    outbox_warning,
+    removal_warnings,
     some_of,
 )
 from kvp2p.client.status.lost_edges import NO_RESEND_NOTE, RESEND_NOTE
@@ -95,7 +92,8 @@ def remove(
         known = {edge.name: edge for edge in client.edges().edges}
     if unknown := [name for name in names if name not in known]:
         usage(f"no edge has the name {unknown[0]!r}; nothing was removed. See `kvp2p edge list`")
-    warn_of_outboxes(known[name] for name in names)
+    for warning in removal_warnings(known[name] for name in names):
+        say(warning)
     if not yes:
         chosen = some_of(names, len(names))
         confirm(f"Remove {chosen} from the cluster for good?", "nothing was removed")
@@ -106,15 +104,6 @@ def remove(
                 say(f"Removed {name}.")
     if session.as_json:
         print_json({"removed": names})
-
-
-def warn_of_outboxes(edges: Iterable[EdgeInfo]) -> None:
-    """Name the queued writes that the removal of these edges would leave behind."""
-    warnings = [*filter(None, map(outbox_warning, edges))]
-    for warning in warnings:
-        say(f"Warning: {warning}")
-    if warnings:
-        say(SAVE_OUTBOX)
 
 
 @with_session

@@ -14,10 +14,9 @@ from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from kvp2p.cli.commands import keys
-from kvp2p.cli.commands.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, moment
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
-from kvp2p.cli.output import columns_shown, print_table, say, shown, without_none
+from kvp2p.cli.options.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, key_of
+from kvp2p.cli.output import columns_shown, moment, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, check_version, print_json, with_session
 from kvp2p.client import Found, PastVersion, RequestFailed
@@ -55,7 +54,7 @@ def history(
       kvp2p history settings theme
       kvp2p history settings theme --limit 1000 --json
     """
-    name = keys.key_of(key, encoded=encoded)
+    name = key_of(key, encoded=encoded)
     with session.reader() as client:
         versions = _versions(client, namespace, name, min(limit + 1, sys.maxsize))
     if not versions:
@@ -188,7 +187,7 @@ def restore_key(
         usage("use either --expires-in or --no-expiry, not both")
     check_version("VERSION", version)
     check_version("--if-version", if_version)
-    name = keys.key_of(key, encoded=encoded)
+    name = key_of(key, encoded=encoded)
     namespace = session.namespace_id(namespace)
     try:
         with session.client() as client:

@@ -1,92 +1,38 @@
 """`kvp2p import` and `export`: copy a namespace from or to a file in Cloudflare's bulk format.
 
-Decides: when an import asks, and whether it is one atomic write. `import_changes.py` finds what it
-writes. `from_cloudflare/` has the import from Cloudflare's API, except for the end of its dry run.
-Keeps true:
-* An import checks the whole file before the first write (`import_formats.py`).
-* An import sorts its entries in a spool. Its memory grows only with the keys it skips [I9].
-* An export gives the same text for the same keys, whether from a node, a backup or an archive.
-* An export holds two pages of small values, or one large value, in memory [I9].
-* An export replaces an existing file only when the new one is complete.
-* An export prints nothing if the namespace is missing.
-
-The format is a JSON array of {"key", "value", "metadata"?, "headers"?, "expiration"?, "base64"?}.
+Decides: which options fit together, and which source they name. `bulk/` does the work.
 """
 
 from __future__ import annotations
 
-import json
 import os
-import sys
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from functools import partial
-from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
-from kvp2p.cli.bulk.formats.entries import BulkFile, DumpFormat, read_items
-from kvp2p.cli.bulk.import_changes import (
-    ImportChanges,
-    compare,
-    fits_atomic_write,
-    print_diff,
-    print_first_changes,
-    require_flags,
+from kvp2p.cli.admin.object_stores import bucket_url
+from kvp2p.cli.admin.restore_sources import ArchiveEpoch, ArchiveKey, read_archive
+from kvp2p.cli.bulk.export import copy_backup, copy_node, copy_past, copy_replica, open_export
+from kvp2p.cli.bulk.formats.directory import SkippedKeys
+from kvp2p.cli.bulk.formats.entries import DumpFormat, read_items
+from kvp2p.cli.bulk.import_run import (
+    ImportOptions,
+    import_writes,
+    writes_of_directory,
+    writes_with_prefix,
 )
-from kvp2p.cli.bulk.import_mark import ImportMark
-from kvp2p.cli.bulk.reads import find_large, pages_ahead
-from kvp2p.cli.bulk.spool import Spool, open_spool
-from kvp2p.cli.bulk.writes import (
-    PARALLEL_DEFAULT,
-    RETRY_S,
-    KeyWrite,
-    Tally,
-    WriteList,
-    Writes,
-    report_tally,
-    say_first_keys,
-    sorted_writes,
-    write_all,
-)
-from kvp2p.cli.commands.archive import ArchiveEpoch, ArchiveKey, read_archive
-from kvp2p.cli.commands.backups import open_backup_file, warn_of_removed_values
-from kvp2p.cli.commands.bucket import bucket_url
-from kvp2p.cli.commands.keys import Namespace, Prefix
-from kvp2p.cli.commands.local_node import MasterKey, absolute_key_file
-from kvp2p.cli.commands.undo import Point, find_earlier, keys_at, point_of
-from kvp2p.cli.commands.wait import Site, Timeout, Waits, plan_wait
-from kvp2p.cli.failures import NOT_FOUND, NOT_WELL, REFUSED, Failure, not_written, usage
+from kvp2p.cli.bulk.past_keys import point_of
+from kvp2p.cli.bulk.spool import open_spool
+from kvp2p.cli.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally
+from kvp2p.cli.failures import usage
 from kvp2p.cli.options.files import DASH, Output, file_or_dash
-from kvp2p.cli.output import byte_progress, confirm, count_progress, say, shown
+from kvp2p.cli.options.keys import Namespace, Prefix
+from kvp2p.cli.options.local_node import MasterKey, absolute_key_file
+from kvp2p.cli.options.wait import Site, Timeout, Waits, plan_wait
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import (
-    DRY_RUN_REMARK,
-    DryRun,
-    Session,
-    Token,
-    Url,
-    Yes,
-    report,
-    session_of,
-    with_session,
-)
-from kvp2p.cli.standard_streams import exiting_on_signals, utf8_text
-from kvp2p.client.status.wording import counted, listed
-from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
-from kvp2p.core.ids import NamespaceId
-from kvp2p.core.state.chunk_rows import shown_row
+from kvp2p.cli.session import DryRun, Session, Token, Url, Yes, session_of, with_session
+from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.extras import require_extra
-from kvp2p.store.atomic_file import replace_atomically
-
-if TYPE_CHECKING:
-    from kvp2p.runtime.objects.bucket_values import BucketObjects
-    from kvp2p.store.reads.replica import Replica, StoredValue
-
-_NAMESPACES_SHOWN_MAX: Final = 20
-_IF_MOVED: Final = "If the URL of the bucket has changed since, add --bucket NEW-URL."
 
 
 @with_session
@@ -245,94 +191,24 @@ def import_file(
                     return
                 writes = WriteList(spool, read_all(source, spool))
         elif is_directory:
-            writes = _files_of(file, prefix, spool, skipped)
+            writes = writes_of_directory(file, prefix, spool, skipped)
         else:
             items = read_items(file, dump_format, leases, prefix, time.time(), spool, skipped)
-            writes = _with_prefix(items, prefix, spool)
+            writes = writes_with_prefix(items, prefix, spool)
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
         namespace = wait.namespace if wait else namespace
-        with session.client() as client:
-            found = client.find_namespace(namespace, linearizable=True)
-        namespace = found.id
-        if found.has_flags:
-            require_flags(writes)
-        mark = ImportMark(session, namespace, prefix, writes.names(), replaces=replaces)
-        changes = compare(
-            session, namespace, prefix, writes, spool, replaces=replaces, skipped=skipped
+        import_options = ImportOptions(
+            prefix=prefix,
+            replaces=replaces,
+            is_dry_run=is_dry_run,
+            shows_diff=is_directory,
+            fails_on_difference=fails_on_difference,
+            yes=yes,
+            parallel=parallel,
         )
-        counts: dict[str, object] = {"unchanged": changes.unchanged}
-        if replaces or is_dry_run:
-            counts |= changes.counts()
-            say(changes.summary())
-        elif changes.unchanged:
-            say(f"Skipped, because they are unchanged: {changes.unchanged}")
-        if is_dry_run:
-            if not session.as_json:
-                print_changes = print_diff if is_directory else print_first_changes
-                print_changes(session, namespace, changes)
-            _end_dry_run(session, changes, counts, fails_on_difference=fails_on_difference)
-            return
-        if replaces and (gone := changes.totals["delete"]):
-            say_first_keys((write.key for write, kind in changes if kind == "delete"), gone)
-            if not yes:
-                confirm("Import the file, and delete these keys?", "nothing was imported")
-        fits = partial(fits_atomic_write, has_flags=found.has_flags)
-        is_atomic = fits(chain(changes.writes, changes.deletes))
-        last: Writes = changes.deletes
-        if fits(chain(changes.writes, last, mark.deletes())):
-            # Within a quota, the last key may need the room of the mark.
-            last = [*last, *mark.deletes()]
-        try:
-            if not is_atomic and len(changes) > 1:
-                mark.put()
-        except Failure as failure:
-            tally = Tally(len(changes), cut_short=failure)
-        else:
-            tally = write_all(
-                session, namespace, changes.writes, spool, parallel, last=last, is_atomic=is_atomic
-            )
-    mark.end(tally)
-    advice = "Import the file again for the other keys."
-    if is_atomic:
-        advice = "It was one atomic write, so " + (
-            "all its keys are stored, or none." if tally.unknown else "none of its keys is stored."
-        )
-    report_tally(session, tally, "import", advice, counts, wait)
-
-
-def _end_dry_run(
-    session: Session,
-    changes: ImportChanges,
-    counts: dict[str, object],
-    *,
-    fails_on_difference: bool,
-) -> None:
-    counts["first"] = [{"key": each.key, "change": kind} for each, kind in changes.first()]
-    if fails_on_difference and changes.totals:
-        message = f"the import would change {counted(changes.totals.total(), 'key')}"
-        raise Failure(NOT_WELL, "keys_differ", message, DRY_RUN_REMARK, counts)
-    report(session, counts, DRY_RUN_REMARK)
-
-
-def _files_of(directory: Path, prefix: str, spool: Spool, skipped: SkippedKeys) -> WriteList:
-    items = sorted_writes(read_directory(directory, spool, skipped), spool)
-    writes = _with_prefix(items, prefix, spool)
-    if not writes:
-        usage(f"no path in {directory} begins with {prefix!r}; --prefix only chooses among them")
-    return writes
-
-
-def _with_prefix(items: Iterable[KeyWrite], prefix: str, spool: Spool) -> WriteList:
-    writes = WriteList(spool)
-    skipped = 0
-    for item in items:
-        if item.key.startswith(prefix):
-            writes.append(item)
-        else:
-            skipped += 1
-    if skipped:
-        say(f"Skipped, because they lack the prefix: {skipped}")
-    return writes
+        result = import_writes(session, namespace, writes, spool, skipped, import_options)
+    if result is not None:
+        report_tally(session, result.tally, "import", result.advice, result.counts, wait)
 
 
 def export(
@@ -407,154 +283,24 @@ def export(
     if from_archive is not None:
         with (
             exiting_on_signals(),
-            _bulk_file(output) as bulk,
+            open_export(output) as bulk,
             read_archive(from_archive, key, at, epoch) as replica,
         ):
-            _copy_replica(replica, from_archive, bucket, namespace, prefix, bulk)
+            copy_replica(replica, from_archive, bucket, namespace, prefix, bulk)
         return
     if from_backup is not None:
         if at is not None:
             usage("a backup has only one state; remove --at")
         if output is not None and output.resolve() == from_backup.resolve():
             usage(f"--output would replace the backup {from_backup}; choose another file")
-        with exiting_on_signals(), _bulk_file(output) as bulk:
-            _copy_backup(
-                from_backup, absolute_key_file(master_key), bucket, namespace, prefix, bulk
-            )
+        with exiting_on_signals(), open_export(output) as bulk:
+            copy_backup(from_backup, absolute_key_file(master_key), bucket, namespace, prefix, bulk)
         return
     session = session_of(url, token, as_json=False)
     point = None if at is None else point_of(at)
-    with _bulk_file(output) as bulk:
+    with open_export(output) as bulk:
         namespace = session.namespace_id(namespace, linearizable=point is not None)
         if point is None:
-            _copy_node(session, namespace, prefix, bulk)
+            copy_node(session, namespace, prefix, bulk)
         else:
-            _copy_past(session, namespace, point, prefix, bulk)
-
-
-@contextmanager
-def _bulk_file(output: Path | None) -> Iterator[BulkFile]:
-    """Yield the bulk file at `output` or on stdout. Complete it if the block succeeds."""
-    try:
-        if output is None:
-            yield (bulk := BulkFile(sys.stdout))
-            bulk.end()
-        else:
-            with replace_atomically(output) as raw:
-                stream = utf8_text(raw)
-                yield (bulk := BulkFile(stream))
-                bulk.end()
-                stream.detach()
-    except OSError as error:
-        raise not_written(output, error) from error
-    say(counted(bulk.count, "key"))
-
-
-def _copy_node(session: Session, namespace: str, prefix: str, bulk: BulkFile) -> None:
-    with session.reader(RETRY_S) as client:
-        for page in pages_ahead(
-            lambda cursor: client.list_page(namespace, prefix, cursor=cursor, values=True)
-        ):
-            for key in page.keys:
-                if key.value is not None:
-                    bulk.add(key.name, key.value, key.metadata, key.expires_at, key.headers)
-                # With the version, a node that lags does not report the key as deleted.
-                elif found := find_large(client, namespace, key.name, min_version=key.version):
-                    bulk.add(key.name, found.value, found.metadata, found.expires_at, found.headers)
-
-
-def _copy_past(session: Session, namespace: str, point: Point, prefix: str, bulk: BulkFile) -> None:
-    with open_spool() as spool:
-        past = keys_at(session, namespace, point, prefix, changed=False, spool=spool)
-        # On the same terminal, the bar would overwrite the entries.
-        find_earlier(session, past, bulk.add_version, is_shown=not bulk.stream.isatty())
-
-
-def _copy_backup(
-    file: Path,
-    master_key: str | None,
-    bucket: str | None,
-    namespace: str,
-    prefix: str,
-    bulk: BulkFile,
-) -> None:
-    from kvp2p.server.offline.restore_backup import open_backup
-
-    with open_backup_file(file) as source, byte_progress("unpacking") as on_progress:
-        replica, manifest = open_backup(source, master_key=master_key, on_progress=on_progress)
-    with replica:
-        say(f"Backup of node {manifest.name}, as of {manifest.made_at}")
-        warn_of_removed_values(manifest)
-        _copy_replica(replica, source.name, bucket, namespace, prefix, bulk)
-
-
-def _copy_replica(
-    replica: Replica, source: str, bucket: str | None, namespace: str, prefix: str, bulk: BulkFile
-) -> None:
-    from kvp2p.runtime.objects.bucket_values import BucketObjects
-
-    chosen = _find_namespace(replica, namespace, source)
-    objects = BucketObjects(replica.store, moved_to=bucket)
-    total = sum(1 for _ in _keys(replica, chosen, prefix)) if sys.stderr.isatty() else 0
-    # On the same terminal, the bar would overwrite the entries.
-    with count_progress("exporting", total, is_shown=not bulk.stream.isatty()) as advance:
-        for key in _keys(replica, chosen, prefix):
-            found = _download(replica, objects, chosen, key) or replica.find(chosen, key)
-            assert found is not None, "neither the store nor its clock changes"
-            metadata = None if found.metadata is None else json.loads(found.metadata)
-            bulk.add(key, found.value, metadata, found.expires_at or None, found.headers)
-            advance()
-
-
-def _download(
-    replica: Replica, objects: BucketObjects, namespace: NamespaceId, key: str
-) -> StoredValue | None:
-    """Download the value of a key if it is in the bucket. This export has no node to do that."""
-    from kvp2p.store.reads.cached_values import needs_cache
-    from kvp2p.store.reads.replica import stored_value
-
-    with replica.view() as view:
-        row = shown_row(view.transaction, namespace, key.encode())
-        if row is None or not needs_cache(view.transaction, row):
-            return None
-    if replica.is_edge:
-        message = f"this backup is from an edge, which only caches the value of {shown(key)}"
-        raise Failure(REFUSED, "value_unavailable", message, "Use the backup of a member.")
-    try:
-        value = b"".join(objects.checked_chunks(row))
-    except ObjectDamaged as error:
-        message = f"the value of {shown(key)} is in the bucket, but its object {error}"
-        advice = f"{_IF_MOVED} Otherwise use a newer state, or export the other keys with --prefix."
-        raise Failure(REFUSED, "value_unavailable", message, advice) from error
-    except BucketError as error:
-        raise Failure(REFUSED, "value_unavailable", str(error), _IF_MOVED) from error
-    return stored_value(row, value)
-
-
-def _keys(replica: Replica, namespace: NamespaceId, prefix: str) -> Iterator[str]:
-    cursor = None
-    while True:
-        page = replica.list(namespace, prefix, cursor=cursor)
-        yield from (key.name for key in page.keys)
-        cursor = page.cursor
-        if cursor is None:
-            return
-
-
-def _find_namespace(replica: Replica, namespace: str, source: str) -> NamespaceId:
-    """Return the id of a namespace. Raises Failure with the namespaces that the replica has."""
-    try:
-        return replica.resolve(namespace)
-    except RequestError as error:
-        known = sorted(
-            f"{shown(namespace.title)} ({namespace.namespace.hex()})"
-            for namespace in replica.namespaces()
-        )
-        advice = "It has no namespaces."
-        if known:
-            left_out = len(known) - _NAMESPACES_SHOWN_MAX
-            advice = f"It has {listed(known[:_NAMESPACES_SHOWN_MAX])}"
-            advice += f", and {left_out} more." if left_out > 0 else "."
-            advice += " Titles work only for the first account; for others, use the id."
-        advice += " A deleted namespace is only in the states from before its delete."
-        raise Failure(NOT_FOUND, error.code, f"{error.message} in {source}", advice) from error
+            copy_past(session, namespace, point, prefix, bulk)

@@ -9,16 +9,11 @@ Keeps true:
 * A large value is sent and received in parts, and is never completely in memory [I9].
 """
 
-import base64
-import codecs
 import json
-import mimetypes
 import os
-import re
 import shlex
 import stat
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache
@@ -26,12 +21,31 @@ from io import BytesIO
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
-from urllib.parse import unquote_to_bytes
 
-from kvp2p.cli.commands.wait import PlannedWait, Site, Timeout, Waits, plan_wait
 from kvp2p.cli.failures import UNKNOWN, Failure, not_written, refused, usage
+from kvp2p.cli.options.content_type import guessed_type
 from kvp2p.cli.options.files import DASH, Output, file_or_dash, open_file
-from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, without_none
+from kvp2p.cli.options.keys import (
+    KEY_HELP,
+    Encoded,
+    ExpiresIn,
+    IfVersion,
+    Key,
+    Namespace,
+    Prefix,
+    key_of,
+)
+from kvp2p.cli.options.wait import PlannedWait, Site, Timeout, Waits, plan_wait
+from kvp2p.cli.output import (
+    byte_progress,
+    confirm,
+    moment,
+    print_table,
+    say,
+    shown,
+    value_fields,
+    without_none,
+)
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import (
     DRY_RUN_REMARK,
@@ -57,39 +71,19 @@ from kvp2p.client.idempotency import check_key
 from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import (
-    ATOMIC_BYTES_MAX,
-    EXPIRES_AT_MAX,
-    EXPIRES_IN_MAX,
-    TTL_SECONDS_MIN,
-    VALUE_BYTES_MAX,
-)
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, EXPIRES_AT_MAX, VALUE_BYTES_MAX
 from kvp2p.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
-_CHARSET_SAMPLE_BYTES: Final = 1 << 20  # guess: another charset shows early in a text
-_BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 
-Namespace = Annotated[str, Argument(help="Title or id of the namespace.")]
-_KEY_HELP: Final = "Key: 1 to 512 bytes of UTF-8, not encoded."
-Key = Annotated[str, Argument(help=_KEY_HELP)]
-Encoded = Annotated[bool, Option("--encoded", help="KEY is percent-encoded, as in a URL: a%20b.")]
 Linearizable = Annotated[
     bool,
     Option("--linearizable", help="Include all completed writes. This needs the leader."),
 ]
-Prefix = Annotated[str, Option(help="Only keys with this prefix.")]
-ExpiresIn = Annotated[
-    int | None,
-    Option(help="Seconds until the key expires.", min=TTL_SECONDS_MIN, max=EXPIRES_IN_MAX),
-]
 Queues = Annotated[
     bool,
     Option("--queue", help="At an edge: queue the write, also without an uplink. Print its id."),
-]
-IfVersion = Annotated[
-    str | None, Option(help="Write only if the key has this version.", metavar="VERSION")
 ]
 IdempotencyKey = Annotated[
     str | None,
@@ -267,7 +261,7 @@ def put(
 def delete(
     session: Session,
     namespace: Namespace,
-    key: Annotated[str | None, Argument(help=_KEY_HELP)] = None,
+    key: Annotated[str | None, Argument(help=KEY_HELP)] = None,
     if_version: IfVersion = None,
     encoded: Encoded = False,
     prefix: Annotated[
@@ -454,22 +448,9 @@ def _print_details(listed: list[KeyInfo]) -> None:
     print_table(("NAME", "VERSION", "EXPIRES", "METADATA"), rows, folds="NAME")
 
 
-def moment(seconds: int) -> str:
-    """Return a unix time as text, in UTC."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
-
-
 def _listed(key: KeyInfo) -> dict[str, Any]:
     optional = without_none({"metadata": key.metadata, "expires_at": key.expires_at})
     return {"name": key.name, "version": key.version, **optional}
-
-
-def value_fields(value: bytes) -> dict[str, Any]:
-    """Return a value for a JSON document: as text if it is UTF-8, otherwise as base64."""
-    try:
-        return {"value": value.decode("utf-8")}
-    except UnicodeDecodeError:
-        return {"value": base64.b64encode(value).decode("ascii"), "base64": True}
 
 
 def _print_version(
@@ -496,16 +477,6 @@ def _print_version(
         )
 
 
-def key_of(key: str, *, encoded: bool) -> str:
-    """Return the key in the argument KEY. Raises Failure if it is invalid."""
-    if encoded and _BAD_ENCODING.search(key):
-        usage(f"invalid encoding in {shown(key)!r}: each % needs two hex digits; write % as %25")
-    try:
-        return (unquote_to_bytes(os.fsencode(key)) if encoded else os.fsencode(key)).decode()
-    except UnicodeDecodeError:
-        usage(f"the key {shown(key)!r} is not valid UTF-8")
-
-
 def _parse_metadata(text: str | None) -> Any:
     if text is None:
         return None
@@ -513,29 +484,6 @@ def _parse_metadata(text: str | None) -> Any:
         return json.loads(os.fsencode(text))
     except ValueError as error:
         usage(f"--metadata is not valid JSON: {error}")
-
-
-def guessed_type(file: Path, source: IO[bytes], *, is_compressed: bool) -> str | None:
-    """Return the type for the name of a file. Without a charset, browsers read text as Latin-1."""
-    media_type, compression = mimetypes.guess_type(file)
-    # A browser can use a.js.gz as a script only if the value has a Content-Encoding.
-    if media_type is None or (compression and not is_compressed):
-        return None
-    is_text = media_type.startswith("text/") or media_type.endswith("/javascript")
-    if is_text and (is_compressed or _begins_as_utf8(source)):
-        return f"{media_type}; charset=utf-8"
-    return media_type  # a wrong charset would override the one that the file declares
-
-
-def _begins_as_utf8(source: IO[bytes]) -> bool:
-    try:
-        start = source.read(_CHARSET_SAMPLE_BYTES)
-        codecs.utf_8_decode(start, "strict", len(start) < _CHARSET_SAMPLE_BYTES)
-    except UnicodeDecodeError, OSError:  # the upload reports an error of the disk
-        return False
-    finally:
-        source.seek(0)
-    return True
 
 
 def _value_headers(media_type: str | None, encoding: str, cache_control: str) -> dict[str, str]:

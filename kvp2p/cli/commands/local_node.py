@@ -11,18 +11,26 @@ import contextlib
 import json
 import shlex
 import shutil
-import socket
 import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import structs
 
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
-from kvp2p.cli.options.files import path_only
+from kvp2p.cli.options.local_node import (
+    Advertise,
+    DataPort,
+    Directory,
+    ExaminedKey,
+    Host,
+    MasterKey,
+    MeshPort,
+    absolute_key_file,
+)
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
@@ -38,20 +46,7 @@ if TYPE_CHECKING:
     from kvp2p.server.offline.data_directory import Created
     from kvp2p.server.offline.encrypt_node import Encrypted
 
-_HELLO_SECONDS: Final = 2.0  # a node sends its first message at once; guess
 
-Directory = Annotated[
-    Path, Option("--dir", "-d", parser=path_only, metavar="DIR", help="Data directory.")
-]
-Host = Annotated[
-    str | None,
-    Option(help="Address to listen on, or auto. [default: 127.0.0.1; with --join: auto]"),
-]
-Advertise = Annotated[
-    str | None, Option(help="Address that other nodes and clients use. [default: --host]")
-]
-DataPort = Annotated[int | None, Option(help="Port for clients. [default: 8787]")]
-MeshPort = Annotated[int | None, Option(help="Port for other nodes. [default: 8789]")]
 AdvertiseDataPort = Annotated[
     int | None, Option(help="Data port that clients use. [default: --data-port]")
 ]
@@ -69,23 +64,6 @@ BindNamespace = Annotated[
 ]
 LogLevel = Annotated[str | None, Option(help="debug, info, warning or error. [default: info]")]
 LogFormat = Annotated[str | None, Option(help="console or json. [default: console]")]
-MasterKey = Annotated[
-    str | None,
-    Option(
-        "--master-key",
-        metavar="file:PATH|environment:NAME|command:TEXT",
-        help="Where the key is that encrypts the store: 64 hex digits.",
-    ),
-]
-ExaminedKey = Annotated[
-    str | None,
-    Option(
-        "--master-key",
-        metavar="file:PATH|environment:NAME|command:TEXT",
-        help="Where the key of an encrypted store is. The setting in its kvp2p.toml counts only "
-        "if the node runs, or has run on this machine since the last boot.",
-    ),
-]
 
 
 def _create_after_question(
@@ -295,16 +273,6 @@ def serve(
     raise SystemExit(run(config))
 
 
-def absolute_key_file(setting: str | None) -> str | None:
-    """Make the path of a master key file absolute. In kvp2p.toml, a relative path would begin at
-    the data directory.
-    """
-    kind, _, path = (setting or "").partition(":")
-    if (kind, path) == ("file", "-"):
-        usage("the master key cannot come from stdin, because it is read more than once")
-    return f"file:{Path(path).absolute()}" if kind == "file" and path else setting
-
-
 def _absolute(place: str) -> str:
     """Make the path of a unix socket absolute, because the node changes its working directory."""
     kind, colon, rest = place.partition(":")
@@ -454,25 +422,3 @@ def deploy(
         sys.stdout.write(path_of(name).read_text(encoding="utf-8"))
     else:
         usage(f"unknown file '{shown(name[:80])}'; the files are {', '.join(FILES)}")
-
-
-def require_socket_version(directory: Path) -> None:
-    """Raise Failure if a node runs in a directory, and this release cannot use its socket."""
-    from kvp2p.core.errors import RemoteProtocolError
-    from kvp2p.runtime.config import SOCKET_FILE
-    from kvp2p.runtime.ipc.messages import LocalDecoder
-
-    decoder = LocalDecoder()
-    with (
-        contextlib.suppress(OSError),  # the caller finds out that the node does not answer
-        contextlib.chdir(directory),
-        socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection,
-    ):
-        connection.settimeout(_HELLO_SECONDS)
-        connection.connect(SOCKET_FILE)
-        try:
-            while (data := connection.recv(4_096)) and not decoder.feed(data):
-                pass
-        except RemoteProtocolError as error:
-            advice = "Nothing was changed. Run this command with the release that the node runs."
-            raise Failure(REFUSED, "other_release", str(error), advice) from error

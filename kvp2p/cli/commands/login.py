@@ -13,10 +13,9 @@ from typing import Annotated, Final
 
 from msgspec import structs
 
-from kvp2p.cli.commands.keys import moment
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
 from kvp2p.cli.options.files import DASH, file_or_dash, open_input
-from kvp2p.cli.output import say, shown
+from kvp2p.cli.output import moment, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, Url, print_json, report, session_of, with_session
 from kvp2p.client.tokens import sign_in

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import structs
 
-from kvp2p.cli.commands.bucket import require_bucket, wait_for_move
+from kvp2p.cli.admin.object_stores import require_bucket, wait_for_move
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.output import confirm, print_table, say

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from kvp2p.cli.commands.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.failures import Failure, refused, usage
 from kvp2p.cli.options.files import path_only
+from kvp2p.cli.options.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session

@@ -19,7 +19,6 @@ from typing import Annotated, Final, NoReturn
 
 import click
 
-from kvp2p.cli.commands.sync import DAY_S, Namespaces, QuietMs, StrippedPrefix
 from kvp2p.cli.delivery.followed_keys import (
     QUIET_MS_DEFAULT,
     READ_RETRY_S,
@@ -27,6 +26,7 @@ from kvp2p.cli.delivery.followed_keys import (
     StateRefused,
 )
 from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, signal_group
+from kvp2p.cli.delivery.options import DAY_S, Namespaces, QuietMs, StrippedPrefix
 from kvp2p.cli.delivery.safe_names import require_variables
 from kvp2p.cli.delivery.saved_variables import SavedVariables
 from kvp2p.cli.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage

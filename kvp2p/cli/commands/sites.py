@@ -16,7 +16,6 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from kvp2p.cli.bulk.writes import batches_of
-from kvp2p.cli.commands.edges import warn_of_outboxes
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.rights import parse_write_prefixes
@@ -26,7 +25,7 @@ from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import Namespace
 from kvp2p.client.admin_documents import EdgeList, SiteSettings
 from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
-from kvp2p.client.status.edges import patterns_by_right, shown_rights, some_of
+from kvp2p.client.status.edges import patterns_by_right, removal_warnings, shown_rights, some_of
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
 from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists, prefix_pairs
@@ -318,7 +317,8 @@ def remove(
     """
     with session.client() as client:
         found = client.edges(site=name).edges if with_edges else []
-    warn_of_outboxes(found)
+    for warning in removal_warnings(found):
+        say(warning)
     edges = [edge.name for edge in found]
     if not yes:
         also = f" and its edges {some_of(edges, len(edges))}" if edges else ""

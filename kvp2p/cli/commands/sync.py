@@ -5,12 +5,10 @@ the command.
 """
 
 import re
-import socket
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import click
 from click.core import ParameterSource
@@ -18,58 +16,27 @@ from click.core import ParameterSource
 from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace, default_state_folder
 from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
 from kvp2p.cli.delivery.directory.synced_directory import FileModes, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import (
-    QUIET_MS_DEFAULT,
-    READ_RETRY_S,
-    FollowedKeys,
-    StateRefused,
+from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, READ_RETRY_S, FollowedKeys
+from kvp2p.cli.delivery.hooks import require_unix, run_on_folder
+from kvp2p.cli.delivery.options import (
+    DAY_S,
+    Namespaces,
+    QuietMs,
+    ReportLifetime,
+    ReportName,
+    Reports,
+    StrippedPrefix,
 )
-from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, run_on_folder
-from kvp2p.cli.delivery.reports import Reporter, SyncReport
+from kvp2p.cli.delivery.reports import Reporter
+from kvp2p.cli.delivery.sync_loop import locked, reporter_for, sync_while
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import say
-from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Token, Url, session_of
+from kvp2p.cli.parameters import Option
+from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.runtime.log_stream import stderr_without_waiting
-
-DAY_S: Final = 86_400
-
-Namespaces = Annotated[
-    list[str],
-    Argument(metavar="NAMESPACE", help="Titles or ids. A later one overrides an earlier one."),
-]
-StrippedPrefix = Annotated[
-    str, Option(help="Use only the keys with this prefix, and remove it from their names.")
-]
-QuietMs = Annotated[
-    int,
-    Option(
-        metavar="MILLISECONDS",
-        help="Wait until no key has changed for this time, but at most ten times as long.",
-        min=0,
-        max=60_000,
-    ),
-]
-Reports = Annotated[
-    str | None,
-    Option(metavar="NAMESPACE", help="Write a report for `kvp2p rollout` to this namespace."),
-]
-ReportName = Annotated[
-    str | None,
-    Option(help="A unique name for the report, below its site. Default: HOSTNAME:DIRECTORY."),
-]
-ReportLifetime = Annotated[
-    int,
-    Option(
-        metavar="SECONDS",
-        help="The report is renewed three times within its lifetime.",
-        min=3,
-        max=DAY_S,
-    ),
-]
 
 
 def sync(
@@ -222,51 +189,6 @@ def sync(
                 raise Failure(REFUSED, "bad_directory", message, "Start `kvp2p sync` again.")
         except KeyboardInterrupt:
             raise SystemExit(INTERRUPTED) from None  # the usual end needs no message
-
-
-@contextmanager
-def locked(directory: SyncedDirectory) -> Iterator[Callable[[], bool]]:
-    """Lock a directory as `SyncedDirectory.locked` does. Raises Failure if that is not possible."""
-    with ExitStack() as stack:
-        try:
-            has_lock = stack.enter_context(directory.locked())
-        except (OSError, StateRefused) as error:
-            message = f"cannot use {directory.path}: {error}"
-            raise Failure(REFUSED, "bad_directory", message) from error
-        yield has_lock
-
-
-def reporter_for(
-    stack: ExitStack,
-    session: Session,
-    directory: SyncedDirectory,
-    namespace: str | None,
-    name: str | None,
-    lifetime_s: int,
-) -> Reporter | None:
-    """Return the reporter for the options, if they ask for one. Its client closes with `stack`."""
-    if namespace is None:
-        return None
-    # A client of its own, because at an older node all reads wait for the last write.
-    writer = stack.enter_context(session.client())
-    name = name or f"{socket.gethostname()}:{directory.path}"
-    return Reporter(writer, namespace, name, lifetime_s)
-
-
-def sync_while(
-    has_lock: Callable[[], bool], step: Callable[[], SyncReport], reporter: Reporter | None
-) -> None:
-    """Repeat a step and send its report, until the directory is lost or a signal comes."""
-    try:
-        while has_lock():
-            report = step()
-            reap_orphans()
-            if reporter is not None:
-                reporter.update(report)
-    except KeyboardInterrupt, SystemExit:  # only a signal is a clean end
-        if reporter is not None:
-            reporter.end()
-        raise
 
 
 def _sync_once(

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
-from kvp2p.cli.commands.access import NAMED_MAX, describe_left, grants_left_by
-from kvp2p.cli.commands.keys import Namespace, Prefix, moment
-from kvp2p.cli.commands.local_node import Directory, require_socket_version
+from kvp2p.cli.admin.grants import NAMED_MAX, describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.options import rights as options
-from kvp2p.cli.output import columns_shown, print_table, say, undone_if_not_printed
+from kvp2p.cli.options.keys import Namespace, Prefix
+from kvp2p.cli.options.local_node import Directory, require_socket_version
+from kvp2p.cli.output import columns_shown, moment, print_table, say, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, print_json, report, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList

@@ -9,14 +9,13 @@ from pathlib import Path
 from typing import Annotated
 from urllib.parse import quote
 
+from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
-from kvp2p.cli.commands.access import describe_left, grants_left_by
-from kvp2p.cli.commands.keys import moment
 from kvp2p.cli.failures import Failure, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.times import parse_bounded_duration_s
-from kvp2p.cli.output import print_table, say, shown
+from kvp2p.cli.output import moment, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, print_json, report, with_session
 from kvp2p.client.admin_documents import TrustInfo, TrustList

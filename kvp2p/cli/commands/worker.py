@@ -16,20 +16,14 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from kvp2p.cli.commands.sync import (
-    ReportLifetime,
-    ReportName,
-    Reports,
-    locked,
-    reporter_for,
-    sync_while,
-)
 from kvp2p.cli.delivery.directory.files_in_place import default_state_folder
 from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
 from kvp2p.cli.delivery.directory.synced_directory import FileModes, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import READ_RETRY_S, FollowedKeys, StateRefused
 from kvp2p.cli.delivery.hooks import require_unix
+from kvp2p.cli.delivery.options import ReportLifetime, ReportName, Reports
 from kvp2p.cli.delivery.reports import SyncReport
+from kvp2p.cli.delivery.sync_loop import locked, reporter_for, sync_while
 from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
 from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
 from kvp2p.cli.options.files import path_only

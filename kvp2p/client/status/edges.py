@@ -6,7 +6,7 @@ answers, but stays behind, is a problem.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals
@@ -73,6 +73,12 @@ def shown_outbox(outbox: OutboxSummary | None) -> str:
     waiting = f"{outbox.waiting} waiting for {shown_duration(outbox.age_ms)}"
     parts = ((outbox.waiting, waiting), (outbox.failed, f"{outbox.failed} failed"))
     return ", ".join(text for count, text in parts if count)
+
+
+def removal_warnings(edges: Iterable[EdgeInfo]) -> list[str]:
+    """Return the lines that name the queued writes which a removal of edges would leave behind."""
+    warnings = [f"Warning: {warning}" for edge in edges if (warning := outbox_warning(edge))]
+    return [*warnings, SAVE_OUTBOX] if warnings else []
 
 
 def outbox_warning(edge: EdgeInfo) -> str:

@@ -16,7 +16,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.commands import import_export, keys, undo
+from kvp2p.cli.bulk import import_run, undo
+from kvp2p.cli.commands import keys
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.client import BatchIncomplete, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import shown_time
@@ -514,7 +515,7 @@ def test_command_stays_with_its_namespace_when_the_title_moves(
     module, options = {
         "undo": (undo, ("--to", before)),
         "delete": (keys, ("--prefix", "k")),
-        "import": (import_export, ("-", "--replace")),
+        "import": (import_run, ("-", "--replace")),
     }[command]
     monkeypatch.setattr(module, "confirm", move_title)
     assert run_command(command, space, *options, stdin=as_file()).status == 0

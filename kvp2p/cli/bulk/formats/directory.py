@@ -19,9 +19,9 @@ from typing import Final
 
 from kvp2p.cli.bulk.spool import Spool
 from kvp2p.cli.bulk.writes import KeyWrite
-from kvp2p.cli.commands.keys import guessed_type
 from kvp2p.cli.delivery.safe_names import CURRENT_FOLDER, DATA_LINK
 from kvp2p.cli.failures import usage
+from kvp2p.cli.options.content_type import guessed_type
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.core.errors import RequestError

@@ -5,7 +5,7 @@ Keeps true: no key, value or expiry is silently changed or dropped. An unknown f
 an entry means, so it makes the file invalid, unless its name ends with "?". That is how our own
 format grows: it has no version, because `wrangler kv bulk put` reads it too.
 In and out: `read_items` yields the items in the order of their keys, reports what it skips, and
-raises Failure. `BulkFile` writes our own format.
+raises Failure. `bulk_file.py` writes our own format.
 
     kvp2p   [{"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?,
               "expiration_ttl"?, "delete_if_expired"?} or {"key", "delete": true}, ...]
@@ -24,7 +24,7 @@ from enum import StrEnum
 from functools import partial
 from itertools import chain, pairwise
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Any, Final
 
 from kvp2p.cli.bulk.formats.directory import SkippedKeys, refuse_link_of_checkout
 from kvp2p.cli.bulk.formats.env_file import read_variables
@@ -32,12 +32,10 @@ from kvp2p.cli.bulk.formats.flagd_file import flags_of
 from kvp2p.cli.bulk.formats.large_json import JsonFraction, read_large_json, repeated_field
 from kvp2p.cli.bulk.spool import Spool, SpooledList, open_spool, sorted_on_disk
 from kvp2p.cli.bulk.writes import KeyWrite, sorted_writes
-from kvp2p.cli.commands.keys import value_fields
 from kvp2p.cli.failures import usage
 from kvp2p.cli.options.files import DASH, open_input
-from kvp2p.cli.output import say, shown, without_none
+from kvp2p.cli.output import say, shown
 from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
-from kvp2p.client import ValueInfo
 from kvp2p.client.status.wording import counted
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
@@ -76,7 +74,6 @@ _FIELDS: Final = {
 _YEAR_10000: Final = 253_402_300_800  # in unix seconds; today's time in milliseconds is greater
 # The other fields of a flat object wait in a spool. The other formats have fewer than ten.
 _FIELDS_IN_MEMORY_MAX: Final = 100
-_ENCODER: Final = json.JSONEncoder(ensure_ascii=False)
 
 Entry = Mapping[str, Any]
 
@@ -374,43 +371,3 @@ def _seconds_of(entry: Entry, name: str, least: int, most: int, where: str) -> i
     if type(seconds) not in (int, float) or not least <= seconds <= most:
         usage(f"{where}: {name} must be a number of seconds from {least} to {most}")
     return int(seconds)
-
-
-class BulkFile:
-    """Writes the entries of a bulk file to a stream, one in each line."""
-
-    def __init__(self, stream: TextIO) -> None:
-        self.stream = stream
-        self.count = 0
-
-    def add(
-        self,
-        key: str,
-        value: bytes,
-        metadata: Any,
-        expires_at: int | None,
-        headers: Mapping[str, str],
-        *,
-        delete_if_expired: bool = False,
-    ) -> None:
-        options = {
-            "metadata": metadata,
-            "headers": headers or None,
-            "expiration": expires_at,
-            "delete_if_expired": delete_if_expired or None,
-        }
-        self._add_entry({"key": key, **value_fields(value), **without_none(options)})
-
-    def add_delete(self, key: str) -> None:
-        self._add_entry({"key": key, "delete": True})
-
-    def _add_entry(self, document: dict[str, Any]) -> None:
-        text = _ENCODER.encode(document)
-        self.stream.write((",\n" if self.count else "[\n") + text)
-        self.count += 1
-
-    def add_version(self, key: str, value: bytes, info: ValueInfo) -> None:
-        self.add(key, value, info.metadata, info.expires_at, info.headers)
-
-    def end(self) -> None:
-        self.stream.write("\n]\n" if self.count else "[]\n")

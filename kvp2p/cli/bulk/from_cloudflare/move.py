@@ -30,8 +30,8 @@ from kvp2p.cli.bulk.import_mark import ImportMark
 from kvp2p.cli.bulk.reads import name_groups
 from kvp2p.cli.bulk.spool import Spool, SpooledList, open_spool
 from kvp2p.cli.bulk.writes import RETRY_S, KeyWrite, Tally, report_tally, say_first_keys, write_all
-from kvp2p.cli.commands.wait import PlannedWait
 from kvp2p.cli.failures import REFUSED, Failure, interrupted
+from kvp2p.cli.options.wait import PlannedWait
 from kvp2p.cli.output import confirm, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.cli.session import Session, failure_for
