@@ -29,7 +29,7 @@ WRITES_MAX = 2_000  # the most writes under way at the same time
 # limit they would use up WRITES_MAX, and no writes would go to the other nodes.
 WRITES_PER_NODE_MAX = 256
 DRAIN_SECONDS = 30.0  # longer than a client waits for an answer
-ELECTION_SECONDS_MAX = 6.0  # promise C13 of kvp2p/docs/explanation/guarantees.md
+ELECTION_SECONDS_MAX = 6.0  # claim C13 of kvp2p/docs/explanation/testing.md
 ON_THE_WAY_SECONDS = 1.0  # writes that are on their way when a fault begins take this long at most
 SETTLE_SECONDS = 5.0  # after a partition nodes connect again and exchange what they missed
 SIDE_WRITES_MIN = 40  # a second of a partition is judged only if at least this many writes count

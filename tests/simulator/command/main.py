@@ -24,7 +24,7 @@ A seed determines the whole run: at the same commit it gives the same events on 
 a failure the program prints the seed, the commit, the violated claim and the last events. With
 --shrink it finds the few faults and client operations that the violation needs, and prints those.
 
-kvp2p/docs/explanation/guarantees.md explains the claims, such as C1 and I3. Each line of a trace
+kvp2p/docs/explanation/testing.md explains the claims, such as C1 and I3. Each line of a trace
 begins with the virtual time in seconds and the name of a node. Then `<` marks an input of the node,
 `>` its reaction, and `--` an action of the simulator.
 
