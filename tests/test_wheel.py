@@ -11,7 +11,14 @@ import pytest
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from kvp2p.testing.ports import choose_ports
-from tests.documents.test_documents import DOCS, ROOT, code_blocks, run_shell, shell_environment
+from tests.documents.test_documents import (
+    DOCS,
+    ROOT,
+    TOUR,
+    code_blocks,
+    run_shell,
+    shell_environment,
+)
 from tests.system.cluster.rig import running_cluster
 from tests.test_house_rules import project_files
 
@@ -209,7 +216,7 @@ def test_base_and_replica_work_beside_old_packages(wheel: Path, tmp_path: Path) 
             f"kvp2p.extras.MissingExtra: kvp2p.Replica {advice} '.[replica]'",
         ]
         for heading in ("Configuration", "Sessions and counters"):
-            (program,) = code_blocks(ROOT / "README.md", heading, "python")
+            (program,) = code_blocks(TOUR, heading, "python")
             (tmp_path / "example.py").write_text(program.replace("/tmp/", ""))  # noqa: S108
             assert printed_by("python example.py") == program.rpartition("  # ")[2]
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from kvp2p.core.errors import ConfigError
 from kvp2p.testing.state_file import HOST, LocalClusterError
 
-PORT_MIN, PORT_MAX = 20_100, 32_000  # the README uses `--base-port 20000`
+PORT_MIN, PORT_MAX = 20_100, 32_000  # a tutorial uses `--base-port 20000`
 # Not in $TMPDIR, because processes with different environments share the ports too.
 _COUNTER = Path(f"/tmp/kvp2p-next-port-{os.getuid()}")  # noqa: S108  opened with O_NOFOLLOW
 

@@ -29,6 +29,8 @@ from tests.test_house_rules import project_files
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "kvp2p/docs"
+FIRST_CLUSTER: Final = DOCS / "tutorials/first-cluster.md"
+TOUR: Final = DOCS / "tutorials/tour.md"
 DOCUMENTS: Final = [ROOT / path for path in project_files() if path.endswith(".md")]
 
 
@@ -100,11 +102,6 @@ def test_named_modules_exist(document: Path) -> None:
     ] == []
 
 
-def test_readme_shows_the_worker_that_the_recipes_run() -> None:
-    recipe = code_blocks(DOCS / "guides/use/cloudflare.md", "Workers", "js")[0]
-    assert code_blocks(ROOT / "README.md", "Cloudflare's clients", "js") == [recipe]
-
-
 def run_shell(
     commands: str, folder: Path, environment: dict[str, str], seconds_max: float = 180
 ) -> str:
@@ -142,8 +139,8 @@ def is_ready(url: str) -> bool:
         return False
 
 
-class FiveMinutes(NamedTuple):
-    """The running cluster of the README's first code block, what this block printed, and the code
+class FirstCluster(NamedTuple):
+    """The running cluster of the tutorial's first code block, what this block printed, and the code
     blocks after it.
     """
 
@@ -154,40 +151,52 @@ class FiveMinutes(NamedTuple):
 
 
 @contextmanager
-def following_the_readme(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FiveMinutes]:
-    """Follow the README until its cluster runs; stop the cluster at the end."""
+def following_the_tutorial(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FirstCluster]:
+    """Follow the tutorial until its cluster runs; stop the cluster at the end."""
     directory = tmp_path_factory.mktemp("kv")
     first_port = choose_ports(6)[0]
     blocks = [
-        block.replace("/tmp/kv", str(directory))  # noqa: S108  the README's own directory
+        block.replace("/tmp/kv", str(directory))  # noqa: S108  the tutorial's own directory
         .replace("20000", str(first_port))
         .replace("20002", str(first_port + 2))
-        for block in code_blocks(ROOT / "README.md", "Five minutes")
+        for heading in ("Start three nodes", "Lose the leader")
+        for block in code_blocks(FIRST_CLUSTER, heading)
     ]
     cluster = Cluster(directory=directory)
     try:
         owned = blocks[0].replace("local start", f"local start --owner {os.getpid()}")
         printed = run_shell(owned, ROOT, shell_environment())
         environment = shell_environment(**cluster.environment)
-        yield FiveMinutes(directory, blocks[1:], printed, environment)
+        yield FirstCluster(directory, blocks[1:], printed, environment)
     finally:
         cluster.stop()
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[FiveMinutes]]:
-    with closing(SharedCluster(partial(following_the_readme, tmp_path_factory))) as shared:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster[FirstCluster]]:
+    with closing(SharedCluster(partial(following_the_tutorial, tmp_path_factory))) as shared:
         yield shared
 
 
 @pytest.fixture
-def five_minutes(shared: SharedCluster[FiveMinutes]) -> FiveMinutes:
+def first_cluster(shared: SharedCluster[FirstCluster]) -> FirstCluster:
     return shared.get()
 
 
 @pytest.mark.slow
-def test_readme_reads_back_what_it_wrote(five_minutes: FiveMinutes) -> None:
-    lines = five_minutes.printed.splitlines()
+def test_readme_leads_to_a_first_value(tmp_path: Path) -> None:
+    start, read = code_blocks(ROOT / "README.md", "A first value")
+    (program,) = code_blocks(ROOT / "README.md", "A first value", "python")
+    (tmp_path / "hello.py").write_text(program)
+    start = start.replace("local start", "local start --owner $$")
+    commands = f'{start}{read}echo; test -e "$KVP2P_LOCAL_DIR" || echo deleted'
+    lines = run_shell(commands, tmp_path, shell_environment()).splitlines()
+    assert lines[-3:] == ["dark", "dark", "deleted"]
+
+
+@pytest.mark.slow
+def test_first_cluster_reads_back_what_it_wrote(first_cluster: FirstCluster) -> None:
+    lines = first_cluster.printed.splitlines()
     assert "dark" in lines
     assert lines[-1] == "dark", "the value over HTTP"
     assert [line for line in lines if line.startswith("banner") and '{"by": "ada"}' in line]
@@ -195,15 +204,15 @@ def test_readme_reads_back_what_it_wrote(five_minutes: FiveMinutes) -> None:
 
 @pytest.mark.long
 def test_commands_of_the_command_line_document_work(
-    five_minutes: FiveMinutes, tmp_path: Path
+    first_cluster: FirstCluster, tmp_path: Path
 ) -> None:
     document = DOCS / "reference/command-line.md"
     (tmp_path / "logo.png").write_bytes(b"\x89PNG")
     (keys,) = code_blocks(document, "Keys and values")
-    let_lead(Cluster(directory=five_minutes.directory), "n1")  # for `token recover`
-    before = json.loads(run_shell("kvp2p export settings", tmp_path, five_minutes.environment))
+    let_lead(Cluster(directory=first_cluster.directory), "n1")  # for `token recover`
+    before = json.loads(run_shell("kvp2p export settings", tmp_path, first_cluster.environment))
     of_other_tests = {entry["key"] for entry in before} - {"banner", "theme"}
-    printed = run_shell(keys, tmp_path, five_minutes.environment)
+    printed = run_shell(keys, tmp_path, first_cluster.environment)
     assert '"version"' in printed
     assert {entry["key"] for entry in json.loads((tmp_path / "settings.json").read_text())} == {
         "banner",
@@ -214,26 +223,26 @@ def test_commands_of_the_command_line_document_work(
     }
     titles = ("settings", "prices", "shop-berlin", "sales")
     creations = "".join(f"kvp2p namespace create {title}\n" for title in titles)
-    run_shell(creations, tmp_path, five_minutes.environment)
+    run_shell(creations, tmp_path, first_cluster.environment)
     (tokens,) = code_blocks(document, "Tokens and accounts")
     create, _, rest = tokens.partition("\n")
-    run_shell(create, tmp_path, five_minutes.environment)
-    listed = json.loads(run_shell("kvp2p --json token list", tmp_path, five_minutes.environment))
+    run_shell(create, tmp_path, first_cluster.environment)
+    listed = json.loads(run_shell("kvp2p --json token list", tmp_path, first_cluster.environment))
     (web,) = (token["id"] for token in listed["tokens"] if token["name"] == "web")
     (limits,) = code_blocks(DOCS / "guides/secure/access.md", "Limits for tokens")
     printed = run_shell(
         rest.replace("3f2a9c0d11e84b57", web) + limits,
-        five_minutes.directory,
-        five_minutes.environment,
+        first_cluster.directory,
+        first_cluster.environment,
     )
     assert "shop" in printed
 
 
 @pytest.mark.long
-def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+def test_requests_of_the_http_document_work(first_cluster: FirstCluster, tmp_path: Path) -> None:
     (requests,) = code_blocks(DOCS / "reference/http-api.md", "Requests")
     printed = run_shell(
-        requests.replace("curl ", "curl -sS --fail "), tmp_path, five_minutes.environment
+        requests.replace("curl ", "curl -sS --fail "), tmp_path, first_cluster.environment
     )
     assert 'KV-Metadata: {"unit":"EUR"}' in printed
     assert '"name":"coffee/large"' in printed
@@ -246,15 +255,15 @@ def test_requests_of_the_http_document_work(five_minutes: FiveMinutes, tmp_path:
         (requests,) = code_blocks(DOCS / "reference/http-api.md", heading)
         own = "kvp2p namespace create own; kvp2p put own theme dark\n"
         own += requests.replace("settings", "own").replace("curl ", "curl -sS --fail ")
-        assert expected in run_shell(own, tmp_path, five_minutes.environment)
+        assert expected in run_shell(own, tmp_path, first_cluster.environment)
 
 
 @pytest.mark.long
-def test_mistakes_are_undone_as_documented(five_minutes: FiveMinutes, tmp_path: Path) -> None:
+def test_mistakes_are_undone_as_documented(first_cluster: FirstCluster, tmp_path: Path) -> None:
     def run(*blocks: str) -> str:
-        return run_shell("".join(blocks), tmp_path, five_minutes.environment)
+        return run_shell("".join(blocks), tmp_path, first_cluster.environment)
 
-    assert run(*code_blocks(ROOT / "README.md", "Configuration")).endswith("\nblack")
+    assert run(*code_blocks(TOUR, "Configuration")).endswith("\nblack")
     document = DOCS / "guides/recover/undo.md"
     printed = run(
         *code_blocks(document, "Undo"), *code_blocks(document, "Look at an earlier state")
@@ -284,35 +293,30 @@ def running(commands: str, environment: dict[str, str]) -> Iterator[Callable[[st
 
 
 @pytest.mark.long
-def test_readme_shows_each_use_as_it_works(five_minutes: FiveMinutes, tmp_path: Path) -> None:
-    readme = ROOT / "README.md"
-    environment = five_minutes.environment
+def test_tour_shows_each_use_as_it_works(first_cluster: FirstCluster, tmp_path: Path) -> None:
+    environment = first_cluster.environment
     run_shell("kvp2p put settings theme light", ROOT, environment)
     for heading in ("Configuration", "Sessions and counters"):
-        (program,) = code_blocks(readme, heading, "python")
+        (program,) = code_blocks(TOUR, heading, "python")
         program = program.replace("/tmp/", f"{tmp_path}/")  # noqa: S108
         printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, environment)
         assert printed == program.rpartition("  # ")[2]
-    flag, url = (
-        run_shell(code_blocks(readme, heading)[0], ROOT, environment).splitlines()[-1]
-        for heading in ("Feature flags", "Assets")
-    )
-    assert json.loads(flag)["variant"] in {"on", "off"}
+    url = run_shell(code_blocks(TOUR, "Assets")[0], ROOT, environment).splitlines()[-1]
     assert httpx.get(url).headers["Content-Type"] == "video/mp4"
 
 
 @pytest.mark.long
-def test_readme_stops_a_bad_change(five_minutes: FiveMinutes, tmp_path: Path) -> None:
-    (commands,) = code_blocks(ROOT / "README.md", "From git to any program")
+def test_tour_stops_a_bad_change(first_cluster: FirstCluster, tmp_path: Path) -> None:
+    (commands,) = code_blocks(TOUR, "From git to any program")
     commands = commands.replace("/tmp/kv", str(tmp_path))  # noqa: S108
-    printed = run_shell(f"exec 2>&1\n{commands}", ROOT, five_minutes.environment)
+    printed = run_shell(f"exec 2>&1\n{commands}", ROOT, first_cluster.environment)
     assert "canary: 1 machine refused the change" in printed
     assert '{"tax": 19}' in printed.partition("it is undone")[2]
 
 
 @pytest.mark.long
-def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> None:
-    environment = five_minutes.environment
+def test_documented_watches_see_an_atomic_write(first_cluster: FirstCluster) -> None:
+    environment = first_cluster.environment
 
     def run(commands: str) -> str:
         return run_shell(commands.replace("curl ", "curl -sS --fail "), ROOT, environment)
@@ -323,7 +327,7 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
     )
     (watch,) = code_blocks(document, "Watch keys")
     (program,) = code_blocks(document, "On the machine of a node", "python")
-    program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
+    program = program.replace("/tmp/kv", str(first_cluster.directory))  # noqa: S108
     with (
         running(watch.replace("curl ", "curl -sS "), environment) as curl,
         running(f"python -c {shlex.quote(program)}", environment) as python,
@@ -343,24 +347,24 @@ def test_documented_watches_see_an_atomic_write(five_minutes: FiveMinutes) -> No
 
 
 @pytest.mark.exhaustive
-def test_backup_restore_and_scrub_work_as_documented(five_minutes: FiveMinutes) -> None:
+def test_backup_restore_and_scrub_work_as_documented(first_cluster: FirstCluster) -> None:
     (backup,) = code_blocks(DOCS / "guides/run/backups.md", "Back up a node")
     (verify,) = code_blocks(DOCS / "guides/run/backups.md", "Verify a backup")
     restore, _ = code_blocks(DOCS / "guides/recover/restore.md", "From backups")[0].splitlines()
     (scrub,) = code_blocks(DOCS / "guides/run/monitoring.md", "Find damage on the disk")
     (read,) = code_blocks(DOCS / "guides/recover/undo.md", "Read a backup")
     commands = backup + verify + read + scrub + restore.replace("./n1", "./n1-again")
-    run_shell(commands, five_minutes.directory, five_minutes.environment)
-    assert (five_minutes.directory / "n1-again/store").exists()
+    run_shell(commands, first_cluster.directory, first_cluster.environment)
+    assert (first_cluster.directory / "n1-again/store").exists()
 
 
 @pytest.mark.long
-def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> None:
+def test_running_node_is_encrypted_as_documented(first_cluster: FirstCluster) -> None:
     (commands,) = code_blocks(DOCS / "guides/secure/encryption.md", "Encrypt the disk")
     commands = commands.replace("systemctl restart kvp2p", "kvp2p local restart n1")
     commands = commands.replace("# while the node runs; exits with 9", "&& exit 1 || test $? = 9")
-    run_shell(commands, five_minutes.directory, five_minutes.environment)
-    status = json.loads(run_shell("kvp2p status --json", ROOT, five_minutes.environment))
+    run_shell(commands, first_cluster.directory, first_cluster.environment)
+    status = json.loads(run_shell("kvp2p status --json", ROOT, first_cluster.environment))
     encrypted = [
         member["name"]
         for member in status["members"]
@@ -370,27 +374,27 @@ def test_running_node_is_encrypted_as_documented(five_minutes: FiveMinutes) -> N
 
 
 @pytest.mark.long
-def test_readme_writes_without_the_first_leader(five_minutes: FiveMinutes) -> None:
-    (commands,) = five_minutes.blocks
-    run_shell("kvp2p put settings theme dark", ROOT, five_minutes.environment)
-    printed = run_shell(commands, ROOT, five_minutes.environment)
+def test_first_cluster_writes_without_the_first_leader(first_cluster: FirstCluster) -> None:
+    (commands,) = first_cluster.blocks
+    run_shell("kvp2p put settings theme dark", ROOT, first_cluster.environment)
+    printed = run_shell(commands, ROOT, first_cluster.environment)
     assert printed.startswith("dark")
     assert [line.split()[2] for line in printed.splitlines() if line.startswith("n1\t")] == [
         "voter"
     ]
     (program,) = code_blocks(DOCS / "guides/use/clients.md", "On the machine of a node", "python")
-    program = program.replace("/tmp/kv", str(five_minutes.directory))  # noqa: S108
-    printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, five_minutes.environment)
+    program = program.replace("/tmp/kv", str(first_cluster.directory))  # noqa: S108
+    printed = run_shell(f"python -c {shlex.quote(program)}", ROOT, first_cluster.environment)
     assert printed == "b'light'\n"
 
 
 @pytest.mark.exhaustive
 def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
-    shared: SharedCluster[FiveMinutes],
+    shared: SharedCluster[FirstCluster],
 ) -> None:
     """Move the leadership, then lose one machine of three, and the leader of the other two."""
-    five_minutes = shared.use_up()
-    directory, environment = five_minutes.directory, five_minutes.environment
+    first_cluster = shared.use_up()
+    directory, environment = first_cluster.directory, first_cluster.environment
 
     def kill(node: str) -> str:
         return f"kvp2p local kill {node}\n"
