@@ -21,6 +21,22 @@ UNFINISHED: Final = 9  # `rollout` needs --continue or --undo; `encrypt` needs a
 NOT_STARTED: Final = 127  # only for `run`: the program cannot be started, as in shells
 INTERRUPTED: Final = 130  # 128 + SIGINT, as in shells
 
+#: For the help page. docs/reference/command-line.md has each case.
+EXIT_CODES: Final = {
+    0: "done",
+    NOT_FOUND: "not found; or a check such as status, wait or scrub found a problem",
+    USAGE: "wrong usage",
+    REFUSED: "refused: nothing was written",
+    UNKNOWN: "unknown: a write was sent, but not confirmed",
+    NOT_PRINTED: "done, but the output could not be written",
+    READ_ONLY: "status: no node accepts writes",
+    EXEC_FAILED: "watch: the command of --exec failed",
+    UNDONE: "rollout: it failed, and is undone",
+    UNFINISHED: "rollout, encrypt: unfinished",
+    NOT_STARTED: "run: the program cannot be started",
+    INTERRUPTED: "interrupted before a write was sent",
+}
+
 _ADVICE: Final = {
     "unauthorized": (
         "Pass a token with --token or KVP2P_TOKEN. `kvp2p init` printed the first one.\n"

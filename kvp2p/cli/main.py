@@ -19,8 +19,8 @@ from typing import Annotated, Any, Final
 import click
 from click.shell_completion import shell_complete
 
-from kvp2p.cli.command_table import COMMANDS, ListedCommand, ListedGroup
-from kvp2p.cli.failures import NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
+from kvp2p.cli.command_table import COMMANDS, COMMANDS_BY_TASK, ListedCommand, ListedGroup
+from kvp2p.cli.failures import EXIT_CODES, NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import (
@@ -40,13 +40,6 @@ _HELP: Final = (
     "A self-hosted key-value store: write to any node, read from the local disk.\n\n"
     "Programs written for Cloudflare Workers KV run against it unchanged."
 )
-_EPILOG: Final = (
-    "Exit codes: 0 done, 1 not found (scrub, encrypt, verify: damage found; status: "
-    "there is a problem), 2 wrong usage, 3 refused (nothing was written), 4 unknown (a write was "
-    "sent but not confirmed), 5 done, but the output could not be written, 6 no node accepts "
-    "writes (status), 7 the command of --exec failed (watch), 8 failed and undone (rollout), "
-    "9 unfinished (rollout, encrypt), 130 interrupted before a write was sent."
-)
 _MAY_BE_EMPTY: Final = {("put", "value")}  # the pairs of command and parameter that accept ""
 
 
@@ -63,11 +56,17 @@ def _reject_empty_arguments(context: click.Context, arguments: list[str]) -> Non
             usage(f"{hint} must not be empty; is a shell variable not set?")
 
 
+def _summary_of(help_text: str) -> str:
+    """Return the first sentence. Click would cut it off at the end of the line."""
+    first, _, _ = " ".join(help_text.split()).partition(". ")
+    return first.removesuffix(".") + "."
+
+
 class _Group(click.Group):
-    """The program itself, or a group of commands."""
+    """Commands below one name."""
 
     def __init__(self, name: str, listed: ListedGroup, **settings: Any) -> None:
-        super().__init__(name, help=listed.help, **settings)
+        super().__init__(name, help=listed.help, short_help=_summary_of(listed.help), **settings)
         self._listed = listed.commands
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -96,6 +95,28 @@ class _Group(click.Group):
         return super().parse_args(ctx, args)
 
 
+class _Program(_Group):
+    """The program itself. Its help page has the commands by task, and the exit codes."""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        name_chars = max(map(len, self._listed))  # all summaries begin in the same column
+        for task, names in COMMANDS_BY_TASK.items():
+            commands = {name: self.get_command(ctx, name) for name in names}
+            rows = [
+                (name.ljust(name_chars), command.get_short_help_str())
+                for name, command in commands.items()
+                if command is not None
+            ]
+            with formatter.section(task):
+                formatter.write_dl(rows)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Exit codes"):
+            formatter.write_dl([(str(code), meaning) for code, meaning in EXIT_CODES.items()])
+        formatter.write_paragraph()
+        formatter.write_text("`kvp2p COMMAND --help` describes a command, with examples.")
+
+
 class _Command(click.Command):
     """Any command. Its help text is the docstring of its function."""
 
@@ -105,7 +126,13 @@ class _Command(click.Command):
         first, *others = (inspect.getdoc(function) or "").split("\n\n")
         # Start each paragraph with a backspace, so that the help formatter keeps its line breaks.
         text = "\n\n".join([first, *(f"\b\n{paragraph}" for paragraph in others)])
-        super().__init__(name, callback=function, params=parameters_of(function), help=text)
+        super().__init__(
+            name,
+            callback=function,
+            params=parameters_of(function),
+            help=text,
+            short_help=_summary_of(first),
+        )
         self._listed = listed
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -187,12 +214,11 @@ def program() -> click.Group:
         callback=_print_version,
         help="Print the release, and the versions that it supports.",
     )
-    return _Group(
+    return _Program(
         "kvp2p",
         ListedGroup(_HELP, COMMANDS),
         callback=_begin,
         params=[*parameters_of(_begin), version],
-        epilog=_EPILOG,
     )
 
 

@@ -20,7 +20,7 @@ def access(
         ),
     ] = None,
 ) -> None:
-    """List all access to the cluster, and the tokens that have granted it.
+    """List all access to the cluster, and who has granted it.
 
     These are the members, the archive, the bucket, tokens, trust rules, join tokens, sites and
     edges. A rule stands for all its tokens. The list is always current, so it needs a leader. With

@@ -177,7 +177,7 @@ def restore(
     master_key: MasterKey = None,
     as_json: Json = False,
 ) -> None:
-    """Create a data directory from an archive, or from a backup file.
+    """Create a data directory from an archive or a backup file.
 
     From an archive, the node is the first member of a new epoch, with the tokens and namespaces
     of the original. It cannot disturb the original if that still runs. Other members join it

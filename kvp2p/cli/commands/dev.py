@@ -84,7 +84,7 @@ def dev(
     url: Url = None,
     token: Token = None,
 ) -> None:
-    """Run a Cloudflare Worker with namespaces as KV bindings, and reload it when it changes.
+    """Run a Cloudflare Worker with namespaces as KV bindings. Reload it when it changes.
 
     A project needs its wrangler (`npm install`), and the build of its framework if it has one. Its
     modules, variables, assets and bindings come from its configuration, and its secrets from

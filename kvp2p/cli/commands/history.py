@@ -170,7 +170,7 @@ def restore_key(
     ] = False,
     encoded: Encoded = False,
 ) -> None:
-    """Write an old value of a key again, with its metadata, and print the new version.
+    """Write an old value of a key again, with its metadata. Print the new version.
 
     This also brings back a deleted key. The token must be allowed to read and to write.
     An old version that had an expiry keeps that time, unless you use one of the options.

@@ -84,7 +84,7 @@ def import_file(
     site: Site = None,
     timeout: Timeout = None,
 ) -> None:
-    """Store the files of a directory, the entries of a file, or a namespace of Cloudflare.
+    """Copy keys from a directory, a file, or a Cloudflare namespace.
 
     Only keys that differ in value, metadata, headers or expiry are written. --dry-run shows them.
     An entry with expiration_ttl always differs. A token that may not read writes all entries.

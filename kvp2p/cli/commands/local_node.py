@@ -362,7 +362,7 @@ def compact(
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Shrink the file of a stopped node, for example after many deletes.
+    """Shrink the file of a stopped node, such as after many deletes.
 
     Stop the node first, and all programs that read its store with kvp2p.Replica. In a cluster,
     compact one node at a time. The command writes a new file beside the old one, so the disk needs
@@ -407,7 +407,9 @@ def deploy(
         str | None, Argument(help="The file to print. [default: list all files]")
     ] = None,
 ) -> None:
-    """Print a file for systemd, containers, Kubernetes, Prometheus or Grafana.
+    """Print a file for deployment or monitoring.
+
+    There are files for systemd, containers, Kubernetes, Prometheus and Grafana.
 
     The command installs and changes nothing. deployment.md says how to use the files.
 

@@ -53,7 +53,7 @@ def login(
     url: Url = None,
     as_json: Json = False,
 ) -> None:
-    """Sign in by a trust rule, and store the token for later commands.
+    """Sign in by a trust rule. Store the token for later commands.
 
     A person signs in with a browser. The issuer must allow the redirect to
     http://127.0.0.1/callback, at any port or at the given --port. A job or a pod names a JWT file.
@@ -153,7 +153,7 @@ def _knows_token(node: Session) -> bool:
 
 
 def logout(url: Url = None, as_json: Json = False) -> None:
-    """Remove the token that `kvp2p login` has stored for these addresses.
+    """Sign out. Remove the token that `kvp2p login` has stored for these addresses.
 
     It also revokes the token, with all tokens and rules that it has created. This does not sign
     you out at the issuer.

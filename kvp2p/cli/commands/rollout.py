@@ -137,7 +137,7 @@ def rollout(
         bool, Option("--status", help="Only show unfinished rollouts, and which machine runs what.")
     ] = False,
 ) -> None:
-    """Bring a directory to one namespace after the other, and undo it if one is not well.
+    """Publish a directory in stages, and undo it if one fails. Each stage is a namespace.
 
     Each stage becomes equal to the directory, so keys that it lacks are deleted. The command
     waits until the change has arrived, and then watches the stage for the time of --bake.

@@ -19,7 +19,7 @@ def wait(
     site: Site = None,
     timeout: Timeout = None,
 ) -> None:
-    """Wait until a write has reached every member, and every edge that holds the namespace.
+    """Wait until a write has reached all nodes. Edges count if they hold the namespace.
 
     A node counts when it has reported that it shows all writes of the namespace up to this
     version, large values included. An edge that only caches large values needs only their keys.

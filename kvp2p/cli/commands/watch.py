@@ -54,7 +54,7 @@ def watch(
         ),
     ] = None,
 ) -> None:
-    """Print the keys that exist, and then every change, as lines of JSON, until Ctrl-C.
+    """Print the keys that exist, and then every change. Each is a line of JSON. Ctrl-C ends it.
 
     The field "event" of a line is one of these:
       put      with key, version, size, metadata, expires_at and value. Other bytes than
