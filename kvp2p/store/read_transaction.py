@@ -225,6 +225,15 @@ class StoreReadTransaction:
         for position, full_key in self.tables.scan(layout.LOG, after, after=True):
             yield Version(bytes(position)), split_key(full_key)
 
+    def positions_backwards(self, newest: Version) -> Iterator[tuple[Version, RowKey]]:
+        """Iterate over the log from the position `newest` to its start."""
+        bound = newest + b"\0"
+        while (found := self.tables.last_before(layout.LOG, bound)) is not None:
+            bound = found[0]
+            full_key = self.tables.get(layout.LOG, bound)  # `last_before` does not decrypt it
+            assert full_key is not None
+            yield Version(bound), split_key(full_key)
+
     def journal_rows(self, after: Version = VERSION_ZERO) -> Iterator[KeyedRow]:
         for _, raw in self.tables.scan(
             layout.JOURNAL, after + b"\xff" * layout.HASH_BYTES, after=True

@@ -164,6 +164,23 @@ export interface KeyAt {
   now?: ValueInfo;
 }
 
+/** What one write has done to one key. The keys of an atomic write have the same `version`. */
+export interface KeyChange extends Pick<PastVersion, "by" | "silentMembers"> {
+  name: string;
+  version: string;
+  timeMs: number;
+  /** The value before the write, after it, and now. Without a value, the field is missing. */
+  before?: ValueInfo & { hasValue: boolean };
+  after?: ValueInfo & { hasValue: boolean };
+  now?: ValueInfo & { hasValue: boolean };
+  /** The history does not say what the key had before. */
+  lacksBefore?: boolean;
+  /** The write has stored what the key had already. */
+  isSame?: boolean;
+  /** The atomic write also has keys outside the prefix. */
+  isPartial?: boolean;
+}
+
 export interface PastVersion {
   version: string;
   event: "put" | "delete";
@@ -513,6 +530,12 @@ export class Client {
     namespace: string,
     options?: PageOptions & { prefix?: string },
   ): Promise<{ keys: (ValueInfo & { name: string; deletedMs: number })[]; cursor: string | null }>;
+
+  /** Return a page of the latest writes, the newest first. `limit` counts writes, not keys. */
+  listChanges(
+    namespace: string,
+    options?: PageOptions & { prefix?: string; authors?: boolean },
+  ): Promise<{ keys: KeyChange[]; completeSinceMs: number; cursor: string | null }>;
 
   /**
    * Yield the existing keys, `ready`, and then every change. After a break, the watch continues at

@@ -577,6 +577,12 @@ export class Client {
     return { keys: page.keys, cursor: page.cursor ?? null };
   }
 
+  async listChanges(namespace, { prefix, authors, limit, cursor, signal } = {}) {
+    const query = { changes: true, prefix, authors, limit, cursor };
+    const page = await this.#json({ path: namespacePath(namespace), query }, signal);
+    return { keys: page.keys, completeSinceMs: page.completeSinceMs, cursor: page.cursor ?? null };
+  }
+
   async namespaces({ linearizable, signal } = {}) {
     const listed = [];
     let cursor;

@@ -125,6 +125,7 @@ class Router:
             (Route.KEYS, b"GET HEAD", costly(partial(reads.read, reads.get_handler.many)), GET_KEY),
             (Route.PAST, b"GET HEAD", reads.read_past, LIST_KEYS),
             (Route.DELETED, b"GET HEAD", costly(partial(reads.read, deleted)), LIST_KEYS),
+            (Route.CHANGES, b"GET HEAD", reads.read_changes, LIST_KEYS),
             (Route.WATCH, b"GET", watchers.watch, audit_log.WATCH_KEYS),
             (
                 Route.URL_TOKEN,

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from itertools import groupby, islice, takewhile
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import (
@@ -39,6 +39,8 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables import history
+
+ROWS_PER_VERSION: Final = 5  # guess: the cost of a lookup in the history, in listed rows
 
 
 class KeyVersion(NamedTuple):
@@ -95,6 +97,12 @@ class PastKey(NamedTuple):
             raise StoreCorrupt(f"the chunk list of a row is damaged: {error}") from error
 
 
+def require_whole_log(txn: ReadTransaction) -> None:
+    """Raise RequestError `not_caught_up` while the store has rows that its log has not reached."""
+    if not txn.bootstrapped or txn.uncovered != VERSION_ZERO:
+        raise RequestError("not_caught_up", "this node is still catching up with the log")
+
+
 def keys_at(
     txn: StoreReadTransaction,
     namespace: NamespaceId,
@@ -108,8 +116,7 @@ def keys_at(
 
     Raises RequestError `not_caught_up` and `history_too_short`, and StoreCorrupt.
     """
-    if not txn.bootstrapped or txn.uncovered != VERSION_ZERO:
-        raise RequestError("not_caught_up", "this node is still catching up with the log")
+    require_whole_log(txn)
     if stamp < (start := txn.history_totals.start):
         seconds, ms = divmod(stamp_wall_ms(start), 1_000)
         since = time.strftime(f"%Y-%m-%dT%H:%M:%S.{ms:03}Z", time.gmtime(seconds))
@@ -120,7 +127,7 @@ def keys_at(
     def if_live(row: bytes | None) -> bytes | None:
         return None if row is None or is_hidden(row, lambda: now_s) else row
 
-    for key, stored in _known_keys(txn, namespace, prefix, after):
+    for key, stored in known_keys(txn, namespace, prefix, after):
         then = stored
         if stored is None or version_stamp(row_version(stored)) > stamp:
             then = history.row_before(txn.tables, namespace + key, stored, stamp, last)
@@ -139,7 +146,7 @@ def deleted_keys(
     For a deleted key, the list has its latest deletes, followed by its last put if that is found.
     For any other key, the list is empty.
     """
-    for key, stored in _known_keys(txn, namespace, prefix, after):
+    for key, stored in known_keys(txn, namespace, prefix, after):
         found: list[KeyVersion] = []
         if stored is None or is_tombstone(stored):
             for kept in islice(versions_of(txn, (namespace, key), now_s), DELETES_SEARCHED_MAX + 1):
@@ -149,7 +156,7 @@ def deleted_keys(
         yield key, found if found and is_tombstone(found[0].row) else []
 
 
-def _known_keys(
+def known_keys(
     txn: StoreReadTransaction, namespace: NamespaceId, prefix: bytes, after: bytes | None
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Iterate over keys and their stored rows. A key that has only a history comes with None."""

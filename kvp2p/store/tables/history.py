@@ -164,6 +164,23 @@ def replaced_rows(
     return (kept.row for kept in _walk(tables, short_hash(full_key), stored, newest))
 
 
+def replaced_by(tables: ReadableTables, full_key: bytes, row: bytes) -> bytes | None:
+    """Return the row that `row` has replaced, or None if the key had none.
+
+    `row` must have been written after the stamp `start`. Raises StoreCorrupt.
+    """
+    version = row_version(row)
+    entry = tables.get(HISTORY, _place(version, short_hash(full_key)))
+    return None if entry is None else _checked_row(entry, version)
+
+
+def _checked_row(entry: bytes, replaced_at: bytes) -> bytes:
+    row = bytes(entry[1:])
+    if not row_checksum_holds(row) or row_version(row) >= replaced_at:
+        raise StoreCorrupt("an earlier version of a key is damaged")
+    return row
+
+
 def row_before(
     tables: ReadableTables, full_key: bytes, stored: bytes | None, stamp: Stamp, last: Stamp
 ) -> bytes | None:
@@ -184,9 +201,7 @@ def row_before(
             raise StoreCorrupt("a version of a key has a stamp beyond the position of the store")
         if (entry := tables.get(HISTORY, _place(version, key_hash))) is None:
             break
-        row = bytes(entry[1:])
-        if not row_checksum_holds(row) or row_version(row) >= version:
-            raise StoreCorrupt("an earlier version of a key is damaged")
+        row = _checked_row(entry, version)
         version = row_version(row)
         if version_stamp(version) <= stamp:
             return row

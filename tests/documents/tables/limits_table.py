@@ -90,6 +90,7 @@ SECTIONS: Final = {
         "ATOMIC_BODY_BYTES_MAX": "the body of an atomic write",
         "API_BODY_BYTES_MAX": "the body of a request about namespaces, tokens or the cluster",
         "KEY_WAIT_SECONDS_MAX": "`KV-Wait`",
+        "CHANGES_MERGED_KEYS_MAX": "keys of a namespace whose `?changes` reach beyond the log",
         "DELETES_SEARCHED_MAX": "deletes of a key in a row, after which `?deleted` still lists it",
         "LEADER_SKEW_MS_MAX": "how far `?at=` may be ahead of the clock of the cluster",
         "HTTP_URL_BYTES_MAX": "the URL",

@@ -24,6 +24,7 @@ _TARGETS = {
     Route.VERSION: "/v1/{namespace}/{key}?version={version}",
     Route.NAMESPACE: "/v1/{namespace}",
     Route.DELETED: "/v1/{namespace}?deleted",
+    Route.CHANGES: "/v1/{namespace}?changes",
     Route.KEYS: "/v1/{namespace}?key={key}",
     Route.PAST: "/v1/{namespace}?at={version}",
     Route.WATCH: "/v1/{namespace}?watch",

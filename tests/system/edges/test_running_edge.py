@@ -358,3 +358,4 @@ def test_edge_feeds_a_mirror_and_lists_a_deleted_key(cluster: EdgeCluster, edge:
         cluster.admin.delete("menu", "copy/k")
         wait_until(lambda: not mirror)
     assert version.encode() in edge.ask("GET", "/v1/menu?deleted&prefix=copy/").body
+    assert b"member_required" in edge.ask("GET", "/v1/menu?changes").body

@@ -113,6 +113,12 @@ _NATIVE: Final = {
     "GET /v1/{namespace}?deleted": RequestForm(
         "List deleted keys", schemas.KEY_PAGE, None, "prefix limit cursor KV-Min-Version"
     ),
+    "GET /v1/{namespace}?changes": RequestForm(
+        "List the latest writes, the newest first",
+        schemas.KEY_PAGE,
+        None,
+        "authors prefix limit cursor KV-Min-Version",
+    ),
     "GET /v1/{namespace}?watch": RequestForm(
         "Send the keys, and then each change, as the events of docs/reference/watch.md",
         schemas.WATCH_EVENT,

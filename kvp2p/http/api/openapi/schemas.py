@@ -80,7 +80,8 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "rule": (_with(str, min_length=1), "The name of a trust rule."),
     **dict.fromkeys(("edge", "site.path"), (_with(str, min_length=1), "Its name.")),
     **dict.fromkeys(
-        ("history", "watch", "deleted", "url_token", "batch"), (bool, "Selects this form.")
+        ("history", "watch", "deleted", "changes", "url_token", "batch"),
+        (bool, "Selects this form."),
     ),
     "prefix": (_with(str, max_length=limits.KEY_BYTES_MAX), "Only keys that begin with it."),
     "limit": (_number(1, limits.LIST_KEYS_MAX), "The most items of a page."),
@@ -191,25 +192,36 @@ _VALUE: Final[Fields] = {"value": str, "base64": bool}
 _STATE: Final = record(
     "KeyState", {"version": VERSION}, _OLD_ROW | {"content": record("Content", {}, _VALUE)}
 )
+_AUTHOR: Final = record(
+    "Author", {"token": str, "token_id": str}, {"subject": str, "rule": str, "is_claim": bool}
+)
+_AUTHORED: Final[Fields] = {"by": _AUTHOR, "silent_members": list[str]}
+_CHANGE: Final[Fields] = {"time_ms": int, "before": _STATE, "after": _STATE} | dict.fromkeys(
+    ("lacks_before", "is_same", "is_partial"), bool
+)
 _LISTED: Final = record(
     "ListedKey",
     {"name": str},
-    _ROW | _VALUE | {"version": VERSION, "deleted_ms": int, "then": _STATE, "now": _STATE},
-    doc="With `at`, a key has `then` or `now`, or both. Otherwise it has a `version`.",
+    _ROW
+    | _VALUE
+    | {"version": VERSION, "deleted_ms": int, "then": _STATE, "now": _STATE}
+    | _CHANGE
+    | _AUTHORED,
+    doc="With `at`, a key has `then` or `now`, or both. Otherwise it has a `version`. "
+    "With `changes`, it has `time_ms`, and those of `before`, `after` and `now` that are values.",
 )
 KEY_PAGE: Final = record(
     "KeyPage",
     {"keys": _list(_LISTED)},
-    {"list_complete": bool, "cursor": str, "prefixes": list[str], "version": VERSION},
-    doc="`list_complete` is missing only with `key`. `version` is there only with `at`.",
-)
-_AUTHOR: Final = record(
-    "Author", {"token": str, "token_id": str}, {"subject": str, "rule": str, "is_claim": bool}
+    {"list_complete": bool, "cursor": str, "prefixes": list[str], "version": VERSION}
+    | {"complete_since_ms": int},
+    doc="`list_complete` is missing only with `key`. `version` is there only with `at`, and "
+    "`complete_since_ms` only with `changes`.",
 )
 _EVENT: Final = record(
     "KeyVersion",
     {"version": VERSION, "event": Literal["put", "delete"], "time_ms": int, "current": bool},
-    _OLD_ROW | {"by": _AUTHOR, "silent_members": list[str]},
+    _OLD_ROW | _AUTHORED,
 )
 HISTORY_PAGE: Final = record(
     "HistoryPage", {"versions": _list(_EVENT), "list_complete": bool}, {"cursor": str}

@@ -69,6 +69,7 @@ from kvp2p.runtime.audit.authors import find_authors
 from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.url_paths import decode_key
 from kvp2p.store.reads.key_history import (
+    ROWS_PER_VERSION,
     KeyVersion,
     PastKey,
     deleted_keys,
@@ -81,17 +82,21 @@ from kvp2p.store.reads.listing import decode_cursor, encode_cursor
 _PARAMETERS: Final = frozenset({b"history", b"authors", b"limit", b"cursor"})
 _PAST_PARAMETERS: Final = frozenset({b"at", b"changed", b"values", b"prefix", b"limit", b"cursor"})
 _DELETED_PARAMETERS: Final = frozenset({b"deleted", b"prefix", b"limit", b"cursor"})
-_ROWS_PER_VERSION: Final = 5  # guess: the cost of a lookup in the history, in listed rows
 _PAST_CURSOR: Final = re.compile(rb"([0-9a-f]{16})([\w-]+)")  # a stamp, and the cursor of a list
 _BAD_CURSOR: Final = "the cursor is damaged; pass the cursor of the previous page unchanged"
 
 
-class _Page(NamedTuple):
-    """Each version with its JSON members, and the first version of the next page."""
+class AuthoredPage(NamedTuple):
+    """A page whose items still lack their authors.
 
-    members: dict[str, bytes]
-    cursor: Version | None
-    may_write: bool
+    Each item is a version in hex, with its JSON members. `end` has the members after the list.
+    `writable` are the versions whose authors the token may learn.
+    """
+
+    list_name: bytes
+    items: list[tuple[str, bytes]]
+    end: bytes
+    writable: set[str]
     asked: dict[NodeId, str]  # the names of the nodes to ask for the authors
 
 
@@ -118,32 +123,33 @@ class HistoryHandler:
 
     async def versions(self, exchange: Exchange) -> Response:
         """Answer `?history`: a page of the versions of a key, the newest first."""
-        page = self._page(exchange)
+        return await self.with_authors(exchange, self._page(exchange))
+
+    async def with_authors(self, exchange: Exchange, page: AuthoredPage) -> Response:
+        """Search the audit log for the authors of a page, and return it as a response."""
         holder = self.view.holder(exchange.authorization)
         self.view.close()
         authors: Authors = {}
         unknown = b""  # ends a version without an author
-        if page.may_write and page.members and (page.asked or self.audit_file is not None):
+        if page.writable and (page.asked or self.audit_file is not None):
             self._searches.require(holder, AUDIT_SEARCHES_MAX, "searches of the audit log")
             self._searches.add(holder)
             try:
                 if page.asked:
-                    authors, silent = await self.questions.ask(page.asked, page.members)
+                    authors, silent = await self.questions.ask(page.asked, page.writable)
                     unknown = b',"silent_members":' + ascii_json(silent)
                 else:
-                    authors = await self._search_own_file(page.members)
+                    authors = await self._search_own_file(page.writable)
             finally:
                 self._searches.release(holder)
-        by = {
+        by = dict.fromkeys(page.writable, unknown) | {
             version: b',"by":' + ascii_json(to_builtins(author))
             for version, author in authors.items()
         }
         listed = b",".join(
-            b"{%b%b}" % (members, by.get(version, unknown))
-            for version, members in page.members.items()
+            b"{%b%b}" % (members, by.get(version, b"")) for version, members in page.items
         )
-        end = b"true" if page.cursor is None else b'false,"cursor":"%b"' % hexlify(page.cursor)
-        body = b'{"versions":[%b],"list_complete":%b}' % (listed, end)
+        body = b'{"%b":[%b],%b}' % (page.list_name, listed, page.end)
         return self.values.document(exchange, json_response(body))
 
     async def _search_own_file(self, versions: Iterable[str]) -> Authors:
@@ -158,7 +164,7 @@ class HistoryHandler:
             )
         return {}
 
-    def _page(self, exchange: Exchange) -> _Page:
+    def _page(self, exchange: Exchange) -> AuthoredPage:
         row_key, may_write = self.check(exchange)
         query = parse_query(exchange.query, _PARAMETERS)
         flag_of(query, b"history")  # rejects an invalid value
@@ -167,10 +173,8 @@ class HistoryHandler:
         asked: dict[NodeId, str] = {}
         if flag_of(query, b"authors") and may_write and not view.is_edge:
             limit = min(limit, AUTHORS_PAGE_MAX)
-            asked = _member_names(view.transaction)
-        newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else LAST_POSITION
-        if newest is None:
-            raise RequestError("bad_cursor", _BAD_CURSOR)
+            asked = member_names(view.transaction)
+        newest = newest_of(query)
         found = versions_of(view.transaction, row_key, self.view.replica.now(), newest)
         members = {
             row_version(key_version.row).hex(): _members(key_version)
@@ -180,7 +184,8 @@ class HistoryHandler:
             view.visible_row(*row_key)  # raises if the first value is arriving
         following = next(found, None)
         cursor = None if following is None else row_version(following.row)
-        return _Page(members, cursor, may_write, asked)
+        writable = set(members) if may_write else set()
+        return AuthoredPage(b"versions", [*members.items()], page_end(cursor), writable, asked)
 
     def value(self, exchange: Exchange) -> Response | None:
         """Answer `?version=`: the value that a key had with this version."""
@@ -253,9 +258,9 @@ class HistoryHandler:
             if versions and versions[-1].has_value:
                 name = ascii_json(key.decode("utf-8", "replace"))
                 then = versions[-1].row
-                parts = (name, version_ms(row_version(versions[-2].row)), _value_members(then))
+                parts = (name, version_ms(row_version(versions[-2].row)), state_members(then))
                 listed.append(b'{"name":%b,"deleted_ms":%d,%b}' % parts)
-            rows += 1 + _ROWS_PER_VERSION * len(versions)
+            rows += 1 + ROWS_PER_VERSION * len(versions)
             if len(listed) == limit or rows >= LIST_ROWS_SCANNED_MAX:
                 end = b'false,"cursor":"%b"' % encode_cursor(namespace, key).encode()
                 break
@@ -263,7 +268,22 @@ class HistoryHandler:
         return self.values.document(exchange, json_response(body))
 
 
-def _member_names(txn: ReadTransaction) -> dict[NodeId, str]:
+def newest_of(query: dict[bytes, bytes]) -> Version:
+    """Return the version with which a page begins, if its list has the newest version first."""
+    newest = parse_version(query[b"cursor"]) if query.get(b"cursor") else LAST_POSITION
+    if newest is None:
+        raise RequestError("bad_cursor", _BAD_CURSOR)
+    return newest
+
+
+def page_end(cursor: Version | None) -> bytes:
+    """Return the JSON members that say with which version the next page begins."""
+    end = b"true" if cursor is None else b'false,"cursor":"%b"' % hexlify(cursor)
+    return b'"list_complete":' + end
+
+
+def member_names(txn: ReadTransaction) -> dict[NodeId, str]:
+    """Return the nodes that may have the author of a write in their audit files."""
     names = {member.node: member.name for member in txn.members}
     return names | {txn.identity.node: txn.identity.name}
 
@@ -303,10 +323,10 @@ def _past_key(
 ) -> bytes:
     def described(row: bytes, *, with_value: bool) -> bytes:
         if not (with_value and is_value(row)):
-            return _value_members(row)
+            return state_members(row)
         # A generated client for Go cannot have the field `value` beside `has_value`.
         content = value_members(row_body(row)).removeprefix(b",")
-        return b'%b,"content":{%b}' % (_value_members(row), content)
+        return b'%b,"content":{%b}' % (state_members(row), content)
 
     members = b'"name":' + ascii_json(past.key.decode("utf-8", "replace"))
     if past.then is not None:
@@ -318,7 +338,8 @@ def _past_key(
     return b"{%b}" % members
 
 
-def _value_members(row: bytes) -> bytes:
+def state_members(row: bytes) -> bytes:
+    """Return the JSON members that describe a value, without its content."""
     return b'"version":"%b"%b' % (hexlify(row_version(row)), row_members(row))
 
 

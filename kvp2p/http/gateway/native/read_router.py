@@ -30,6 +30,7 @@ from kvp2p.core.limits import WATCH_POLL_SECONDS, WRITE_DEADLINE_MS
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.native import get
+from kvp2p.http.gateway.native.changes import changes_page, changes_query
 from kvp2p.http.gateway.native.get import GetHandler
 from kvp2p.http.gateway.native.history import HistoryHandler
 from kvp2p.http.gateway.request.exchange import BINDING, Exchange, Response, Route
@@ -98,16 +99,31 @@ class ReadRouter:
 
         self._wait(exchange, partial(history.check, exchange), answer)
 
+    def read_changes(self, exchange: Exchange) -> None:
+        """Answer `?changes`. It needs no leader, so it also works during an incident."""
+        self._require_member(exchange)
+        exchange.fields.require_local("a list of changes")
+
+        async def answer() -> Response:
+            await self.delayed.wait_for_step(exchange)
+            page = self.delayed.timed(partial(changes_page, self.view), exchange)
+            return await self.history.with_authors(exchange, page)
+
+        self._wait(exchange, partial(changes_query, self.view, exchange), answer)
+
     def read_past(self, exchange: Exchange) -> None:
         """Answer `?at=`. It is always linearizable: a node that lags would miss changes."""
-        if self.view.replica.is_edge:
-            self.view.token(exchange.authorization)
-            raise RequestError("member_required", "an edge has no earlier states; ask a member")
+        self._require_member(exchange)
 
         async def answer() -> Response:  # async is required by `_wait`
             return self.delayed.timed(self.history.keys_at, exchange)
 
         self._wait(exchange, partial(self.history.keys_at, exchange), answer)
+
+    def _require_member(self, exchange: Exchange) -> None:
+        if self.view.replica.is_edge:
+            self.view.token(exchange.authorization)
+            raise RequestError("member_required", "an edge has no earlier states; ask a member")
 
     def _must_wait(self, exchange: Exchange) -> bool:
         fields = exchange.fields

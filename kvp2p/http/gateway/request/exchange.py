@@ -45,6 +45,7 @@ class Route(Enum):
     KEYS = auto()  # a namespace with `?key=`
     PAST = auto()  # a namespace with `?at=`
     DELETED = auto()  # a namespace with `?deleted`
+    CHANGES = auto()  # a namespace with `?changes`
     WATCH = auto()  # a namespace with `?watch`
     URL_TOKEN = auto()  # a namespace with `?url_token`
     BATCH = auto()  # a namespace with `?batch`

@@ -44,11 +44,13 @@ _NAMESPACE_ROUTES: Final = {
     b"batch": Route.BATCH,
     b"at": Route.PAST,
     b"deleted": Route.DELETED,
+    b"changes": Route.CHANGES,
     b"key": Route.KEYS,
 }
 # Generated clients may send these. They are the same as no parameter.
 _SWITCHED_OFF: Final = frozenset(
-    {b"history=false", b"watch=false", b"deleted=false", b"url_token=false", b"batch=false"}
+    name + b"=false"
+    for name in (b"history", b"watch", b"deleted", b"changes", b"url_token", b"batch")
 )
 # Everything after `values/` is the key, because some SDKs do not escape its slashes.
 _REST: Final = re.compile(
