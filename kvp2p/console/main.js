@@ -4,6 +4,7 @@
 // `signal` aborts. Addresses look like #/keys/NAMESPACE?prefix=a/&key=a/b.
 
 import { accountsPage } from "./accounts.js";
+import { changesPage } from "./changes/changes.js";
 import { clusterPage } from "./cluster/cluster.js";
 import { edgesPage } from "./cluster/edges.js";
 import { membersPage } from "./cluster/members.js";
@@ -53,7 +54,8 @@ function showPage() {
   leavePage();
   drawBar(sections, section);
   document.title = `${name || titleOf(section)} · kvp2p ${session.node.name}`;
-  PAGES[section](root, page.signal, name);
+  const isChanges = wanted === "changes" && name; // a page within the section of keys
+  (isChanges ? changesPage : PAGES[section])(root, page.signal, name);
   root.querySelector("h1").focus();
   if (section !== wanted && Object.hasOwn(PAGES, wanted ?? "")) {
     toast("That page needs an admin token for the whole cluster.");

@@ -80,6 +80,12 @@ export function rightsIn(name) {
   return { ...may, write: may.write && (writable?.includes(name) ?? true) };
 }
 
+// Return whether the token may write a key that it can read, in the namespace with this id.
+export function mayWriteKey(id, key) {
+  const prefixes = session.token.write_prefixes?.[id] ?? [""];
+  return rightsIn(id).write && prefixes.some((prefix) => key.startsWith(prefix));
+}
+
 // Return the prefixes whose lists together have all keys with `prefix` that the token may use.
 export function allowedPrefixes(prefix) {
   const own = session.token.prefixes ?? [];

@@ -9,15 +9,16 @@ import { note } from "../widgets.js";
 import { formatJson, headerLines, jsonProblem, metadataText, textOf } from "./values.js";
 
 // Guesses: more would take the browser noticeable time.
-const VALUE_BYTES_MAX = 256 * 1024;
+export const VALUE_BYTES_MAX = 256 * 1024;
 const CELLS_MAX = 4_000_000; // beyond, all lines from the first change to the last count as changed
 const LINES_SHOWN_MAX = 2_000;
 const CONTEXT_LINES = 3;
 
+// Null is a key without a value. A value that was not read has a `size` in place of its `bytes`.
 export function diffView(from, to) {
   const values = [from, to];
-  const isSame =
-    from.bytes.length === to.bytes.length && from.bytes.every((byte, at) => byte === to.bytes[at]);
+  const [old, now] = values.map((value) => value?.bytes);
+  const isSame = old && old.length === now?.length && old.every((byte, at) => byte === now[at]);
   const attributes = diff(...values.map(attributesOf)).filter(([tag]) => tag !== "span");
   return [
     isSame ? note("The values are the same.") : valueDiff(values),
@@ -26,21 +27,32 @@ export function diffView(from, to) {
 }
 
 function valueDiff(values) {
-  let texts = values.map(({ bytes }) => (bytes.length <= VALUE_BYTES_MAX ? textOf(bytes) : null));
+  const present = values.filter(Boolean);
+  let texts = present.map(({ bytes }) => (bytes?.length <= VALUE_BYTES_MAX ? textOf(bytes) : null));
   if (texts.includes(null)) {
-    const sizes = values.map(({ bytes }) => size(bytes.length)).join(" and ");
-    return note(`The values differ (${sizes}). A diff needs texts up to ${size(VALUE_BYTES_MAX)}.`);
+    const needs = `A diff needs texts up to ${size(VALUE_BYTES_MAX)}.`;
+    return note(`${describeSizes(present)} ${needs}`);
   }
   if (!texts.some(jsonProblem)) texts = texts.map(formatJson);
   if (texts[0] === texts[1]) return note("The values differ only in white space.");
-  const lines = folded(diff(...texts.map((text) => text.split("\n"))));
+  if (texts.length === 1 && texts[0] === "") return note("The value is empty.");
+  const sides = values.map((value) => (value ? texts.shift().split("\n") : []));
+  const lines = folded(diff(...sides));
   return [
     box("Changes", lines.slice(0, LINES_SHOWN_MAX)),
     lines.length > LINES_SHOWN_MAX && note(`And ${count(lines.length - LINES_SHOWN_MAX, "line")}.`),
   ];
 }
 
+function describeSizes(values) {
+  const sizes = values.map((value) => size(value.bytes?.length ?? value.size)).join(" and ");
+  if (values.length === 1) return `The value has ${sizes}.`;
+  const areRead = values.every(({ bytes }) => bytes);
+  return areRead ? `The values differ (${sizes}).` : `The values have ${sizes}.`;
+}
+
 function attributesOf(value) {
+  if (!value) return [];
   return [
     ...headerLines(value),
     value.metadataText && `metadata: ${metadataText(value)}`,

@@ -125,7 +125,7 @@ export function historyView(namespace, key, refresh, signal) {
   return { element, load };
 }
 
-function author({ by, silentMembers }) {
+export function author({ by, silentMembers }) {
   if (by?.subject) return `${by.subject} (${by.rule}${by.isClaim ? ", claimed by an edge" : ""})`;
   if (by) return by.token;
   if (!silentMembers) return "-";

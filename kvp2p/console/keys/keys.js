@@ -24,24 +24,37 @@ export function keysPage(root, signal, title) {
   const actions = el("div.actions");
   const content = el("div");
   const path = [el("a", { href: "#/keys" }, "Namespaces"), " / ", shown(title)];
-  const refresh = poll(load, COUNT_POLL_MS, problem, signal);
+  const show = (namespace, part) => browse(namespace, { actions, content, onChange }, part);
+  const onLoad = (namespace) => (size.textContent = namespace ? count(namespace.keys, "key") : "");
+  const onChange = withNamespace(title, { actions, content, problem, show, onLoad }, signal);
+  fill(root, heading(1, path, size, actions), problem.element, content);
+}
+
+// Call `show(namespace, signal)` again whenever another namespace has the title. Returns a function
+// that looks the title up at once.
+export function withNamespace(title, { actions, content, problem, show, onLoad }, signal) {
   let shownId;
   let part = partOf(signal);
-  fill(root, heading(1, path, size, actions), problem.element, content);
+  return poll(load, COUNT_POLL_MS, problem, signal);
 
   async function load() {
     const target = `self?title=${encodeURIComponent(title)}`;
     const { namespaces } = await admin("GET", target, { signal });
     const namespace = namespaces.find((listed) => listed.title === title);
-    size.textContent = namespace ? count(namespace.keys, "key") : "";
+    onLoad?.(namespace);
     if ((namespace?.id ?? null) === shownId) return;
     shownId = namespace?.id ?? null;
     part.abort();
     part = partOf(signal);
     fill(actions);
-    if (namespace) browse(namespace, { actions, content, onChange: refresh }, part.signal);
+    if (namespace) show(namespace, part.signal);
     else fill(content, empty("This token sees no namespace with this title"));
   }
+}
+
+export function changesLink({ title }) {
+  const href = `#/changes/${encodeURIComponent(title)}`;
+  return !session.node.is_edge && el("a.to-page", { href }, "Recent changes");
 }
 
 function queryNow() {
@@ -93,6 +106,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
   fill(content, problem.element, panes);
   fill(
     actions,
+    changesLink(namespace),
     button("Export all", () => exportKeys(namespace, [{ name: "", isPrefix: true }])),
     may.write && button("Import", () => importKeys(namespace)),
     may.write && button("Undo", () => undoKeys(namespace, list.prefix)),

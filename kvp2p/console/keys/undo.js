@@ -13,13 +13,12 @@ import { session } from "../session.js";
 import { clamped, field, input, note, select, table } from "../widgets.js";
 import { lineOf, saveLines } from "./import_export.js";
 import { oneByOne, runJob } from "./job.js";
+import { IMPORT_PREFIX, RESERVED_PREFIX } from "./reserved_keys.js";
 import { headerLines, keptOf, metadataText, textOf, unchangedSince } from "./values.js";
 
 const KEYS_SHOWN_MAX = 10;
 const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the size
 const EXPIRES_SOON_MS = 1_000; // a node stores no value that expires sooner
-const RESERVED_PREFIX = ".kvp2p/";
-const IMPORT_PREFIX = `${RESERVED_PREFIX}import/`;
 const OTHER_WAYS =
   "Nothing was changed. Another member may have more history. Or use the archive: " +
   "`kvp2p export --at` with `--from-archive`, then `kvp2p import --replace`";
@@ -172,7 +171,7 @@ function sinceOf({ then, now }) {
   return now ? "changed" : "deleted";
 }
 
-function expiresSoon(value) {
+export function expiresSoon(value) {
   return Boolean(value?.expiresAt) && value.expiresAt * 1000 < Date.now() + EXPIRES_SOON_MS;
 }
 
@@ -209,7 +208,8 @@ async function earlier(namespace, key) {
   throw lacks(key);
 }
 
-async function bringBack(namespace, { key, old, now }) {
+// Give a key its `old` value, or none. Return a sentence if it no longer has the version of `now`.
+export async function bringBack(namespace, { key, old, now }) {
   const { client } = session;
   const condition = unchangedSince(now);
   const remove = () => now && client.delete(namespace.id, key, condition);

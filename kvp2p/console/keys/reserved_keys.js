@@ -1,0 +1,6 @@
+// The keys in which commands keep their state. cli/reserved_keys.py describes them.
+
+export const RESERVED_PREFIX = ".kvp2p/";
+export const IMPORT_PREFIX = `${RESERVED_PREFIX}import/`;
+export const ROLLOUT_KEY = `${RESERVED_PREFIX}rollout`;
+export const SAVED_PREFIX = `${RESERVED_PREFIX}saved/`;
