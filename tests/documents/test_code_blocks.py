@@ -7,6 +7,7 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
@@ -22,7 +23,7 @@ COMMAND = re.compile(
 def blocks_in(language: str) -> Iterator[str]:
     for document in DOCUMENTS:
         text = document.read_text(encoding="utf-8")
-        yield from re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+        yield from map(dedent, re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL))
 
 
 def test_python_examples_define_each_name_that_they_use(tmp_path: Path) -> None:

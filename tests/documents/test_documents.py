@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from textwrap import dedent
 from typing import Any, Final, NamedTuple
 
 import httpx
@@ -39,7 +40,7 @@ def code_blocks(document: Path, heading: str, language: str = "sh") -> list[str]
     _, found, section = document.read_text(encoding="utf-8").partition(f"\n## {heading}\n")
     assert found, f"{document.name} has no heading {heading!r}"
     blocks = section.partition("\n## ")[0].split(f"```{language}\n")[1:]
-    return [block.partition("```")[0] for block in blocks]
+    return [dedent(block.partition("```")[0]) for block in blocks]  # a step of a list is indented
 
 
 def anchors_of(document: Path) -> list[str]:
@@ -361,8 +362,9 @@ def test_backup_restore_and_scrub_work_as_documented(first_cluster: FirstCluster
 @pytest.mark.long
 def test_running_node_is_encrypted_as_documented(first_cluster: FirstCluster) -> None:
     (commands,) = code_blocks(DOCS / "guides/secure/encryption.md", "Encrypt the disk")
-    commands = commands.replace("systemctl restart kvp2p", "kvp2p local restart n1")
-    commands = commands.replace("# while the node runs; exits with 9", "&& exit 1 || test $? = 9")
+    commands = commands.replace("/mnt/keys", ".")
+    commands = commands.replace("sudo systemctl restart kvp2p", "kvp2p local restart n1")
+    commands = commands.replace("# the node runs; exits with 9", "&& exit 1 || test $? = 9")
     run_shell(commands, first_cluster.directory, first_cluster.environment)
     status = json.loads(run_shell("kvp2p status --json", ROOT, first_cluster.environment))
     encrypted = [
@@ -414,7 +416,7 @@ def test_documented_commands_keep_a_cluster_alive_that_loses_its_machines(
     machines = DOCS / "guides/recover/machines.md"
     (one_lost,) = code_blocks(machines, "A member is lost")
     (most_lost,) = code_blocks(machines, "A majority of the voters is lost")
-    (journal,) = code_blocks(DOCS / "guides/recover/new-epoch.md", "Recover lost writes")
+    journal = "".join(code_blocks(DOCS / "guides/recover/new-epoch.md", "Recover lost writes"))
     printed = run(kill("n3") + one_lost)
     assert "n3 (" in printed
     assert "Removed n3." in printed

@@ -411,7 +411,7 @@ def deploy(
 
     There are files for systemd, containers, Kubernetes, Prometheus and Grafana.
 
-    The command installs and changes nothing. deployment.md says how to use the files.
+    The command installs and changes nothing. The .md files say how to use the others.
 
     Examples:
       kvp2p deploy

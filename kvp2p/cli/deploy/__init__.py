@@ -1,6 +1,6 @@
 """Files for running and watching nodes: systemd, containers, Kubernetes, Prometheus and Grafana.
 
-`kvp2p deploy` prints them. docs/guides/run/deployment.md says how to use them.
+`kvp2p deploy` prints them. The guides in docs/guides/run say how to use them.
 """
 
 from pathlib import Path
@@ -16,15 +16,21 @@ FILES: Final = {
     "alerts.yml": "alert rules for Prometheus",
     "prometheus.yml": "lets Prometheus scrape three nodes",
     "dashboard.json": "dashboard for Grafana",
-    "deployment.md": "how to use these files",
+    "deployment.md": "how to install a release, and run it with systemd",
+    "containers.md": "how to build and run the image",
+    "kubernetes.md": "how to start, change and upgrade a cluster in Kubernetes",
+    "monitoring.md": "how to use the files for Prometheus and Grafana",
     "metrics.md": "all metrics, with their units and alerts",
 }
 _PAGES: Final = {
     "deployment.md": "docs/guides/run/deployment.md",
+    "containers.md": "docs/guides/run/containers.md",
+    "kubernetes.md": "docs/guides/run/kubernetes.md",
+    "monitoring.md": "docs/guides/run/monitoring.md",
     "metrics.md": "docs/reference/metrics.md",
 }
 
 
 def path_of(name: str) -> Path:
-    """Return where the package has one of FILES. The two pages are among the other documents."""
+    """Return where the package has one of FILES. The pages are among the other documents."""
     return FOLDER.parents[1] / _PAGES[name] if name in _PAGES else FOLDER / name

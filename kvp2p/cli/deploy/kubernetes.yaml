@@ -1,5 +1,5 @@
 # A cluster of three kvp2p nodes. Set the image in the two marked lines, then apply this file in a
-# namespace of your choice. `kvp2p deploy deployment.md` explains it. Give each release a tag of its
+# namespace of your choice. `kvp2p deploy kubernetes.md` explains it. Give each release a tag of its
 # own: an upgrade changes the tag, and going back needs the old image.
 
 # The settings of all nodes. A pod reads them when it starts, and fills in the two variables.

@@ -186,7 +186,7 @@ def create_node(
     except (NotYet, ConfigError, ssl.SSLError) as error:
         raise NotYet(
             f"cannot join the cluster of the Secret {secret.name}: {error}. This is normal while"
-            " the first pod starts. If it lasts, see `kvp2p deploy deployment.md`"
+            " the first pod starts. If it lasts, see `kvp2p deploy kubernetes.md`"
         ) from error
     return "joined the cluster"
 

@@ -15,9 +15,10 @@ from tests.programs import KVP2P, run_program
 
 def test_list_has_every_file_of_the_folder() -> None:
     found = {path.name for path in FOLDER.iterdir() if path.is_file() and path.suffix != ".py"}
-    assert found == FILES.keys() - {"deployment.md", "metrics.md"}
-    guide = path_of("deployment.md").read_text()
-    assert [name for name in found if f"/cli/deploy/{name})" not in guide] == []
+    pages = {name for name in FILES if name.endswith(".md")}
+    assert found == FILES.keys() - pages
+    guides = "".join(path_of(page).read_text() for page in pages)
+    assert [name for name in found if f"/cli/deploy/{name})" not in guides] == []
 
 
 @pytest.mark.long

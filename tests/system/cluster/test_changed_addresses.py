@@ -169,9 +169,7 @@ def check_joined_node_serves_reads_without_a_network_and_follows_its_address(
 
 def check_cluster_moves_to_new_addresses_as_documented(machines: list[Machine]) -> None:
     n1, *others = machines
-    settings = code_blocks(
-        ROOT / "kvp2p/docs/guides/run/maintenance.md", "Change addresses", "toml"
-    )
+    settings = code_blocks(ROOT / "kvp2p/docs/guides/run/addresses.md", "All members", "toml")
     host, join = (block.partition("#")[0].strip() for block in settings)
     for machine in others:
         machine.stop()

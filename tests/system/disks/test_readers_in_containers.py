@@ -182,7 +182,7 @@ def test_node_starts_although_a_reader_has_the_id_of_its_first_child(node: Node)
 
 def test_sidecars_of_the_document_read_while_the_node_rewrites_their_keys(node: Node) -> None:
     compose, pod = code_blocks(
-        ROOT / "kvp2p/docs/guides/run/deployment.md", "Read from a sidecar", "yaml"
+        ROOT / "kvp2p/docs/guides/run/containers.md", "Read from a sidecar", "yaml"
     )
     assert "pid: service:kvp2p" in compose
     assert "shareProcessNamespace: true" in pod

@@ -73,7 +73,7 @@ def test_stolen_member_certifies_no_foreign_name(tmp_path: Path, accepts: Verifi
             assert accepts(first.ca_file, port, name) is (name == "shop"), name
     with showing(forged(*authority, BANK, is_common_name=True)) as port:
         assert not accepts(first.ca_file, port, BANK)
-    # The other clients accept this one, as certificates.md warns.
+    # The other clients accept this one, as operations/encryption.md warns.
     with showing(forged(*authority, "*.bank.example", is_common_name=True)) as port:
         assert not own_client(first.ca_file, port, BANK)
 
