@@ -513,7 +513,7 @@ def change_quota(
     size: _Size = None,
     keys: Annotated[str | None, Option(metavar="N", help="In all its namespaces.")] = None,
     tokens: Annotated[str | None, Option(metavar="N", help="Also expired ones.")] = None,
-    namespaces: Annotated[str | None, Option(metavar="N", help="Up to 1000.")] = None,
+    namespaces: Annotated[str | None, Option(metavar="N", help="Up to 20000.")] = None,
 ) -> None:
     """Show or change how much an account may have. Only an admin of the cluster can do this.
 

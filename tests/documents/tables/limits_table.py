@@ -151,7 +151,7 @@ SECTIONS: Final = {
         "OUTBOX_KEEP_S": "how long it keeps applied writes, by default",
         "OUTBOX_REMOVED_S": "how long the outbox of a removed edge can be imported",
         "OUTBOX_BATCH_WRITES_MAX": "writes in one request of an import; the command splits a file",
-        "LEADER_CLOCK_MS_MAX": "a time in such a request, in unix milliseconds",
+        "LEADER_CLOCK_MS_MAX": "a unix time in such a request",
         "OUTBOX_SESSIONS_MAX": "sessions of an outbox that the cluster keeps",
         "OUTBOX_REFUSALS_MAX": "runs of its refused writes that the cluster keeps",
         "OUTBOX_UNSTORED_RECEIPTS_MAX": "batches that an edge sends while its disk is full",
@@ -181,6 +181,8 @@ def _amount(name: str) -> str:
                 unit = larger
     elif "SECONDS" in words or "S" in words:
         unit = "s"
+    elif "MS" in words:
+        unit = "ms"
     elif "CHARS" in words:
         unit = "characters"
     return f"{'at least' if 'MIN' in words else ''} {number:_} {unit}".replace("_", " ").strip()

@@ -16,7 +16,9 @@ from tests.documents.document_tables import put_between, table_head, table_row
 # The first word of this table that is a word of a setting's name gives its unit.
 _UNITS = {
     "ms": "milliseconds",
+    "s": "seconds",
     "seconds": "seconds",
+    "second": "bytes a second",
     "bytes": "bytes",
     "port": "TCP port",
     "positions": "positions",
