@@ -120,6 +120,7 @@ URL_TOKEN_SECONDS_MAX: Final = 3_600  # guess: URLs end up in logs
 FLAG_BYTES_MAX: Final = 32 * 1024  # so a flag is in its row, also at an edge that caches
 FLAG_LEVELS_MAX: Final = 48  # of a flag or a context. An operation takes two; guess
 FLAG_CONTEXT_BYTES_MAX: Final = 8 * 1024  # guess: a user with a hundred attributes
+FLAG_TRIAL_BYTES_MAX: Final = FLAG_BYTES_MAX + FLAG_CONTEXT_BYTES_MAX + 1024  # and white space
 # One evaluation. A step takes up to about 1 µs and 100 bytes (`scripts/fuzz flags`).
 FLAG_STEPS_MAX: Final = 20_000
 # An evaluation of all flags: its rows with tombstones, their bytes, and its CPU time. Guesses.

@@ -18,6 +18,7 @@ from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.http.cloudflare.errors import method_not_allowed
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
 from kvp2p.http.gateway.flags.ofrep import OfrepHandler
+from kvp2p.http.gateway.flags.trial import try_flag
 from kvp2p.http.gateway.native.batch import BatchHandler
 from kvp2p.http.gateway.native.read_router import ReadRouter
 from kvp2p.http.gateway.native.url_tokens import create_url_token
@@ -109,6 +110,7 @@ class Router:
         value = reads.get_handler.value
         keys = reads.get_handler.keys
         binding = reads.binding
+        trial = partial(try_flag, guard.view, reads.delayed)
         # The methods of a route are in the order of the header Allow. Requests without an operation
         # are neither limited nor logged.
         table: list[tuple[Route, bytes, Handler, Operation | None]] = [
@@ -155,6 +157,7 @@ class Router:
             (Route.REST_KEYS, b"GET", costly(rest.keys), LIST_KEYS),
             (Route.FLAG, b"POST", flags.one, audit_log.EVALUATE_FLAG),
             (Route.ALL_FLAGS, b"POST", flags.all, audit_log.EVALUATE_FLAG),
+            (Route.FLAG_TRIAL, b"POST", trial, audit_log.EVALUATE_FLAG),
             (Route.FLAG_EVENTS, b"GET", flags.events, audit_log.WATCH_KEYS),
         ]
         self._handlers = {

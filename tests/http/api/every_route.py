@@ -34,6 +34,7 @@ _TARGETS = {
     Route.FLAG: "/flags/{namespace}/ofrep/v1/evaluate/flags/{key}",
     Route.ALL_FLAGS: "/flags/{namespace}/ofrep/v1/evaluate/flags",
     Route.FLAG_EVENTS: "/flags/{namespace}/events",
+    Route.FLAG_TRIAL: "/flags/{namespace}/try/{key}",
     Route.HEALTH: "/healthz",
     Route.READINESS: "/readyz",
     Route.BINDING_KEY: "/{key}?urlencoded=true",
@@ -66,6 +67,8 @@ class Example:
         """A valid body for reads. Other requests get one that changes nothing but a value."""
         if self.method in {"GET", "HEAD", "OPTIONS"} or "?url_token" in self.target:
             return b""
+        if "/try/" in self.target:
+            return b'{"flag": true}'
         return json.dumps({"keys": [KEY]}).encode()
 
     async def send(

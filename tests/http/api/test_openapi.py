@@ -17,7 +17,7 @@ from tests.http.gateway.rig import request
 SERVER = Path(router.__file__).parents[1]
 FORMS = dict(request_forms())
 # Files for browsers, and protocols that have specifications of their own.
-LEFT_OUT = re.compile(r"/$|/console|/kvp2p\.js|/client/v4/|/flags/")
+LEFT_OUT = re.compile(r"/$|/console|/kvp2p\.js|/client/v4/|/flags/[^/]+/(ofrep|events)")
 
 
 def names_in(*lines: str) -> set[str]:

@@ -44,7 +44,8 @@ async def test_every_route_reads_all_keys_and_writes_only_below_the_prefix(
             usual = await status_of(rest, example, whole, "own.k")
             keys = written_keys(rest)
             outside = await status_of(rest, example, limited, "own")
-            assert (outside, written_keys(rest)) == (403 if keys else usual, set()), example
+            is_refused = keys or "/try/" in example.target  # a trial needs the right to write
+            assert (outside, written_keys(rest)) == (403 if is_refused else usual, set()), example
             if keys:
                 writing += 1
                 assert await status_of(rest, example, limited, "own.k") == usual, example

@@ -94,6 +94,7 @@ def arguments_by_form(
         "set_keys_of_trust_rule": real_bodies["PUT /admin/v1/trust/{rule}/keys"],
         "change_storage": {"storage": "bucket"},
         "mark_flags": {"has_flags": True},
+        "try_flag": real_bodies["POST /flags/{namespace}/try/{key}"],
         "set_bucket": {"url": (folder / "bucket").as_uri()},
         "create_token": {"name": "web", "permissions": ["read"], "expires_at": LARGE},
         "start_archive": {"url": (folder / "archive").as_uri(), "key": os.urandom(32).hex()},

@@ -83,6 +83,7 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
                 "store_format": 3,
                 "site": "till",
             },
+            "POST /flags/{namespace}/try/{key}": {"flag": True, "context": {"city": "Berlin"}},
             "POST /sign-in/{rule}": jwt_form(signer().sign("kv", exp=int(time.time()) + 3_600)),
         },
         "by_operation": {

@@ -147,6 +147,9 @@ _NATIVE: Final = {
         parameters="recursive KV-Acknowledge"
     ),
     "GET /v1": RequestForm("List namespaces", schemas.NAMESPACES, None, f"name cursor {_READ}"),
+    "POST /flags/{namespace}/try/{key}": RequestForm(
+        "Try flag", schemas.FLAG_RESULT, schemas.FLAG_TRIAL
+    ),
     "GET /wait": RequestForm(
         "Wait for arrival", Arrival, None, "namespace.wait version.wait site.wait timeout"
     ),

@@ -295,6 +295,16 @@ NAMESPACE: Final = record(
     },
 )
 NAMESPACES: Final = record("NamespaceList", {"namespaces": _list(NAMESPACE)}, {"cursor": str})
+FLAG_TRIAL: Final = record(
+    "FlagTrial", {"flag": Any}, {"context": dict[str, Any]}, forbid_unknown_fields=True
+)
+FLAG_RESULT: Final = record(
+    "FlagResult",
+    {"key": str},
+    {"value": Any, "variant": str, "reason": str, "metadata": dict[str, Any]}
+    | {"errorCode": str, "errorDetails": str},
+    doc="A result as in OFREP. If the rule fails for the context, it has only the error.",
+)
 
 # --- administration
 

@@ -100,7 +100,7 @@ class OfrepHandler:
         if row is None:
             why = "the namespace has no such flag"
             return json_response(failure(key.decode(errors="replace"), "FLAG_NOT_FOUND", why), 404)
-        status, answer = self.cache.flag(key, row).evaluate(_context_of(_body_of(exchange)))
+        status, answer = self.cache.flag(key, row).evaluate(context_of(_body_of(exchange)))
         return json_response(answer, status)
 
     def all(self, exchange: Exchange) -> Response | None:
@@ -120,7 +120,7 @@ class OfrepHandler:
     def _answers(self, body: bytes, exchange: Exchange) -> Iterator[bytes]:
         """Read all flags now. Return an iterator that evaluates them without a view."""
         view = self._view
-        context = _context_of(body)
+        context = context_of(body)
         prefixes = view.token(exchange.authorization).prefixes or ALL_KEYS
         namespace = self._namespace(exchange)
         rows = flag_rows(view.open().transaction, namespace, prefixes, view.replica.now)
@@ -192,7 +192,8 @@ def _body_of(exchange: Exchange) -> bytes:
     return exchange.value() or b"{}"
 
 
-def _context_of(body: bytes) -> Context:
+def context_of(body: bytes) -> Context:
+    """Return the context in the body of an evaluation. Raises RequestError `bad_context`."""
     try:
         document = parse_value(body)
     except ValueError as error:

@@ -19,6 +19,7 @@ from kvp2p.core.limits import (
     BULK_BODY_BYTES_MAX,
     BULK_GET_BODY_BYTES_MAX,
     FLAG_CONTEXT_BYTES_MAX,
+    FLAG_TRIAL_BYTES_MAX,
     HTTP_DISCARDED_BODY_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
     URL_TOKEN_BODY_BYTES_MAX,
@@ -80,6 +81,8 @@ class BodyRules:
             permission = Permission.EVALUATE
         elif exchange.method == b"POST" and exchange.route is Route.NAMESPACE:
             bytes_max = ATOMIC_BODY_BYTES_MAX
+        elif exchange.route is Route.FLAG_TRIAL:
+            bytes_max = FLAG_TRIAL_BYTES_MAX
         elif exchange.route is Route.BATCH:
             bytes_max = BATCH_BODY_BYTES_MAX
         elif exchange.route is Route.BINDING_BULK:

@@ -63,6 +63,7 @@ class Route(Enum):
     FLAG = auto()
     ALL_FLAGS = auto()
     FLAG_EVENTS = auto()
+    FLAG_TRIAL = auto()
     ADMIN = auto()  # also the console, the metrics, and signing in
     WAIT = auto()
     OUTBOX = auto()

@@ -67,6 +67,7 @@ _REST_ROUTES: Final = {
 _FLAGS: Final = re.compile(
     rb"(?:/flags/([^/]++)|(?=//?ofrep/))//?(?:ofrep/v1/evaluate/flags(?:/(.*))?|(events))"
 )
+_FLAG_TRIAL: Final = re.compile(rb"/flags/([^/]++)/try/(.*)")
 _LOCAL_HOST: Final = re.compile(rb"(|fake-host|localhost|127\.0\.0\.1)(:\d+)?", re.IGNORECASE)
 
 
@@ -97,6 +98,8 @@ def resolve(method: bytes, target: bytes, fields: HeaderFields) -> Exchange:
         if events and query is not None:
             _read_native_query(exchange, query, {})
         return exchange
+    if found := _FLAG_TRIAL.fullmatch(path):
+        return Exchange(method, Route.FLAG_TRIAL, fields, found[1], found[2], query)
     if path.startswith(b"/proxy/") or path == b"/proxy":
         return _unwrap(method, path, rest, fields)
     if path.startswith(b"/client/v4/"):
