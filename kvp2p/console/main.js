@@ -12,7 +12,7 @@ import { sitesPage } from "./cluster/sites.js";
 import { finishFlow, takeAnswer } from "./code_flow.js";
 import { hasDraft } from "./dialogs.js";
 import { el, fill } from "./dom.js";
-import { flagsPage } from "./flags.js";
+import { flagsPage } from "./flags/flags.js";
 import { keysPage } from "./keys/keys.js";
 import { namespacesPage } from "./keys/namespaces.js";
 import { session, signIn, signOut, signOutAndRevoke } from "./session.js";
@@ -46,10 +46,10 @@ function showPage() {
   const path = location.hash.split("?")[0];
   if (!session.token || path === shownPath) return; // a page follows its own query
   shownPath = path;
-  const usual = session.may.read ? ["keys", "flags"] : ["keys"];
+  const usual = usualSections();
   const sections = session.may.administer_cluster ? Object.keys(PAGES) : usual;
   const [, wanted, escaped = ""] = path.split("/");
-  const section = sections.includes(wanted) ? wanted : "keys";
+  const section = sections.includes(wanted) ? wanted : usual[0];
   const name = new URLSearchParams(`name=${escaped}`).get("name"); // accepts any escapes
   leavePage();
   drawBar(sections, section);
@@ -60,6 +60,13 @@ function showPage() {
   if (section !== wanted && Object.hasOwn(PAGES, wanted ?? "")) {
     toast("That page needs an admin token for the whole cluster.");
   }
+}
+
+function usualSections() {
+  const { may, token } = session;
+  if (may.read) return ["keys", "flags"];
+  if (!token.permissions.includes("evaluate")) return ["keys"];
+  return may.write ? ["keys", "flags"] : ["flags"];
 }
 
 function showSignIn(reason) {

@@ -2,6 +2,7 @@
 // when the tab closes.
 
 import { Client, KvError } from "../kvp2p.js";
+import { parseExact } from "./keys/values.js";
 
 // A proxy may serve the node under a path, and other clusters under other paths.
 const BASE = new URL("..", import.meta.url).href.slice(0, -1);
@@ -18,6 +19,7 @@ export const session = {
   token: null, // this and `may` come from /admin/v1/self
   may: null,
   writable: null, // the ids and titles of namespaces, if the token may write only some
+  namespaces: [], // those that the token could list when it signed in
   client: null, // for keys and values
 };
 
@@ -48,7 +50,7 @@ export async function signIn(secret, rule = null) {
   // An open page keeps its client when the person signs in again.
   const client = new Client({ url: BASE, token: () => session.secret ?? secret, retrySeconds: 3 });
   const node = await request("GET", "/healthz");
-  Object.assign(session, { secret, rule, token, may, client, node });
+  Object.assign(session, { secret, rule, token, may, namespaces, client, node });
   const ids = token.only_in?.write;
   const titles = namespaces.filter(({ id }) => ids?.includes(id)).map(({ title }) => title);
   session.writable = ids && [...ids, ...titles];
@@ -74,10 +76,13 @@ export async function signOutAndRevoke() {
   });
 }
 
-// Return `session.may` for the namespace with this id or title.
+// Return `session.may` for the namespace with this id or title, and the token's `writePrefixes`
+// there, if it has some.
 export function rightsIn(name) {
-  const { may, writable } = session;
-  return { ...may, write: may.write && (writable?.includes(name) ?? true) };
+  const { may, writable, namespaces, token } = session;
+  const id = namespaces.find(({ title }) => title === name)?.id ?? name;
+  const writePrefixes = Object.entries(token.write_prefixes ?? {}).find(([at]) => at === id)?.[1];
+  return { ...may, write: may.write && (writable?.includes(name) ?? true), writePrefixes };
 }
 
 // Return whether the token may write a key that it can read, in the namespace with this id.
@@ -114,23 +119,34 @@ export function flagsUrl(namespace, base = BASE) {
 }
 
 export function evaluateFlags(namespace, context, signal) {
-  const options = { body: { context }, signal, secret: session.secret, isRead: true };
-  return request("POST", `${flagsUrl(namespace, "")}/ofrep/v1/evaluate/flags`, options);
+  return evaluate(namespace, "ofrep/v1/evaluate/flags", { context }, signal);
+}
+
+// Evaluate a flag that is not stored. `text` is its JSON, which reaches the node as it is.
+export function tryFlag(namespace, key, text, context, signal) {
+  const body = new Blob([`{"flag":${text},"context":${JSON.stringify(context)}}`]);
+  return evaluate(namespace, `try/${encodeURIComponent(key)}`, body, signal);
+}
+
+function evaluate(namespace, path, body, signal) {
+  const options = { body, signal, secret: session.secret, isRead: true, parse: parseExact };
+  return request("POST", `${flagsUrl(namespace, "")}/${path}`, options);
 }
 
 // Errors have the same form as those of the client. No change is applied twice [I10].
 export async function request(method, path, options = {}) {
-  const { body, secret, signal, isRead = method === "GET" } = options;
+  const { body, secret, signal, isRead = method === "GET", parse = JSON.parse } = options;
   const lost = (reason) =>
     isRead
       ? new KvError("node_unreachable", reason)
       : new KvError("outcome_unknown", reason, { applied: "unknown" });
+  const isEncoded = body instanceof URLSearchParams || body instanceof Blob;
   let response, text;
   try {
     response = await fetch(BASE + path, {
       method,
       headers: secret ? { Authorization: `Bearer ${secret}` } : {},
-      body: body instanceof URLSearchParams ? body : body && JSON.stringify(body),
+      body: isEncoded ? body : body && JSON.stringify(body),
       signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
     });
     text = await response.text();
@@ -140,7 +156,7 @@ export async function request(method, path, options = {}) {
   }
   if (response.status === 204) return null;
   const isJson = response.headers.get("Content-Type") === "application/json";
-  const answer = isJson ? JSON.parse(text) : {};
+  const answer = isJson ? parse(text) : {};
   if (response.ok && isJson) return answer;
   if (answer.errorCode) {
     const code = response.status === 401 ? "unauthorized" : answer.errorCode;

@@ -2,6 +2,9 @@
 
 import { ask } from "../dialogs.js";
 import { download, el, fill, patch } from "../dom.js";
+import { draftOf } from "../flags/draft.js";
+import { editFlag } from "../flags/editor.js";
+import { rulesView } from "../flags/words.js";
 import { shown } from "../format.js";
 import { refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
@@ -53,16 +56,20 @@ export function keyView(namespace, key, signal) {
   }
 
   function draw() {
-    const edit = () => editKey(namespace, { key, present: value }).then(refresh);
+    const editRaw = () => editKey(namespace, { key, present: value }).then(refresh);
+    const editAsFlag = () => editFlag(namespace.id, { key, present: value }).then(refresh);
+    const edit = namespace.has_flags ? editAsFlag : editRaw;
     const save = () => download(key.split("/").findLast(Boolean) ?? "value", [value.bytes]);
     patch(
       actions,
       may.write && button(value ? "Edit" : "Create", edit, { kind: "primary" }),
+      value && may.write && namespace.has_flags && button("Edit as a key", editRaw),
       value && button("Download", save),
       value && may.write && button("Delete", remove),
     );
     const hadFocus = content.contains(document.activeElement);
-    fill(content, value ? valueView(value, choice) : empty("This key does not exist"));
+    const rules = value && namespace.has_flags && el("div", {}, rulesView(draftOf(value.text())));
+    fill(content, rules, value ? valueView(value, choice) : empty("This key does not exist"));
     if (hadFocus) content.querySelector(":checked")?.focus();
   }
 

@@ -2,6 +2,7 @@
 // `prefix`, `view` and `key`, so that links and the back button work.
 
 import { el, fill, patch } from "../dom.js";
+import { editFlag } from "../flags/editor.js";
 import { count, shown } from "../format.js";
 import { partOf, poll, watch } from "../live.js";
 import { problemArea } from "../problems.js";
@@ -110,7 +111,7 @@ function browse(namespace, { actions, content, onChange }, signal) {
     button("Export all", () => exportKeys(namespace, [{ name: "", isPrefix: true }])),
     may.write && button("Import", () => importKeys(namespace)),
     may.write && button("Undo", () => undoKeys(namespace, list.prefix)),
-    may.write && button("New key", create, { kind: "primary" }),
+    may.write && button(namespace.has_flags ? "New flag" : "New key", create, { kind: "primary" }),
   );
   addEventListener("hashchange", follow, { signal });
   addEventListener("keydown", onShortcut, { signal });
@@ -205,7 +206,8 @@ function browse(namespace, { actions, content, onChange }, signal) {
   }
 
   async function create() {
-    const key = await editKey(namespace, { prefix: list.prefix });
+    const at = { prefix: list.prefix };
+    const key = await (namespace.has_flags ? editFlag(namespace.id, at) : editKey(namespace, at));
     if (key) location.hash = hrefWith({ key });
   }
 

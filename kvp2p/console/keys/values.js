@@ -70,7 +70,12 @@ export function formatJson(text) {
     if (token === ",") return token + newline();
     return token === ":" ? ": " : token.replace(/^([[{])\s+/, "$1");
   };
-  return text.match(JSON_TOKEN).map(spaced).join("");
+  return jsonTokens(text).map(spaced).join("");
+}
+
+// Split valid JSON into its strings, numbers and signs. An empty list or object is one token.
+export function jsonTokens(text) {
+  return text.match(JSON_TOKEN);
 }
 
 // Parse JSON so that JSON.stringify writes each number as it was. Old browsers round them.

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from playwright.sync_api import Page, Route, expect
+from playwright.sync_api import Locator, Page, Route, expect
 
 from kvp2p import Client
 from kvp2p.cli.standard_streams import run_program
@@ -26,6 +26,7 @@ from scripts.programs.failures import CannotError
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link, sign_in
 from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, many_keys
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
+from scripts.programs.screenshots.sample_flags import HOSTILE_FLAGS, USUAL_FLAGS, create_flags
 
 WINDOWS: Final = ((390, 800), (900, 800), (1400, 860))
 
@@ -65,6 +66,12 @@ class Camera:
                     clip={"x": 0, "y": 0, "width": width, "height": shown},
                 )
         print(name, flush=True)
+
+    def take_part(self, name: str, part: Locator) -> None:
+        """Take one light picture of a part of the page."""
+        self.page.emulate_media(color_scheme="light")
+        part.evaluate("part => part.style.borderRadius = 0")  # or the corners show what is behind
+        part.screenshot(path=self._folder / f"{name}.png")
 
 
 def show_empty(camera: Camera, node: Node, kv: Client) -> None:
@@ -119,6 +126,35 @@ def show_usual(camera: Camera, node: Node, kv: Client) -> None:
     camera.visit("usual-tokens", "tokens", "deploy")
     button(page, "Create token").click()
     camera.take("usual-new-token", "Permissions in all namespaces")
+
+
+def show_flags(camera: Camera, node: Node, kv: Client) -> None:
+    page = camera.page
+    create_flags(node, kv, "features", USUAL_FLAGS)
+    create_flags(node, kv, "odd-flags", HOSTILE_FLAGS)
+    camera.visit("usual-flags", "flags/features", "by a rule")
+    button(page, "Edit new-checkout").click()
+    editor = page.get_by_role("dialog")
+    editor.get_by_label("Values of condition 1 of rule 1").fill("Berlin, Paris")
+    editor.get_by_label("Percentage of on").fill("25")
+    editor.get_by_label("city", exact=True).fill("Paris")
+    editor.get_by_label("city", exact=True).blur()
+    expect(editor.locator("[aria-busy=true]")).to_have_count(0)
+    camera.take("usual-flag-editor", "Your draft")
+    camera.take_part("console-flags", editor)  # the picture in the documents
+    kv.put("features", "new-checkout", "false")
+    button(page, "Save").click()
+    camera.take("usual-flag-conflict", "Nothing was written")
+    button(page, "Cancel").click()
+    for key in ("free-delivery", "button-colour", "page-size"):
+        button(page, f"Edit {key}").click()
+        camera.take(f"usual-flag-{key}", "Your draft")
+        button(page, "Cancel").click()
+    camera.visit("usual-flag-key", "keys/features?key=free-delivery", "History")
+    camera.visit("full-flags", "flags/odd-flags", "by default")
+    page.get_by_role("button", name="Edit <img").click()
+    camera.take("full-flag-editor", "Your draft")
+    button(page, "Cancel").click()
 
 
 def show_edges(camera: Camera, node: Node, cluster: Cluster) -> None:
@@ -231,6 +267,7 @@ def take_all(folder: Path, keys: int) -> list[str]:
         node, kv = cluster.members[0], cluster.client("n1")
         show_empty(camera, node, kv)
         show_usual(camera, node, kv)
+        show_flags(camera, node, kv)
         show_edges(camera, node, cluster)
         show_full(camera, node, kv, cluster, keys)
     return camera.faults
