@@ -112,8 +112,13 @@ class AccountInfo(Struct, kw_only=True):
     quota: dict[str, int | None] = {}
 
 
-class NamespaceQuota(AccountInfo, kw_only=True):
-    """A namespace, whose `name` is its title. `usage` and `quota` have `bytes` and `keys`."""
+class NamespaceQuota(Struct, kw_only=True):
+    """A namespace. `usage` and `quota` have `bytes` and `keys`. A quota of None is no limit."""
+
+    id: str
+    title: str
+    usage: dict[str, int] = {}
+    quota: dict[str, int | None] = {}
 
 
 class ArchiveStatus(Struct, kw_only=True):
@@ -379,8 +384,8 @@ class EdgeInfo(EdgeSettings, kw_only=True):
     may_queue: bool = False  # its site has that right
     is_outbox_unknown: bool = False
     arrived_until_ms: int | None = None
-    obstacle: QueueReason | None = None  # why its first queued write waits
-    failure: QueueReason | None = None  # of its last write that is rejected or unknown
+    wait_reason: QueueReason | None = None  # why its first queued write waits
+    last_failure: QueueReason | None = None  # of its last write that is rejected or unknown
     why_behind: str = ""
     stays_behind: bool = False  # all its reports of the last minute say that it is behind
     transfer: Transfer | None = None

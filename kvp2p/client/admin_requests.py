@@ -242,11 +242,11 @@ class EdgeChangeRequest(ChangeRequest, frozen=True):
 class EpochRequest(AdminRequest, frozen=True):
     """The present epoch. The request fails if the node is in another one.
 
-    Without `resends`, edges do not send the queued writes again that this epoch has lost.
+    Without `resend`, edges do not send the queued writes again that this epoch has lost.
     """
 
     epoch: Annotated[str, _hex_digits(8)] = field(name="epoch")
-    resends: bool = field(name="resends", default=True)
+    resend: bool = field(name="resend", default=True)
 
 
 class DiscardRequest(AdminRequest, frozen=True):

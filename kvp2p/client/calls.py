@@ -755,7 +755,7 @@ class Calls:
         rights = _site_request(read, write, write_only, queue, write_prefixes)
         return _typed((yield from self.admin("PUT", _path("sites", name), rights)), SiteSettings)
 
-    def grant_rights(
+    def grant_to_site(
         self,
         site: str,
         *,
@@ -796,21 +796,21 @@ class Calls:
         """Remove an edge from the cluster for good. This needs an admin token."""
         yield from self.admin("DELETE", _path("edges", name))
 
-    def rewind_edges(self, epoch: str, *, resends: bool = True) -> Plan[None]:
+    def rewind_edges(self, epoch: str, *, resend: bool = True) -> Plan[None]:
         """Let each edge drop its data if it has writes that the present epoch lacks.
 
-        `epoch` must be that of `edges()`. Without `resends`, the edges do not send the queued
+        `epoch` must be that of `edges()`. Without `resend`, the edges do not send the queued
         writes again that this epoch has lost. This needs an admin token.
         """
-        yield from self.admin("POST", "/rewind-edges", EpochRequest(epoch, resends))
+        yield from self.admin("POST", "/rewind-edges", EpochRequest(epoch, resend))
 
-    def adopt_edges(self, epoch: str, *, resends: bool = True) -> Plan[None]:
+    def adopt_edges(self, epoch: str, *, resend: bool = True) -> Plan[None]:
         """Let the edges of the original follow this cluster, which was restored from an archive.
 
-        `epoch` must be that of `edges()`. Without `resends`, the edges do not send the queued
+        `epoch` must be that of `edges()`. Without `resend`, the edges do not send the queued
         writes again that this epoch has lost. This needs an admin token.
         """
-        yield from self.admin("POST", "/adopt-edges", EpochRequest(epoch, resends))
+        yield from self.admin("POST", "/adopt-edges", EpochRequest(epoch, resend))
 
     def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.

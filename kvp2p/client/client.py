@@ -88,7 +88,7 @@ class _Base:
                      text with commas. Behind a proxy, it may have a path. Default: KVP2P_URL, or
                      else http://127.0.0.1:8787
         token        default: the first of KVP2P_TOKEN, KVP2P_TOKEN_FILE, KVP2P_JWT_FILE with
-                     KVP2P_RULE, and the token that `kvp2p login` has stored for `url`
+                     KVP2P_TRUST_RULE, and the token that `kvp2p login` has stored for `url`
         token_file   a file with the token, instead of `token`. It may be replaced at any time
         jwt_file     a file with a JWT, instead of `token`. The client signs in at a member in
                      `url`, and reads the file again to renew its token at half of its life
@@ -330,7 +330,7 @@ class Client(_Base):
     sites = _blocking(Calls.sites)
     namespace_sites = _blocking(Calls.namespace_sites)
     set_site = _blocking(Calls.set_site)
-    grant_rights = _blocking(Calls.grant_rights)
+    grant_to_site = _blocking(Calls.grant_to_site)
     remove_site = _blocking(Calls.remove_site)
     edges = _blocking(Calls.edges)
     set_edge = _blocking(Calls.set_edge)
@@ -453,7 +453,7 @@ class AsyncClient(_Base):
     sites = _awaited(Calls.sites)
     namespace_sites = _awaited(Calls.namespace_sites)
     set_site = _awaited(Calls.set_site)
-    grant_rights = _awaited(Calls.grant_rights)
+    grant_to_site = _awaited(Calls.grant_to_site)
     remove_site = _awaited(Calls.remove_site)
     edges = _awaited(Calls.edges)
     set_edge = _awaited(Calls.set_edge)

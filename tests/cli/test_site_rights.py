@@ -31,7 +31,7 @@ def test_concurrent_grants_at_two_members_all_take_effect(cli: Cli) -> None:
 
     def grant(title: str, member: str) -> None:
         with cli.cluster.client(member) as admin:
-            admin.grant_rights("paris", read=[title])
+            admin.grant_to_site("paris", read=[title])
 
     with ThreadPoolExecutor(len(titles)) as pool:
         list(pool.map(grant, titles, ["n1", "n2"] * 6))

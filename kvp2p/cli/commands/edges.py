@@ -170,7 +170,7 @@ def rewind(session: Session, no_resend: _NoResend = False, yes: Yes = False) -> 
     if not yes:
         confirm("Let such edges drop all their data, and fetch it again?", "nothing was changed")
     with session.client() as client:
-        client.rewind_edges(found.epoch, resends=not no_resend)
+        client.rewind_edges(found.epoch, resend=not no_resend)
     text = "Each such edge drops its data within a minute, or when it returns."
     report(session, {"epoch": found.epoch, "edges": names}, text)
 
@@ -207,6 +207,6 @@ def adopt(session: Session, no_resend: _NoResend = False, yes: Yes = False) -> N
         question = f"Let {chosen} leave the original for good, and drop all later writes?"
         confirm(question, "nothing was changed")
     with session.client() as client:
-        client.adopt_edges(found.epoch, resends=not no_resend)
+        client.adopt_edges(found.epoch, resend=not no_resend)
     text = "Each follows this cluster when it reaches a member; see `kvp2p edge list`."
     report(session, document, f"Adopted {counted(len(names), 'edge')}. {text}")

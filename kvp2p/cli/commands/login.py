@@ -180,7 +180,7 @@ def logout(url: Url = None, as_json: Json = False) -> None:
     text = "Signed out." if found else "No token is stored for this address."
     if left:
         text += f" The token is not revoked, and expires at {moment(max(left))}."
-    report(session, {"was_signed_in": bool(found), "valid_until": max(left, default=None)}, text)
+    report(session, {"was_signed_in": bool(found), "expires_at": max(left, default=None)}, text)
 
 
 def _revoke(session: Session, stored: Login, text: str, token_id: str) -> bool:

@@ -227,7 +227,7 @@ def namespace_quota(
     if session.as_json:
         print_json(info)
         return
-    row = (info.id, info.name, *(used_of_quota(info, name) for name in given))
+    row = (info.id, info.title, *(used_of_quota(info, name) for name in given))
     print_table(("ID", "TITLE", "BYTES", "KEYS"), [row], folds="TITLE")
 
 

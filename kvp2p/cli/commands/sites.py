@@ -120,7 +120,7 @@ def grant(
     withdrawn = _withdrawn(before, after, namespaces)
     _ask_or_warn({name: withdrawn}, yes=yes)
     with _naming_the_upgrade(), session.client() as client:
-        site = client.grant_rights(
+        site = client.grant_to_site(
             name,
             read=added.read,
             write=added.write,

@@ -12,10 +12,12 @@ from kvp2p.client.status.wording import counted, shown_size
 NEARLY_FULL: Final = 0.9  # the share of a quota from which an account needs attention
 NAMED_MAX: Final = 5  # accounts that `status` names
 
+_Owner = AccountInfo | NamespaceQuota
 
-def used_of_quota(account: AccountInfo, field: str) -> str:
-    """Return one field of an account, such as "12 of 500", or "12" without a limit."""
-    numbers = (account.usage.get(field, 0), account.quota.get(field))
+
+def used_of_quota(owner: _Owner, field: str) -> str:
+    """Return one field of a quota, such as "12 of 500", or "12" without a limit."""
+    numbers = (owner.usage.get(field, 0), owner.quota.get(field))
     show = shown_size if field == "bytes" else str
     return " of ".join(show(number) for number in numbers if number is not None)
 
@@ -42,32 +44,32 @@ def describe_full_namespaces(namespaces: Sequence[NamespaceQuota]) -> Iterator[s
     full = [namespace for namespace in namespaces if fullness(namespace) >= NEARLY_FULL]
     for namespace in full[:NAMED_MAX]:
         advice = f"To raise its quota, see `kvp2p namespace quota {namespace.id} --help`."
-        yield f"The namespace {namespace.name} uses {_used(namespace)}. {advice}"
+        yield f"The namespace {namespace.title} uses {_used(namespace)}. {advice}"
     if len(full) > NAMED_MAX:
         yield "`kvp2p status --json` lists further namespaces that are nearly full."
 
 
-def fullness(owner: AccountInfo) -> float:
+def fullness(owner: _Owner) -> float:
     """Return the greatest used share of a quota."""
     return max(_shares(owner).values(), default=0.0)
 
 
-def _used(owner: AccountInfo) -> str:
+def _used(owner: _Owner) -> str:
     return ", ".join(
         used_of_quota(owner, field) + ("" if field == "bytes" else f" {field}")
         for field in _fields_to_show(owner)
     )
 
 
-def _shares(account: AccountInfo) -> dict[str, float]:
+def _shares(owner: _Owner) -> dict[str, float]:
     """Return the used share of each limit. A limit of 0 causes no warning."""
     return {
-        field: account.usage.get(field, 0) / limit if limit else 0.0
-        for field, limit in account.quota.items()
+        field: owner.usage.get(field, 0) / limit if limit else 0.0
+        for field, limit in owner.quota.items()
         if limit is not None
     }
 
 
-def _fields_to_show(account: AccountInfo) -> list[str]:
-    shares = _shares(account)
+def _fields_to_show(owner: _Owner) -> list[str]:
+    shares = _shares(owner)
     return [name for name in shares if name in {"bytes", "keys"} or shares[name] >= NEARLY_FULL]

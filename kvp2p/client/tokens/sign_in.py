@@ -72,8 +72,8 @@ def default_source(urls: Sequence[str], *, is_command: bool = False) -> TokenSou
     if token_file:
         return TokenFile(token_file)
     if jwt_file:
-        if not (rule := os.environ.get("KVP2P_RULE")):
-            raise ConfigError("KVP2P_JWT_FILE needs KVP2P_RULE, the name of a trust rule")
+        if not (rule := os.environ.get("KVP2P_TRUST_RULE")):
+            raise ConfigError("KVP2P_JWT_FILE needs KVP2P_TRUST_RULE, the name of a trust rule")
         login = login_by_jwt(urls, rule, jwt_file)
         cache = login_path(*urls, rule, login.jwt_file) if is_command else None
         return SignedInTokens(login, cache, is_cache=True)
@@ -177,7 +177,7 @@ class SignedInTokens(TokenSource):
             valid = [token for token in login.tokens if now < token.expires_at]
             if not login.jwt_file:
                 if not valid:
-                    raise _login_needed(login, "has expired")
+                    raise _login_required(login, "has expired")
                 return valid
             is_revoked = False
             if valid:
@@ -217,7 +217,7 @@ class SignedInTokens(TokenSource):
         self._cluster_id = yield from cluster_id_of(nodes)
         if self._cluster_id != login.cluster_id:
             if not self._is_cache:
-                raise _login_needed(login, "is for another cluster than the one at this address")
+                raise _login_required(login, "is for another cluster than the one at this address")
             self._login = replace(login, tokens=())
 
     def _claim_renewal(self, login: Login, *, has_token: bool) -> bool:
@@ -276,7 +276,7 @@ def _read_jwt(path: str) -> str:
     raise RequestFailed("no_token", f"cannot read the JWT file {path}: {problem}")
 
 
-def _login_needed(login: Login, problem: str) -> RequestFailed:
+def _login_required(login: Login, problem: str) -> RequestFailed:
     return RequestFailed(
-        "login_needed", f"the stored token {problem}; run `kvp2p login {login.rule}` again"
+        "login_required", f"the stored token {problem}; run `kvp2p login {login.rule}` again"
     )

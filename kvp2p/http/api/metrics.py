@@ -114,7 +114,7 @@ METRIC_HELP: Final = {
         "1 while `kvp2p status` shows a fault of this node. The label `part` says what does not"
         " work, such as `disk`, `process`, `log` or `reader`."
     ),
-    "kvp2p_node_silent_restarts_total": "Processes that were restarted because they hung.",
+    "kvp2p_node_hung_process_restarts_total": "Processes that were restarted because they hung.",
     "kvp2p_node_dropped_log_lines_total": "Lines missing in the log, because stderr was blocked.",
     "kvp2p_node_sync_seconds_total": (
         "Time spent in syncs of the disk. Divide its rate by that of `kvp2p_node_syncs_total`."
@@ -228,7 +228,7 @@ METRIC_HELP: Final = {
     "kvp2p_node_idempotency_records": (
         "Idempotency keys that this member stores, and one row for each share that is in use."
     ),
-    "kvp2p_node_full_share_refusals_total": (
+    "kvp2p_node_refused_idempotent_writes_total": (
         "Writes and batches of edges that this node, as the leader, has refused for a full share "
         "of idempotency keys. See `kvp2p cluster idempotency`."
     ),

@@ -440,7 +440,7 @@ def own_counters(driver: MemberDriver, status: NodeStatus) -> dict[str, float]:
         "kvp2p_node_terms_led_total": machine.election.terms_led,
         "kvp2p_node_repairs_total": machine.repair.repairs,
         "kvp2p_node_idempotency_records": records.live,
-        "kvp2p_node_full_share_refusals_total": machine.shared.full_share_refusals,
+        "kvp2p_node_refused_idempotent_writes_total": machine.shared.full_share_refusals,
         "kvp2p_node_purges_total": machine.purge_schedule.purges,
         "kvp2p_node_uploads": len(large_values.uploads),
         "kvp2p_node_pulled_chunks_total": large_values.pulls.pulled,

@@ -86,7 +86,7 @@ class StuckParts:
         times = self._store.write_times
         now = monotonic()
         return {
-            "kvp2p_node_silent_restarts_total": sum(beat.restarts for beat in heartbeats),
+            "kvp2p_node_hung_process_restarts_total": sum(beat.restarts for beat in heartbeats),
             "kvp2p_node_dropped_log_lines_total": sum(
                 beat.dropped_log_lines for beat in heartbeats
             ),

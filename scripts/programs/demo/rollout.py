@@ -30,7 +30,7 @@ def show_rollout(cluster: Cluster, summary: Summary) -> None:
             kv.create_namespace(stage)
             kv.put(stage, FILE, "{}")
             edge = cluster.add_edge(read=[stage], write_only=["health"], site=shop)
-            kv.grant_rights(shop, write_only=["health"], write_prefixes={"health": ["{site}/"]})
+            kv.grant_to_site(shop, write_only=["health"], write_prefixes={"health": ["{site}/"]})
             options = ("--to", directory / shop, "--check", check)
             reports = ("--reports", "health", "--name", f"till-{shop}")
             stack.enter_context(edge.with_token(token).running("sync", stage, *options, *reports))

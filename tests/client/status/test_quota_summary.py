@@ -19,7 +19,7 @@ def test_status_names_the_five_fullest_accounts_and_warns_from_nine_tenths() -> 
 
 def test_status_names_only_the_first_five_namespaces_that_are_nearly_full() -> None:
     namespaces = [
-        NamespaceQuota(id="id", name=f"n{keys}", usage={"keys": keys}, quota={"keys": 100})
+        NamespaceQuota(id="id", title=f"n{keys}", usage={"keys": keys}, quota={"keys": 100})
         for keys in range(95, 88, -1)
     ]
     *named, rest = describe_full_namespaces(namespaces)

@@ -75,7 +75,7 @@ def test_hung_node_process_is_reported_as_lag_and_restarted() -> None:
             wait_until(lambda: "KV-Lag" in exchange(reader, "GET", "/v1/things/session").headers)
             wait_until(lambda: get(reader, "session").status == 401)
         assert get(follower, "session").status == 404
-        assert follower.metric("kvp2p_node_silent_restarts_total") == 1
+        assert follower.metric("kvp2p_node_hung_process_restarts_total") == 1
         assert "Warning: n2 has logged child_died and child_silent" in wait_until_well(leader)
 
 

@@ -75,7 +75,7 @@ def test_cancellation_waits_behind_its_order_until_the_quota_is_raised(shop: Que
         shop.queue("PUT", "/v1/menu-full/order", bytes(4_000)),
         shop.queue("DELETE", "/v1/menu-full/order"),
     ]
-    wait_for_reason(cluster, "till", "obstacle", "quota_exceeded")
+    wait_for_reason(cluster, "till", "wait_reason", "quota_exceeded")
     assert states(shop, writes) == ["waiting"] * 2
     queued_at_ms = shop.till.ask("GET", writes[0]).document["queued_at_ms"]
     assert listed(cluster, "till")["arrived_until_ms"] <= queued_at_ms
@@ -90,7 +90,7 @@ def test_cancellation_waits_behind_its_order_until_the_quota_is_raised(shop: Que
     run(cluster, "namespace quota menu-full --bytes 1MB")
     assert [shop.settled(address)["state"] for address in writes] == ["applied"] * 2
     assert cluster.admin.find("menu-full", "order") is None
-    wait_for_reason(cluster, "till", "obstacle", None)
+    wait_for_reason(cluster, "till", "wait_reason", None)
     assert listed(cluster, "till")["arrived_until_ms"] > queued_at_ms
 
 
@@ -98,13 +98,13 @@ def test_queue_waits_until_the_share_of_its_site_is_raised(shop: QueuingShop) ->
     cluster = shop.cluster
     run(cluster, "cluster idempotency --queued-max 1")
     writes = [shop.queue("PUT", "/v1/menu/sale", b"1", KV_Idempotency_Key=key) for key in "ab"]
-    wait_for_reason(cluster, "till", "obstacle", "too_many_idempotency_keys")
+    wait_for_reason(cluster, "till", "wait_reason", "too_many_idempotency_keys")
     assert states(shop, writes) == ["applied", "waiting"]
     assert "kvp2p cluster idempotency --queued-max" in cluster.member.command("status").stderr
 
     run(cluster, "cluster idempotency --queued-max 1000")
     assert shop.settled(writes[1])["state"] == "applied"
-    wait_for_reason(cluster, "till", "obstacle", None)
+    wait_for_reason(cluster, "till", "wait_reason", None)
 
 
 @pytest.mark.long
@@ -126,7 +126,7 @@ def test_queue_waits_for_an_undelete_or_until_the_namespace_is_deleted_forever(
         assert "edges of shop may queue" in run(cluster, f"namespace delete {title} --yes")
     assert "Warning" not in run(cluster, "namespace delete secrets --yes")
     shop.till.start()
-    wait_for_reason(cluster, "till", "obstacle", "namespace_not_found")
+    wait_for_reason(cluster, "till", "wait_reason", "namespace_not_found")
     assert states(shop, writes) == ["waiting"] * 5
 
     run(cluster, "namespace undelete menu-orders")
@@ -138,7 +138,7 @@ def test_queue_waits_for_an_undelete_or_until_the_namespace_is_deleted_forever(
     assert "will be rejected" in run(cluster, "namespace delete menu-old --forever --yes")
     shop.settled(writes[4])
     assert states(shop, writes[3:]) == ["rejected", "applied"]
-    wait_for_reason(cluster, "till", "failure", shop.settled(writes[3])["code"])
+    wait_for_reason(cluster, "till", "last_failure", shop.settled(writes[3])["code"])
 
 
 @pytest.mark.long
@@ -152,10 +152,10 @@ def test_edge_of_0_2_waits_and_drains_and_its_member_knows_the_reasons(shop: Que
         assert old.ask("PUT", f"/v1/menu-small/{key}", b"1", Prefer="respond-async").status == 202
     absent = old.ask("DELETE", "/v1/menu-small/c", Prefer="respond-async", If_Match="*")
     assert absent.status == 202
-    wait_for_reason(cluster, "edge-old", "obstacle", "quota_exceeded")
+    wait_for_reason(cluster, "edge-old", "wait_reason", "quota_exceeded")
     run(cluster, "namespace quota menu-small --keys default")
-    wait_for_reason(cluster, "edge-old", "failure", "precondition_failed")
-    assert (shop.value("menu-small/b"), listed(cluster, "edge-old")["obstacle"]) == (b"1", None)
+    wait_for_reason(cluster, "edge-old", "last_failure", "precondition_failed")
+    assert (shop.value("menu-small/b"), listed(cluster, "edge-old")["wait_reason"]) == (b"1", None)
     assert old.stop() == 0
     cluster.admin.remove_edge("edge-old")
 

@@ -96,7 +96,11 @@ def test_pod_signs_in_before_and_after_a_rotation_of_keys(short_tmp_path: Path) 
         jwt_file = folder / "jwt"
         pod = Shell(
             folder / "pod",
-            {"KVP2P_URL": cluster.urls[0], "KVP2P_RULE": "pods", "KVP2P_JWT_FILE": str(jwt_file)},
+            {
+                "KVP2P_URL": cluster.urls[0],
+                "KVP2P_TRUST_RULE": "pods",
+                "KVP2P_JWT_FILE": str(jwt_file),
+            },
         )
 
         def with_kubectl(api: httpx.Client, commands: str) -> str:

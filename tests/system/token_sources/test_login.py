@@ -115,7 +115,7 @@ def test_first_source_in_the_order_counts(
     tenant.add_rule()
     sign_in(run_command, tenant)
     tenant.rotate()
-    monkeypatch.setenv("KVP2P_RULE", tenant.name)
+    monkeypatch.setenv("KVP2P_TRUST_RULE", tenant.name)
     printed = [run_command("token", "print").out]
     for name, value in (
         ("KVP2P_JWT_FILE", tenant.jwt_file),
@@ -135,8 +135,8 @@ def test_commands_of_a_pod_share_a_token_but_need_no_folder(
 ) -> None:
     tenant.add_rule()
     monkeypatch.setenv("KVP2P_JWT_FILE", str(tenant.jwt_file))
-    assert "needs KVP2P_RULE" in get(run_command, tenant).err
-    monkeypatch.setenv("KVP2P_RULE", tenant.name)
+    assert "needs KVP2P_TRUST_RULE" in get(run_command, tenant).err
+    monkeypatch.setenv("KVP2P_TRUST_RULE", tenant.name)
     assert [get(run_command, tenant).out for _ in range(3)] == [b"value"] * 3
     assert len(tenant.signed_in()) == 1
     tenant.write_jwt(sub="the next job")

@@ -57,6 +57,6 @@ def test_no_call_fails_when_a_signed_in_token_is_renewed(site: Site, tmp_path: P
     rule |= {"claims": {"sub": "job"}, "keys": signer().key_set, "permissions": ["read", "write"]}
     site.kv.admin("POST", "/trust", rule)
     (tmp_path / "jwt").write_text(signer().sign(AUDIENCE))
-    site.use_variables(KVP2P_TOKEN="", KVP2P_JWT_FILE=str(tmp_path / "jwt"), KVP2P_RULE="web")
+    site.use_variables(KVP2P_TOKEN="", KVP2P_JWT_FILE=str(tmp_path / "jwt"), KVP2P_TRUST_RULE="web")
     machine = site.serve()
     wait_for_new_process(machine, machine.workerd_ids())

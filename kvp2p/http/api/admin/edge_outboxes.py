@@ -40,11 +40,11 @@ def add_outbox(edge: EdgeInfo, report: LastReport | None, facts: ClusterFacts) -
     if edge.may_queue and report.shown.epoch == facts.epoch.id and not edge.beyond_fork:
         edge.arrived_until_ms = max(0, facts.clock_ms - report.silent_ms(facts.clock_ms) - age_ms)
     if waiting and (obstacle := report.obstacle or facts.obstacles.get(edge.name)):
-        edge.obstacle = QueueReason(code=obstacle.code, message=obstacle.message)
+        edge.wait_reason = QueueReason(code=obstacle.code, message=obstacle.message)
         verb = "waits" if _has_recent_report(edge) else "waited"
         edge.problems.append(f"its queue {verb}: {_quoted(obstacle)}")
     if failed and (failure := report.failure or _last_refusal(edge.name, facts)):
-        edge.failure = QueueReason(code=failure.code, message=failure.message)
+        edge.last_failure = QueueReason(code=failure.code, message=failure.message)
         edge.problems.append(f"its last failed write: {_quoted(failure)}")
 
 
@@ -79,9 +79,9 @@ def add_outbox_totals(totals: EdgeTotals, edges: Sequence[EdgeInfo], names_max: 
     totals.unknown_outboxes, totals.unknown_outbox_names = len(unknown), unknown[:names_max]
     # The obstacle of a silent edge may be gone.
     blocked = {
-        edge.name: edge.obstacle.code
+        edge.name: edge.wait_reason.code
         for edge in edges
-        if edge.obstacle and edge.obstacle.code in LONG_WAITS and _has_recent_report(edge)
+        if edge.wait_reason and edge.wait_reason.code in LONG_WAITS and _has_recent_report(edge)
     }
     totals.blocked = dict(Counter(blocked.values()))
     totals.blocked_names = list(blocked)[:names_max]

@@ -392,7 +392,7 @@ def _chosen(edges: list[EdgeInfo], query: Mapping[str, str]) -> list[EdgeInfo]:
 
 def _urgency(edge: EdgeInfo) -> tuple[bool, bool, bool, int]:
     has_wrong_key = edge.signing_key == "unknown" or _runs_with_old_key(edge)
-    has_stuck_writes = bool(edge.obstacle or (edge.outbox and edge.outbox.failed))
+    has_stuck_writes = bool(edge.wait_reason or (edge.outbox and edge.outbox.failed))
     is_stuck = edge.copied or edge.beyond_fork or has_wrong_key or has_stuck_writes
     return not is_stuck, edge.state != "behind", edge.state == "current", -(edge.lag_ms or 0)
 
@@ -493,7 +493,7 @@ class AdminEdges:
         wanted = await read_request(request, EpochRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id
-            if not wanted.resends:
+            if not wanted.resend:
                 require_cluster_version(
                     view.transaction, IDEMPOTENCY_CLUSTER_VERSION, "--no-resend"
                 )
@@ -502,8 +502,8 @@ class AdminEdges:
                 "bad_request",
                 f"epoch must be the present epoch of this node, {epoch.hex()}; nothing was changed",
             )
-        guarded(request).subject = epoch.hex() + ("" if wanted.resends else ", no resending")
-        return epoch, wanted.resends
+        guarded(request).subject = epoch.hex() + ("" if wanted.resend else ", no resending")
+        return epoch, wanted.resend
 
     async def _find(self, request: Request, name: str) -> KnownEdge:
         await self._node.read_index()  # this node may lack the edge, or its latest row

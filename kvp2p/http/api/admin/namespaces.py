@@ -180,7 +180,7 @@ def _quota_of(txn: ReadTransaction, namespace: StoredNamespace) -> NamespaceQuot
     usage = usage_of_totals(txn.totals(namespace.namespace))
     return NamespaceQuota(
         id=namespace.namespace.hex(),
-        name=namespace.title,
+        title=namespace.title,
         usage={"bytes": usage.bytes, "keys": usage.keys},
         quota={"bytes": namespace.quota_bytes, "keys": namespace.quota_keys},
     )

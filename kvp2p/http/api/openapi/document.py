@@ -177,7 +177,7 @@ _ADMIN: Final = {
     "GET sites": RequestForm("List sites", admin.SiteList, None, "KV-Consistency"),
     "POST sites": RequestForm("Set sites", admin.SiteList, bodies.SitesRequest),
     "PUT sites/{site}": RequestForm("Set site", admin.SiteSettings, bodies.SiteRequest),
-    "POST sites/{site}/grant": RequestForm("Grant rights", admin.SiteSettings, bodies.SiteRequest),
+    "POST sites/{site}/grant": RequestForm("Grant to site", admin.SiteSettings, bodies.SiteRequest),
     "DELETE sites/{site}": RequestForm("Remove site"),
     "GET edges": RequestForm("List edges", admin.EdgeList, None, "site search limit.edges"),
     "PUT edges/{edge}": RequestForm("Set edge", admin.EdgeSettings, bodies.EdgeChangeRequest),
@@ -228,7 +228,7 @@ _ADMIN: Final = {
     ),
     "DELETE tokens/{token_id}": RequestForm("Revoke token", parameters="with_children"),
     "POST tokens/{token_id}/grant": RequestForm(
-        "Add rights to token", admin.TokenInfo, bodies.RightsRequest
+        "Grant to token", admin.TokenInfo, bodies.RightsRequest
     ),
     "GET trust": RequestForm("List trust rules", admin.TrustList, None, "KV-Consistency"),
     "POST trust": RequestForm(
