@@ -56,6 +56,7 @@ COMMANDS_BY_TASK: Final[dict[str, dict[str, ListedCommand | ListedGroup]]] = {
             {
                 "create": ListedCommand("namespaces.create"),
                 "list": ListedCommand("namespaces.list_namespaces", only_reads=True),
+                "rename": ListedCommand("namespaces.rename"),
                 "set-storage": ListedCommand("namespaces.set_storage"),
                 "set-flags": ListedCommand("namespaces.set_flags"),
                 "quota": ListedCommand("namespaces.namespace_quota"),

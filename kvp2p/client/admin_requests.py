@@ -315,6 +315,12 @@ class TitleRequest(AdminRequest, frozen=True):
     title: _NewTitle | UnsetType = field(name="title", default=UNSET)
 
 
+class RenameRequest(AdminRequest, frozen=True):
+    """The new title of a namespace."""
+
+    title: _NewTitle = field(name="title")
+
+
 class FlagsRequest(AdminRequest, frozen=True):
     """Whether the values of a namespace are feature flags."""
 

@@ -237,6 +237,32 @@ def test_deleted_namespaces_are_told_apart_and_undeleted_or_removed(cli: Cli) ->
     assert "there is no deleted namespace" in own("namespace", "undelete", "old").err
 
 
+def test_renamed_namespace_keeps_its_id_its_keys_and_its_tokens(cli: Cli) -> None:
+    namespace = printed(cli("namespace", "create", "spring"))
+    printed(cli("put", "spring", "k", "v"))
+    writer = printed(cli("token", "create", "writer", "--write", "spring"))
+    printed(cli("site", "grant", "garden", "--read", "spring"))
+    refusal = cli("namespace", "rename", "spring", "summer")
+    assert "Warning: edges of garden hold or write" in refusal.err
+    assert "--yes" in refusal.err
+    assert cli("namespace", "rename", "spring", "summer", "--yes", token=writer).status == 3
+
+    renamed = json.loads(printed(cli("namespace", "rename", "spring", "summer", "-y", "--json")))
+    assert (renamed["id"], renamed["title"]) == (namespace, "summer")
+    assert printed(cli("get", "summer", "k", "--linearizable", token=writer)) == "v"
+    assert cli("get", "spring", "k", "--linearizable").status == 1
+
+
+def test_rename_to_a_taken_or_invalid_title_changes_nothing(cli: Cli) -> None:
+    _, token, namespace = new_account(cli, "renaming")
+    own = partial(cli, token=token)
+    printed(own("namespace", "create", "taken"))
+    for title, code in {"taken": "title_taken", "..": "bad_namespace"}.items():
+        result = own("namespace", "rename", "goods", title, "--yes", "--json")
+        assert (result.status, json.loads(result.out)["error"]["code"]) == (3, code)
+    assert f"{namespace}\tgoods" in printed(own("namespace", "list"))
+
+
 @pytest.mark.long
 def test_time_for_which_deleted_namespaces_are_kept_is_a_setting(cli: Cli) -> None:
     assert printed(cli("namespace", "keep-deleted")) == "7 days"

@@ -178,6 +178,7 @@ def _watch(recorder: Recorder, events: int) -> None:
 def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run = recorder.run
     run("namespace create", "flags")
+    run("namespace rename", "flags flags --yes")
     run("namespace set-flags", "flags on")
     run("namespace quota", "flags --keys 5 --bytes 1MB")
     run("namespace list")

@@ -33,11 +33,12 @@ from kvp2p.client.admin_requests import (
     FlagsRequest,
     NamespaceQuotaRequest,
     QuotaRequest,
+    RenameRequest,
     SettingsRequest,
     StorageRequest,
     TitleRequest,
 )
-from kvp2p.client.documents import Namespace
+from kvp2p.client.documents import Namespace, SiteAccess
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.quotas import used_of_quota
@@ -306,6 +307,38 @@ def _list_deleted(session: Session) -> None:
 
 
 @with_session
+def rename(
+    session: Session,
+    namespace: Annotated[str, Argument(help="Title or id.")],
+    title: Annotated[str, Argument(help="The new title; unique in the account.")],
+    yes: Yes = False,
+) -> None:
+    """Give a namespace another title. Its id, its keys and its tokens stay.
+
+    The old title stops working at once. Programs that name the id notice nothing.
+
+    The rights of sites follow the title. So edges may drop the namespace or begin to hold it, and
+    writes that they have queued for it may be rejected.
+
+    Example:
+      kvp2p namespace rename settings shop-settings
+    """
+    with session.client() as client:
+        found = _choose(namespace, client.namespaces(linearizable=True), "namespace")
+    if sites := _sites_of(session, found.id):
+        names = some_of([site.name for site in sites], len(sites))
+        say(
+            f"Warning: edges of {names} hold or write this namespace. They lose it unless the "
+            "rights of their site match the new title. Their queued writes may be rejected."
+        )
+    if not yes:
+        question = f"Rename {found.title!r} to {title!r}? Programs that use the old title fail."
+        confirm(question, "nothing was renamed")
+    document = session.api("PUT", f"/namespaces/{found.id}/title", RenameRequest(title))
+    report(session, document, f"Renamed {found.title!r} to {title!r}.")
+
+
+@with_session
 def delete(
     session: Session,
     namespace: Annotated[str, Argument(help="Title or id.")],
@@ -355,10 +388,15 @@ def delete(
 
 def _queuing_sites(session: Session, namespace: str) -> str:
     """Return the sites that may queue writes to a namespace, or "" if this token cannot know."""
+    names = [site.name for site in _sites_of(session, namespace) if site.may_queue]
+    return some_of(names, len(names)) if names else ""
+
+
+def _sites_of(session: Session, namespace: str) -> list[SiteAccess]:
+    """Return the sites that hold or write a namespace, or none if this token cannot know."""
     with suppress(Failure), session.client() as client:
-        names = [site.name for site in client.namespace_sites(namespace) if site.may_queue]
-        return some_of(names, len(names)) if names else ""
-    return ""
+        return client.namespace_sites(namespace)
+    return []
 
 
 def _delete_forever(session: Session, name: str, *, is_confirmed: bool) -> None:

@@ -239,6 +239,10 @@ class Api:
                 POST=(namespaces.undelete, audit_log.UNDELETE_NAMESPACE),
             ),
             route(
+                "/admin/v1/namespaces/{namespace_id}/title",
+                PUT=(namespaces.rename, audit_log.RENAME_NAMESPACE),
+            ),
+            route(
                 "/admin/v1/namespaces/{namespace_id}/storage",
                 PUT=(bucket.change_storage, audit_log.CHANGE_STORAGE),
             ),

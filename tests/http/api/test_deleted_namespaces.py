@@ -114,6 +114,27 @@ async def test_only_a_token_that_may_delete_a_namespace_may_undelete_it(
             assert (await client.delete(ONE, headers=headers)).status_code == status
 
 
+async def test_rename_needs_the_right_to_delete_and_revives_no_namespace(
+    short_tmp_path: Path,
+) -> None:
+    async with serving_api(short_tmp_path) as served:
+        create(served)
+        client = served.client
+        await client.put("/v1/other")
+        for rights, status in (
+            ({"permissions": ["read", "write"]}, 403),
+            ({"permissions": ["admin"], "namespaces": ["other"]}, 404),
+            ({"permissions": ["admin"], "namespaces": [ID]}, 200),
+        ):
+            headers = {"Authorization": f"Bearer {await served.new_token(**rights)}"}
+            answer = await client.put(f"{ONE}/title", json={"title": "new"}, headers=headers)
+            assert answer.status_code == status
+        assert (await client.delete("/v1/new?recursive")).is_success
+        answer = await client.put(f"{ONE}/title", json={"title": "back"})
+        assert code_of(answer) == "namespace_not_found"
+        assert [namespace["title"] for namespace in await deleted(served)] == ["new"]
+
+
 async def test_undelete_rejects_bad_input(short_tmp_path: Path) -> None:
     async with serving_api(short_tmp_path) as served:
         create(served)

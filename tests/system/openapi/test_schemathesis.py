@@ -40,7 +40,8 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
     version = client.put("menu", "tea/green", "2.50", metadata={"unit": "EUR"})
     client.put("menu", "deleted", b"\xff", headers={"content-type": "image/png"})
     client.delete("menu", "deleted")
-    ids = {title: client.create_namespace(title).id for title in ("old", "gone", "back", "large")}
+    titles = ("old", "gone", "back", "large", "renamed")
+    ids = {title: client.create_namespace(title).id for title in titles}
     client.delete_namespace("back")
     client.admin("PUT", "/bucket", {"url": cluster.member.directory.with_name("bucket").as_uri()})
     token = client.admin("POST", "/tokens", {"name": "spare", "permissions": ["read"]})
@@ -98,6 +99,7 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
             "DELETE /v1/{namespace}/{key}": {"key": "other"},
             f"DELETE {namespace}": {"namespace_id": ids["gone"]},
             f"POST {namespace}/undelete": {"namespace_id": ids["back"]},
+            f"PUT {namespace}/title": {"namespace_id": ids["renamed"]},
             f"PUT {namespace}/storage": {"namespace_id": ids["large"]},
             "DELETE /admin/v1/join-tokens/{token_id}": {
                 "token_id": client.admin("POST", "/join-tokens", {})["id"]

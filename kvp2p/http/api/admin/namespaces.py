@@ -23,12 +23,22 @@ from kvp2p.client.admin_documents import (
     NamespaceQuota,
     NamespaceStatus,
 )
-from kvp2p.client.admin_requests import FlagsRequest, NamespaceQuotaRequest, TitleRequest
+from kvp2p.client.admin_requests import (
+    FlagsRequest,
+    NamespaceQuotaRequest,
+    RenameRequest,
+    TitleRequest,
+)
 from kvp2p.client.status.quotas import fullness
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.flags import why_not_a_flag
-from kvp2p.core.data.operations import DeleteNamespace, Operation, UndeleteNamespace
+from kvp2p.core.data.operations import (
+    DeleteNamespace,
+    Operation,
+    RenameNamespace,
+    UndeleteNamespace,
+)
 from kvp2p.core.data.row import (
     is_value,
     row_body,
@@ -79,6 +89,14 @@ class AdminNamespaces:
         found = await self._find(request)
         title = guarded(request).subject = new_title or found.title
         return await self._write(request, UndeleteNamespace(found.namespace, title), title)
+
+    async def rename(self, request: Request) -> Response:
+        """Give a namespace another `title`. Its id stays."""
+        self._require_admin(request)
+        title = checked_title((await read_request(request, RenameRequest)).title)
+        found = await self._find(request)
+        guarded(request).subject = title
+        return await self._write(request, RenameNamespace(found.namespace, title), title)
 
     async def delete_forever(self, request: Request) -> Response:
         """Remove a namespace with all its keys at once. It may be a deleted one."""

@@ -210,6 +210,9 @@ _ADMIN: Final = {
     "POST namespaces/{namespace_id}/undelete": RequestForm(
         "Undelete namespace", schemas.NAMESPACE, bodies.TitleRequest
     ),
+    "PUT namespaces/{namespace_id}/title": RequestForm(
+        "Rename namespace", schemas.NAMESPACE, bodies.RenameRequest
+    ),
     "PUT namespaces/{namespace_id}/storage": RequestForm(
         "Change storage", admin.NamespaceStorage, bodies.StorageRequest
     ),
