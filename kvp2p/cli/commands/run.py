@@ -23,6 +23,7 @@ from kvp2p.cli.delivery.followed_keys import (
     QUIET_MS_DEFAULT,
     READ_RETRY_S,
     FollowedKeys,
+    KeyState,
     StateRefused,
 )
 from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, signal_group
@@ -67,6 +68,9 @@ def run(
             help="Keep the variables in this private file, for a start without a whole state.",
         ),
     ] = None,
+    allows_empty: Annotated[
+        bool, Option("--allow-empty", help="Drop all variables if a start finds no keys.")
+    ] = False,
     quiet_ms: QuietMs = QUIET_MS_DEFAULT,
     timeout: Annotated[
         int,
@@ -91,7 +95,7 @@ def run(
     --allow, only the list of these names protects you, and no such list is complete.
 
     With --state, the program starts with its last variables if no node answers, the node is
-    catching up, a large change is incomplete, or the keys are refused.
+    catching up, a large change is incomplete, or the keys are refused or all missing.
 
     Exit codes before the start: 1 the keys were refused; 3 there is no whole state; 127 the program
     cannot be started.
@@ -107,7 +111,7 @@ def run(
     with session_of(url, token, as_json=False).client(min(timeout, READ_RETRY_S)) as client:
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
         saved = None if state is None else SavedVariables(state, namespaces, prefix)
-        environment = _Environment(keys, allow or (), saved)
+        environment = _Environment(keys, allow or (), saved, allows_empty=allows_empty)
         with exiting_on_signals():  # PID 1 would ignore a signal without a handler
             environment.wait_for_first(timeout)
         if restarts:
@@ -120,8 +124,14 @@ class _Environment:
     """The `variables` of the last state that was accepted."""
 
     def __init__(
-        self, keys: FollowedKeys, allowed: Sequence[str], saved: SavedVariables | None
+        self,
+        keys: FollowedKeys,
+        allowed: Sequence[str],
+        saved: SavedVariables | None,
+        *,
+        allows_empty: bool,
     ) -> None:
+        self._allows_empty = allows_empty
         self._saved = saved
         self._keys = keys
         self._allowed = allowed
@@ -130,6 +140,7 @@ class _Environment:
 
     def wait_for_first(self, timeout_s: int) -> None:
         last = self._load()
+        self.variables = last or {}
         try:
             why = self._keys.wait_for_first(
                 lambda: None if self._update() else self._waiting, has_last_state=last is not None
@@ -145,7 +156,6 @@ class _Environment:
             message = f"gave up after {timeout_s} s: {why}"
             raise Failure(REFUSED, "keys_unavailable", message, advice)
         say(f"kvp2p: the variables are the last whole state, and may be out of date: {shown(why)}")
-        self.variables = last
 
     def _load(self) -> dict[str, str] | None:
         if self._saved is None:
@@ -176,6 +186,7 @@ class _Environment:
         self._note_waiting(self._keys.problem)
         if state is None or not self._keys.is_final():
             return False
+        self._require_keys(state)
         require_variables(state.keys, self._allowed)
         _require_sizes({name: len(name) + key.size for name, key in state.keys.items()})
         variables = {}
@@ -193,6 +204,15 @@ class _Environment:
             self._saved.save(variables)
         self.variables = variables
         return True
+
+    def _require_keys(self, state: KeyState) -> None:
+        """Refuse to drop all variables because of a wrong name, or of an emptied cluster."""
+        if not state.is_suspiciously_empty or self._allows_empty:
+            return
+        advice = "Check the namespaces and --prefix. If that is right, pass --allow-empty"
+        if self.variables:
+            raise StateRefused(f"there are no keys, so all variables would be dropped. {advice}")
+        say(f"kvp2p: there are no keys, so the program gets no variables. {advice}")
 
     def _note_waiting(self, reason: str) -> None:
         if reason and not self._waiting:

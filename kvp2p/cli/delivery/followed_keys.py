@@ -55,14 +55,14 @@ class KeyState(NamedTuple):
     """The keys by their names without the prefix.
 
     By namespace, `versions` has the version of its newest key or "", and `rollouts` the version of
-    the reserved key of its rollout. Between two states with the same `resets`, a watch has reported
-    each change.
+    the reserved key of its rollout. A state `is_suspiciously_empty` if it has no keys, but no watch
+    has reported their deletes. A wrong name or an emptied cluster may be the cause.
     """
 
     keys: dict[str, FollowedKey]
     versions: dict[str, str]
     rollouts: dict[str, str]
-    resets: int
+    is_suspiciously_empty: bool = False
 
 
 class FollowedKeys:
@@ -93,6 +93,7 @@ class FollowedKeys:
         self._final_at = 0.0  # until then, a write supersedes the last state
         self._is_superseded = False
         self._resets = 0
+        self._resets_with_keys = -1  # at the last state that had a key
         self._incomplete = ""
         logging.getLogger("kvp2p.mirror").disabled = True  # `problem` has the same errors
 
@@ -225,7 +226,8 @@ class FollowedKeys:
 
     def _present_state(self) -> KeyState | None:
         versions = dict.fromkeys(self._namespaces, "")
-        state = KeyState(keys={}, versions=versions, rollouts={}, resets=self._count_resets())
+        resets = self._count_resets()
+        state = KeyState(keys={}, versions=versions, rollouts={})
         for namespace in self._namespaces:
             for put in self._mirrors[namespace].find_all():
                 if is_reserved(put.key):
@@ -239,7 +241,11 @@ class FollowedKeys:
                     state.keys[name] = FollowedKey(namespace, put.key, put.version, put.size or 0)
                     state.versions[namespace] = max(put.version, state.versions[namespace])
         self._incomplete = ""
-        return state if state.resets == self._count_resets() else None
+        if resets != self._count_resets():
+            return None
+        if state.keys:
+            self._resets_with_keys = resets
+        return state._replace(is_suspiciously_empty=resets != self._resets_with_keys)
 
     def _count_resets(self) -> int:
         return sum(_progress(mirror).resets for mirror in self._mirrors.values())

@@ -78,7 +78,6 @@ class Syncer:
         self._waiting = ""
         self._interval_s = PASS_INTERVAL_S
         self._next_pass_at = 0.0
-        self._resets_with_keys = -1  # `resets` of the last state that had a key
 
     @property
     def report(self) -> SyncReport:
@@ -120,8 +119,6 @@ class Syncer:
         return self.report
 
     def _try(self, state: KeyState, *, is_due: bool) -> None:
-        if state.keys:
-            self._resets_with_keys = state.resets
         is_new = self.tried is None or state.keys != self.tried.keys
         if is_new or is_due:
             is_retry = bool(self._refused) and not is_new
@@ -142,8 +139,7 @@ class Syncer:
     def _require_keys(self, state: KeyState) -> None:
         """Refuse to empty the directory because of a wrong name, or of an emptied cluster."""
         manifest = self._directory.manifest
-        has_watched_deletes = state.resets == self._resets_with_keys
-        if state.keys or has_watched_deletes or self._options.allows_empty:
+        if not state.is_suspiciously_empty or self._options.allows_empty:
             return
         if manifest is not None and any(manifest.versions.values()):
             raise StateRefused(

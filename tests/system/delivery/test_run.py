@@ -7,7 +7,9 @@ import pytest
 
 from kvp2p.client import KeyPut
 from tests.client.rig import NOWHERE
+from tests.client.test_swaps_and_recoveries import rename
 from tests.system.delivery.rig import Fleet
+from tests.system.edges.rig import EdgeCluster
 
 pytestmark = pytest.mark.slow
 
@@ -61,10 +63,10 @@ def test_program_starts_from_its_state_during_a_large_change_and_restarts_after_
     fleet: Fleet,
 ) -> None:
     space = fleet.namespace({"PORT": b"1"})
-    fleet.run("run", space, "--state", "state", "--", "true")
+    fleet.run("run", space, "--state", "env.json", "--", "true")
     fleet.kv.put(space, ".kvp2p/import/x", "", metadata={"incomplete": True})
     fleet.kv.put(space, "PORT", "2")
-    options = ("--state", "state", "--restart")
+    options = ("--state", "env.json", "--restart")
     server = fleet.start("run", space, *options, "--", sys.executable, "-c", SERVER)
     server.wait_for("serves 1")
     fleet.kv.delete(space, ".kvp2p/import/x")
@@ -109,3 +111,36 @@ def test_program_restarts_only_for_a_safe_change(fleet: Fleet) -> None:
     server.wait_for("serves 3")
     server.process.terminate()
     assert server.ends_with(42).count("serves") == 2
+
+
+@pytest.mark.long
+def test_start_without_keys_keeps_the_last_variables_or_warns(fleet: Fleet) -> None:
+    space = fleet.namespace({"A": b"1"})
+
+    def run(*options: object) -> str:
+        return fleet.run("run", space, *options, "--", "sh", "-c", 'echo "has $A."')
+
+    assert "the program gets no variables" in run("--prefix", "wrong/")
+    assert run("--state", "env.json") == "has 1.\n"
+    fleet.kv.delete(space, "A")
+    printed = run("--state", "env.json")
+    assert "all variables would be dropped" in printed
+    assert printed.endswith("has 1.\n")
+    assert run("--state", "env.json", "--allow-empty") == "has .\n"
+
+
+@pytest.mark.long
+def test_program_loses_all_variables_only_by_deletes_that_were_watched(
+    cluster: EdgeCluster, fleet: Fleet
+) -> None:
+    space = fleet.namespace({"A": b"1"})
+    server = fleet.start("run", space, "--restart", "--", "sh", "-c", 'echo "has $A."; sleep 600')
+    server.wait_for("has 1.")
+    rename(cluster, fleet.kv.namespace_id(space), f"{space}-old")
+    fleet.kv.create_namespace(space)
+    server.wait_for("all variables would be dropped")
+    fleet.kv.put(space, "A", "2")
+    server.wait_for("has 2.")
+    assert "has ." not in server.output
+    fleet.kv.delete(space, "A")
+    server.wait_for("has .")
