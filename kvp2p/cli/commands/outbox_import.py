@@ -1,7 +1,7 @@
 """`kvp2p outbox import`: send the export of an edge's outbox through a member.
 
 Keeps true: nothing is sent before a member has checked the whole file. The exit code is 0 only if
-each write of the file is in the cluster.
+each write of the file is in the cluster, and no earlier one is missing.
 In and out: the file may come from a tampered disk. `http/api/admin/outbox_import.py` checks it.
 """
 
@@ -67,7 +67,8 @@ def import_writes(
     edge's site, and can overwrite newer values. Rejected and unknown writes are not sent.
 
     It sends nothing if a right, a namespace or an earlier write is missing. After --force, no
-    later import can apply these writes. The exit code is 0 only if the whole file is in.
+    later import can apply these writes. The exit code is 0 only if the whole file is in,
+    and no write is missing.
 
     Examples:
       kvp2p outbox import till-1 outbox.json
@@ -88,13 +89,15 @@ def import_writes(
     path = f"/edges/{quote(edge, safe='')}/import"
     requests = list(_requests(common, writes, file))
     checks = [structs.replace(request, dry_run=True) for request in requests]
-    _require_sound(list(_send(session, path, checks, "checking")), force=force)
+    checked = list(_send(session, path, checks, "checking"))
+    missing = sum(check.missing for check in checked)
+    _require_sound(checked, missing, force=force)
     try:
         answers = list(_send(session, path, requests, "importing"))
     except Failure as failure:
         failure.advice = f"A part may be done. {_AGAIN}"
         raise
-    _report(session, edge, writes, answers)
+    _report(session, edge, writes, answers, missing)
 
 
 def _read_export(file: Path, edge: str) -> OutboxExport:
@@ -153,9 +156,9 @@ def _send(
                 advance()
 
 
-def _require_sound(checks: list[OutboxImportResult], *, force: bool) -> None:
+def _require_sound(checks: list[OutboxImportResult], missing: int, *, force: bool) -> None:
     problems = list(dict.fromkeys(problem for check in checks for problem in check.problems))
-    if missing := sum(check.missing for check in checks):
+    if missing:
         problems.insert(
             0,
             f"the file lacks {counted(missing, 'write')} that the cluster does not know either. "
@@ -175,7 +178,11 @@ def _require_sound(checks: list[OutboxImportResult], *, force: bool) -> None:
 
 
 def _report(
-    session: Session, edge: str, writes: list[QueuedWrite], answers: list[OutboxImportResult]
+    session: Session,
+    edge: str,
+    writes: list[QueuedWrite],
+    answers: list[OutboxImportResult],
+    missing: int,
 ) -> None:
     results = [result for answer in answers for result in answer.writes]
     failed = [
@@ -188,11 +195,14 @@ def _report(
     document: dict[str, object] = {
         "edge": edge,
         **{name: counts[name] for name in _RESULTS},
+        "missing": missing,
         "failed": failed,
     }
     parts = [f"{counts[name]} {text}" for name, text in _RESULTS.items() if counts[name]]
     summary = f"{counted(len(writes), 'write')} of {edge}{': ' * bool(parts)}{', '.join(parts)}"
-    if not (failed or counts["waiting"]):
+    if missing:
+        summary += f"; the file lacks {counted(missing, 'earlier write')}"
+    if not (failed or counts["waiting"] or missing):
         report(session, document, f"{summary}.")
         return
     if failed and not session.as_json:
@@ -204,6 +214,9 @@ def _report(
         raise Failure(REFUSED, last.code, summary, advice, document)
     if counts["unknown"]:
         advice = "A write that cannot be judged may have been applied. Check its keys."
+        raise Failure(UNKNOWN, "outcome_unknown", summary, advice, document)
+    if not failed:
+        advice = "Unless the edge had retried or dropped them, repeat the missing ones by hand."
         raise Failure(UNKNOWN, "outcome_unknown", summary, advice, document)
     advice = (
         "A rejected write has changed nothing. If another edge has a copy, retry it there. "

@@ -213,7 +213,8 @@ def test_export_from_after_a_retry_counts_once_in_a_restored_cluster(
 
     restore(member, tmp_path / "night")
     assert "retried or dropped" in imported(member, "till", file, status=3)
-    assert "1 applied now." in imported(member, "till", file, "--force")
+    said = imported(member, "till", file, "--force", status=4)
+    assert "1 applied now; the file lacks 1 earlier write" in said
     kvp2p_at(member, "edge", "rewind", "--yes")
     sell(till, 1)
     drain(till, 2)
