@@ -22,7 +22,7 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 
-from kvp2p.cli.failures import UNKNOWN, Failure, not_written, refused, usage
+from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, not_written, refused, usage
 from kvp2p.cli.options.content_type import guessed_type
 from kvp2p.cli.options.files import DASH, Output, file_or_dash, open_file
 from kvp2p.cli.options.keys import (
@@ -47,6 +47,7 @@ from kvp2p.cli.output import (
     without_none,
 )
 from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.reserved_keys import ROLLOUT_KEY, marks_incomplete
 from kvp2p.cli.session import (
     DRY_RUN_REMARK,
     DryRun,
@@ -349,6 +350,19 @@ def _fitting_advice(*, queues: bool) -> Iterator[None]:
         raise
 
 
+def _require_whole_stage(session: Session, namespace: str) -> None:
+    """Refuse to delete the record of a rollout while it keeps machines from half a change."""
+    with session.client() as client:
+        record = client.find(namespace, ROLLOUT_KEY, linearizable=True)
+    if record is not None and marks_incomplete(record.metadata):
+        raise Failure(
+            REFUSED,
+            "rollout_in_progress",
+            f"a rollout has written half a change, which machines would load without {ROLLOUT_KEY}",
+            "Nothing was deleted. Continue or undo it first: see `kvp2p rollout --status`.",
+        )
+
+
 def _delete_prefix(
     session: Session,
     namespace: str,
@@ -365,6 +379,8 @@ def _delete_prefix(
 
     namespace = wait.namespace if wait else session.namespace_id(namespace)
     names = existing_keys(session, namespace, prefix)
+    if ROLLOUT_KEY in names:
+        _require_whole_stage(session, namespace)
     found = counted(len(names), "key")
     say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")
     say_first_keys(names, len(names))

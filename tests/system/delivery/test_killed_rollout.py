@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from kvp2p.cli.reserved_keys import ROLLOUT_KEY, marks_incomplete
 from tests.system.delivery.rig import AFTER_CHANGE, Fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -55,6 +56,21 @@ def test_rollout_that_is_killed_at_each_step_ends_whole(
         "old 3 a 200000 gone 200003 total",
         "new 3 a 200000 added 200003 total",
     }
+
+
+def test_stage_with_half_a_change_cannot_be_freed_by_a_delete(fleet: Fleet) -> None:
+    stage = fleet.namespace(OLD)
+    command = ("rollout", fleet.source(NEW), "--stage", stage, "--bake", 0, "--check", "true")
+    free = ("delete", stage, "--prefix", ".kvp2p/", "--yes")
+    for step in itertools.count(2):
+        fleet.start(*command, dies_at=f"KILL:write:{step}").ends_with(-signal.SIGKILL)
+        record = fleet.kv.find(stage, ROLLOUT_KEY)
+        if record is not None and marks_incomplete(record.metadata):
+            break
+        fleet.run(*free)
+    assert "half a change" in fleet.run(*free, status=3)
+    fleet.run("rollout", "--undo", "--stage", stage)
+    assert fleet.keys(stage) == OLD
 
 
 @pytest.mark.exhaustive
