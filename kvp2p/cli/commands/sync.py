@@ -4,6 +4,7 @@ Decides: only `--once`, a signal, a refusal of the first watch, or the loss of t
 the command.
 """
 
+import os
 import re
 from contextlib import ExitStack
 from functools import partial
@@ -174,6 +175,11 @@ def sync(
         has_lock = stack.enter_context(locked(directory))
         if templates and not has_only_templates and modes.mode & 0o044 and not directory.manifest:
             say("Note: each key also becomes a file that others can read. See --templates-only.")
+        if check is not None and not is_once and os.geteuid() == 0:
+            say(
+                "Warning: the check runs as root, on files that each writer of the keys can set. "
+                "`kvp2p deploy kvp2p-sync.service` prints a unit with a user of its own."
+            )
         reporter = reporter_for(stack, session, directory, reports, name, report_lifetime)
         client = stack.enter_context(session.client(min(timeout, READ_RETRY_S)))
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)

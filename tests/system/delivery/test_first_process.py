@@ -56,3 +56,11 @@ def test_run_ends_by_a_signal_while_it_waits_for_a_node(fleet: Fleet) -> None:
     (child,) = Path(f"/proc/{run.process.pid}/task/{run.process.pid}/children").read_text().split()
     os.kill(int(child), signal.SIGTERM)
     run.ends_with(128 + signal.SIGTERM)
+
+
+@pytest.mark.parametrize("user_id", [0, 1000])
+def test_sync_warns_only_of_a_check_that_runs_as_root(fleet: Fleet, user_id: int) -> None:
+    command = ("sync", fleet.namespace({"a": b"1"}), "--to", "till", "--check", "true")
+    sync = fleet.start(*command, program=("unshare", f"--map-user={user_id}", *KVP2P))
+    sync.wait_for("Switched to")
+    assert ("the check runs as root" in sync.output) == (user_id == 0)
