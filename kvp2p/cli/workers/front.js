@@ -10,6 +10,17 @@ const FORGEABLE = /^(cf-(?!turnstile-)|x-forwarded-(?!for$)|forwarded$|true-clie
 const HOST = /^([\w.-]+|\[[\da-f:.]+\])(:\d{1,5})?$/i;
 
 let chosenSlot = null;
+let hasWarned = false;
+
+// Once only, because any visitor can send this header.
+function warnOfIgnoredProxy(headers) {
+  if (hasWarned || headers.get("X-Forwarded-Proto") !== "https") return;
+  hasWarned = true;
+  console.warn(
+    "Warning: a request has X-Forwarded-Proto: https, but the application sees http:, so its " +
+      "checks of origins may fail. If only a proxy can reach this port, add --behind-proxy.",
+  );
+}
 
 export default {
   async fetch(original, env) {
@@ -18,6 +29,7 @@ export default {
     if (!HOST.test(host) || original.url.split("/")[2] !== host || !URL.canParse(original.url)) {
       return new Response("The host or the path is invalid\n", { status: 400 });
     }
+    if (!env.IS_BEHIND_PROXY) warnOfIgnoredProxy(original.headers);
     const request = new Request(original);
     const { headers } = request;
     for (const name of original.headers.keys()) {

@@ -94,7 +94,9 @@ def test_forwarded_headers_count_only_behind_a_proxy(site: Site) -> None:
         "X-Real-IP": "192.0.2.66",
         "Cf-Access-Authenticated-User-Email": "admin@example.com",
     }
-    direct = site.serve().call("request", headers=sent)
+    machine = site.serve()
+    direct = machine.call("request", headers=sent)
+    machine.command.wait_for("add --behind-proxy")
     assert direct["url"].startswith("http://")
     assert direct["headers"]["cf-connecting-ip"] == "127.0.0.1"
     assert not set(sent.values()) & set(direct["headers"].values())
