@@ -244,7 +244,7 @@ def test_five_percent_of_400_tills_are_20(fleet: Fleet, closing: int, status: in
         assert f"{closing} ended, with the new files: till-000, " in text
         assert f"{400 - closing} running, with the new files" in text
         printed = fleet.run(*command, "--check=true", "--continue", "--timeout=10", status=status)
-    excess = "closed machines: 21 of 400; --closed-max allows 5%"
+    excess = "closed machines: 21 of 400; --closed-max allows 5%, which is 20"
     assert (excess if status else "has passed on 380 machines") in printed
     fleet.go()
     running.ends_with(9)

@@ -215,8 +215,10 @@ class StageHealth:
             count = len({edge.site for edge in edges})
             count += sum(names.isdisjoint(self._edges_of([name])) for name in closed)
             what = f"closed sites and machines: {count}"
-        is_tolerated = count <= tolerated_of(tolerance, total)
-        return "" if is_tolerated else f"{what}; --closed-max allows {tolerance}"
+        if count <= (count_max := tolerated_of(tolerance, total)):
+            return ""
+        rounded = f", which is {count_max}" if tolerance.endswith("%") else ""
+        return f"{what}; --closed-max allows {tolerance}{rounded}"
 
     def _needs_machine(self, stage: Stage) -> bool:
         """A repair with a check needs none: the faulty files may have stopped them all."""
