@@ -1650,8 +1650,6 @@ class Timer {
 // Nodes end lines with "\n", and send one line of data in each event.
 async function* serverSentEvents(body, timer) {
   const reader = body.getReader();
-  // After a garbage collection, the fetch of Node 20 may ignore its signal, and stay connected.
-  timer.signal.addEventListener("abort", () => reader.cancel().catch(() => {}));
   const decoder = new TextDecoder();
   let rest = "";
   for (;;) {
