@@ -39,7 +39,7 @@ def first_line(*command: str) -> str:
 @pytest.mark.slow
 def test_python_examples_print_what_their_comments_say(admin: Client) -> None:
     *programs, watch = code_blocks(CLIENTS, "Python", "python")
-    for calls in programs:
+    for calls in (*programs, *code_blocks(CLIENTS, "Many keys", "python")):
         printed = subprocess.check_output([sys.executable, "-c", calls], text=True)
         assert printed.splitlines() == printed_in_comments(calls)
     assert [first_line(sys.executable, "-u", "-c", watch)] == printed_in_comments(watch)

@@ -77,13 +77,15 @@ def test_ended_watch_disconnects_even_after_a_garbage_collection(
 def test_examples_print_what_their_comments_say(
     project: Path, admin: Client, urls: list[str]
 ) -> None:
-    for_node, for_browsers = code_blocks(CLIENTS, "JavaScript", "js")
+    (for_node,) = code_blocks(CLIENTS, "JavaScript", "js")
+    (for_browsers,) = code_blocks(CLIENTS.with_name("browsers.md"), "Watch keys", "js")
     (project / "example.mjs").write_text(for_node)
     printed = run("node", "example.mjs", folder=project)
     assert printed.splitlines() == printed_in_comments(for_node)
     token = admin.url_token("shop", "flags/").token
     page = (
         for_browsers.replace("./kvp2p.js", "kvp2p")
+        .replace("settings", "shop")
         .replace("/kv-token", f"data:,{token}")
         .replace("https://kv.example:8787", urls[0])
     )

@@ -188,8 +188,8 @@ def test_javascript_follows_the_same_rules(tills: TwoTills, older: Node) -> None
 
 
 def test_documented_example_prints_what_its_comments_say(tills: TwoTills) -> None:
-    (program,) = code_blocks(CLIENTS, "Queue writes at an edge", "python")
-    program = program.replace("orders", "menu").replace("till-1", "first")
+    (program,) = code_blocks(CLIENTS.with_name("outbox.md"), "Queue a write", "python")
+    program = program.replace("sales", "menu").replace("till-1", "first")
     variables = {"KVP2P_URL": tills.first.url, "KVP2P_TOKEN": tills.first.token}
     printed = run(sys.executable, "-c", program, folder=tills.first.directory, **variables)
     assert printed.splitlines() == printed_in_comments(program)
