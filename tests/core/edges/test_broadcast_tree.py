@@ -8,6 +8,7 @@ from msgspec import structs
 from kvp2p.core.data.edges import edge_put, stream_of
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.edges import events
+from kvp2p.core.edges.edge.shared_state import EdgeState
 from kvp2p.core.edges.messages import (
     Announce,
     Delta,
@@ -151,11 +152,15 @@ def test_old_answer_of_a_member_that_lacks_deltas_causes_no_snapshot() -> None:
     assert edge.machine.state.counters.snapshots == 1
 
 
+def is_trusted(state: EdgeState, name: str) -> bool:
+    return state.penalty_ends_ns(name) <= state.now_ns
+
+
 def test_edge_remembers_a_limited_number_of_penalties() -> None:
     state = World().add_edge("till").machine.state
     for index in range(300):
         state.penalize(f"e{index}")
-    assert (state.is_trusted("e0"), state.is_trusted("e299")) == (True, False)
+    assert (is_trusted(state, "e0"), is_trusted(state, "e299")) == (True, False)
 
 
 def test_longest_penalty_ends_after_four_minutes() -> None:
@@ -164,9 +169,9 @@ def test_longest_penalty_ends_after_four_minutes() -> None:
     for _ in range(20):
         state.penalize("e1")
     world.run(230)
-    assert not state.is_trusted("e1")
+    assert not is_trusted(state, "e1")
     world.run(15)
-    assert state.is_trusted("e1")
+    assert is_trusted(state, "e1")
 
 
 def forgeries(world: World) -> dict[str, Callable[[bytes], bytes]]:

@@ -113,7 +113,7 @@ class Tree:
             self._clock_ms = self._trial_clock_ms = self.head_current_ms = 0
             self._heartbeat = b""
         upstream = state.upstream
-        if upstream is not None and self._is_silent(upstream):
+        if upstream is not None and state.due_or_wake(self._silent_at_ns(upstream)):
             state.notice("upstream_silent", upstream=upstream.name)
             state.upstream, self._former = None, "" if upstream.is_member else upstream.name
             upstream.was_silent = True
@@ -122,7 +122,7 @@ class Tree:
                 # No delta takes so long. The next relay must not gain as much time with this lie.
                 for link in state.open_links(to_members=False):
                     link.has_stalled = True
-        if self._is_paused():
+        if not state.due_or_wake(state.paused_until_ns) or self._is_blocked():
             self.heard_ns = state.now_ns
         elif state.upstream is None:
             self._search()
@@ -130,18 +130,19 @@ class Tree:
             self._try_others(state.upstream)
         self._announce()
 
-    def _is_silent(self, upstream: EdgeLink) -> bool:
+    def _silent_at_ns(self, upstream: EdgeLink) -> int:
+        """Return when the upstream counts as silent, unless something arrives."""
         # On a thin line, a few packets of other connections cause a pause of seconds.
         state = self.state
         pause_ends_ns = min(upstream.slow_ns + _SLOW_STALE_NS, self.heard_ns + SLOW_RELAY_NS)
         ends_ns = state.patience_ends(upstream, self.heard_ns, STALE_NS)
-        return state.is_due(max(ends_ns, pause_ends_ns))
+        return max(ends_ns, pause_ends_ns)
 
-    def _is_paused(self) -> bool:
+    def _is_blocked(self) -> bool:
+        """Return whether the disk is behind, or the edge has no right to deltas."""
         state = self.state
         return (
-            not state.is_due(state.paused_until_ns)
-            or state.storing_bytes > EDGE_UNSTORED_BYTES_MAX // 2
+            state.storing_bytes > EDGE_UNSTORED_BYTES_MAX // 2
             or state.certificate is None
             or bool(state.enrolment.refusal)
         )
@@ -152,22 +153,24 @@ class Tree:
             # The other edges wait, so that usually only one of a site asks a member.
             wait_ns = self.links.dial_ns if state.enrolment.neighbours else 0
             self._member_at_ns = state.now_ns + wait_ns
-        may_ask_member = self._was_root or self._is_turn(self._member_at_ns)
+        may_ask_member = self._was_root or state.due_or_wake(self._turn_ns(self._member_at_ns))
         state.is_member_urgent |= self._was_root  # it may be the only edge with an uplink
         state.needs_member = state.needs_member or may_ask_member
         for link in state.links.values():
-            if link.is_open and (may_ask_member or not link.is_member) and self._may_graft(link):
+            is_usable = link.is_open and (may_ask_member or not link.is_member)
+            if is_usable and self._graft_due_or_wake(link):
                 self._graft(link)
 
-    def _is_turn(self, first_turn_ns: int) -> bool:
+    def _turn_ns(self, first_turn_ns: int) -> int:
+        """Return when it is the turn of this edge to ask a member."""
         # While a neighbour gets deltas, the uplink works, and the others do not dial.
         alone_ns = max(first_turn_ns, self.state.site_fed_ns()) + TURN_NS
-        return self.state.is_due(min(first_turn_ns + self.links.turn_wait_ns, alone_ns))
+        return min(first_turn_ns + self.links.turn_wait_ns, alone_ns)
 
-    def _may_graft(self, link: EdgeLink) -> bool:
+    def _graft_due_or_wake(self, link: EdgeLink) -> bool:
         state = self.state
         has_lacked = state.is_following and link.lacks == state.head
-        is_useless = has_lacked and not state.is_due(link.grafted_ns + _LACKS_NS)
+        is_useless = has_lacked and not state.due_or_wake(link.grafted_ns + _LACKS_NS)
         return link.needs_graft or not (link.is_grafted or is_useless)
 
     def _graft(self, link: EdgeLink) -> None:
@@ -192,7 +195,7 @@ class Tree:
         others = [link for link in state.links.values() if link.is_open and link is not upstream]
         for link in others:
             if link.is_grafted:
-                if not state.is_due(link.grafted_ns + STALE_NS):
+                if not state.due_or_wake(link.grafted_ns + STALE_NS):
                     return
                 self._prune(link)
                 state.penalize(link.name)
@@ -202,9 +205,9 @@ class Tree:
                     return
                 if link.is_member:  # it may be cut off from the leader
                     self.links.prefer_other_members(link)
-        better = [link for link in others if self._is_worth_a_trial(link) and self._may_graft(link)]
+        better = [link for link in others if self._trial_due_or_wake(link)]
         chosen = min(better, key=lambda link: link.route or ("", 0), default=None)
-        if chosen is None and self._is_comparison_due(upstream):
+        if chosen is None and self._comparison_due_or_wake(upstream):
             chosen = next((link for link in others if link.is_member), None)
             if chosen is not None:
                 self._compare_at_ns = None
@@ -218,11 +221,17 @@ class Tree:
         if chosen is not None:
             self._trial_clock_ms = self._clock_ms
             self._graft(chosen)
-            state.is_due(chosen.grafted_ns + STALE_NS)
+            state.wake_at(chosen.grafted_ns + STALE_NS)
 
-    def _is_worth_a_trial(self, link: EdgeLink) -> bool:
-        is_better = self._is_ahead(link) or self._has_better_route(link) or self._is_nearer(link)
-        return is_better and self.state.is_trusted(link.name)
+    def _trial_due_or_wake(self, link: EdgeLink) -> bool:
+        """Return whether a link seems better than the upstream, and may be grafted now."""
+        state = self.state
+        stays_ahead = self._is_ahead(link) and state.due_or_wake(link.shown_ns + _AHEAD_NS)
+        return (
+            (stays_ahead or self._has_better_route(link) or self._is_nearer(link))
+            and state.due_or_wake(state.penalty_ends_ns(link.name))
+            and self._graft_due_or_wake(link)
+        )
 
     def _is_nearer(self, link: EdgeLink) -> bool:
         upstream = self.state.upstream
@@ -231,14 +240,13 @@ class Tree:
 
     def _is_ahead(self, link: EdgeLink) -> bool:
         state = self.state
-        is_ahead = state.is_following and link.route is not None and link.shown > state.head
-        return is_ahead and state.is_due(link.shown_ns + _AHEAD_NS)
+        return state.is_following and link.route is not None and link.shown > state.head
 
     def _has_better_route(self, link: EdgeLink) -> bool:
         offered = _route_through(link)
         return offered is not None and self.route is not None and offered < self.route
 
-    def _is_comparison_due(self, upstream: EdgeLink) -> bool:
+    def _comparison_due_or_wake(self, upstream: EdgeLink) -> bool:
         """Return whether deltas have arrived late for a while.
 
         The cause may be a slow uplink, or members without a leader. So only about one edge of the
@@ -259,21 +267,21 @@ class Tree:
             self._compare_at_ns = min(self._compare_at_ns, state.now_ns + _IDLE_LAGGING_NS)
         if upstream.is_member and state.is_slow(upstream) and not is_to_blame:
             # A new link would begin the slow delta again. But a tunnel may be slow on purpose.
-            return upstream.is_tunnel and state.is_due(self._compare_at_ns + SLOW_RELAY_NS)
+            return upstream.is_tunnel and state.due_or_wake(self._compare_at_ns + SLOW_RELAY_NS)
         # To leave a member interrupts the whole site. A short queue at the uplink is no reason.
         is_queued = upstream.is_member and not (upstream.is_tunnel or is_to_blame)
-        return state.is_due(self._compare_at_ns) and not (is_queued and lag_ns <= _LAGGING_NS)
+        return state.due_or_wake(self._compare_at_ns) and not (is_queued and lag_ns <= _LAGGING_NS)
 
     def _announce(self) -> None:
         state, upstream = self.state, self.state.upstream
         route = None
         if upstream is not None:
             route = (state.name, 0) if upstream.is_member else _route_through(upstream)
-        if route != self.route or state.is_due(self._all_announced_ns + _IDLE_ANNOUNCE_NS):
+        if route != self.route or state.due_or_wake(self._all_announced_ns + _IDLE_ANNOUNCE_NS):
             self.route = route
             self._all_announced_ns = state.now_ns
             receivers = state.open_links(to_members=False)
-        elif self._announced != self._last_write and state.is_due(
+        elif self._announced != self._last_write and state.due_or_wake(
             self._announced_ns + _ANNOUNCE_NS
         ):
             neighbours = state.open_links(to_members=False)
@@ -395,7 +403,7 @@ class Tree:
             self._dropped_at, link.needs_graft = state.head, link.is_grafted
             return False
         has_room = state.storing_bytes <= EDGE_UNSTORED_BYTES_MAX
-        if delta.after <= state.head and has_room and state.is_due(state.paused_until_ns):
+        if delta.after <= state.head and has_room and state.due_or_wake(state.paused_until_ns):
             return True
         link.allowance.spend(1, state.now_ns)
         if link.grafted_at != state.head or state.now_ns > link.grafted_ns + STALE_NS:

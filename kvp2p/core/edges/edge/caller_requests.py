@@ -29,7 +29,7 @@ from kvp2p.core.data.operations import (
     refused,
     unknown,
 )
-from kvp2p.core.edges.connection import MS, NOT_WRITABLE
+from kvp2p.core.edges.connection import MS, NEVER, NOT_WRITABLE
 from kvp2p.core.edges.edge.broadcast_tree import STALE_NS
 from kvp2p.core.edges.edge.kept_deltas import KeptDeltas
 from kvp2p.core.edges.edge.links import OPENING_ROUND_TRIPS, Links
@@ -129,14 +129,14 @@ class CallerRequests:
         elif isinstance(event, CallerWrite) and not (is_read or event.token):
             reason = "a write through an edge needs a token, also on a port that reads without one"
             self._reply(event.request, not_applied("unauthorized", reason))
-        elif self._has_room(event.request):
+        elif self._admit(event.request):
             deadline_ns = state.now_ns + CHUNK_STORE_TIMEOUT_MS * MS
             if isinstance(event, CallerWrite):
                 deadline_ns = event.deadline_ns
             self._passed[event.request] = _Passed(event, state.now_ns, deadline_ns)
 
     def on_await(self, event: Await) -> None:
-        if self._has_room(event.request):
+        if self._admit(event.request):
             pull_at_ns = self.state.now_ns + _PULL_NS
             outcome = Outcome(Ending.ACKED)
             self._waiting[event.request] = _HeldAnswer(
@@ -154,7 +154,8 @@ class CallerRequests:
         for link in self.state.open_links(to_members=True):
             self.state.send(link, UploadEnd(upload))
 
-    def _has_room(self, request: int) -> bool:
+    def _admit(self, request: int) -> bool:
+        """Refuse a request if too many wait already. Return whether it is admitted."""
         if len(self._passed) + len(self._waiting) < EDGE_WRITES_MAX:
             return True
         reason = f"{EDGE_WRITES_MAX} requests already wait at this edge"
@@ -231,12 +232,12 @@ class CallerRequests:
         self.links.keep_member()
         state.is_member_urgent = True
         for probed in state.open_links(to_members=True):
-            probed.is_doubted = self._is_overdue(probed)
-        member = state.member_link()
+            probed.is_doubted = state.due_or_wake(self._doubted_at_ns(probed))
+        member = state.request_member_link()
         if not self._is_alive(self._link):
             self._link = member
         link = self._link
-        is_open = link is not None and self._may_send(link)
+        is_open = link is not None and self._prepare_link(link)
         sent_bytes = {CallerWrite: 0, StageChunk: 0}
         for request, passed in list(self._passed.items()):
             kind = type(passed.event)
@@ -247,12 +248,12 @@ class CallerRequests:
             if passed.link is not None:
                 sent_bytes[kind] += passed.size
                 self._await_response(request, passed, passed.link)
-            elif state.is_due(passed.deadline_ns):
+            elif state.due_or_wake(passed.deadline_ns):
                 self._end(request, _WAITED)
             elif link is not None and is_open:
                 if sent_bytes[kind] < _SENT_BYTES_MAX:
                     sent_bytes[kind] += self._send(passed, link)
-            elif state.is_due(self._connected_by(passed)):
+            elif state.due_or_wake(self._connected_by(passed)):
                 why = state.enrolment.refusal or self.links.failure or "no answer"
                 self._end(request, not_applied("no_leader", f"this edge reaches no member ({why})"))
 
@@ -274,10 +275,10 @@ class CallerRequests:
         since_ns = max(link.heard_ns, link.grafted_ns)
         return not link.is_grafted or self.state.now_ns < since_ns + STALE_NS
 
-    def _may_send(self, link: EdgeLink) -> bool:
-        """Return whether the waiting writes may be sent now. If the link is idle, probe it."""
+    def _prepare_link(self, link: EdgeLink) -> bool:
+        """Probe the link if it is idle. Return whether the waiting writes may be sent now."""
         state = self.state
-        is_ready = self._is_alive(link) and self.links.has_fresh_clock(link)
+        is_ready = self._is_alive(link) and self.links.check_clock(link)
         # On a line that is full and thin, or very long, a write has no time for two round trips.
         is_full = link is not state.upstream and state.is_slow(state.upstream)
         is_long = link.trip_ms > _PROBED_TRIP_MS_MAX
@@ -287,13 +288,13 @@ class CallerRequests:
             link.probed_ns = state.now_ns
             state.send(link, PROBE)
             self.links.expect_answer(link)
-            self._is_overdue(link)  # sets the timer
+            state.wake_at(self._doubted_at_ns(link))
         return False
 
-    def _is_overdue(self, link: EdgeLink) -> bool:
-        """Return whether the answer to a probe is late. If not, wake up when it is."""
+    def _doubted_at_ns(self, link: EdgeLink) -> int:
+        """Return when the answer to a probe is late, or NEVER if no probe is open."""
         patience_ns = max(_PROBE_NS, self.links.dial_ns)
-        return link.probed_ns is not None and self.state.is_due(link.probed_ns + patience_ns)
+        return NEVER if link.probed_ns is None else link.probed_ns + patience_ns
 
     def _send(self, passed: _Passed, link: EdgeLink) -> int:
         event = passed.event
@@ -325,7 +326,7 @@ class CallerRequests:
         )
         is_linked = link.number in state.links
         may_answer = is_linked or (isinstance(event, CallerWrite) and link.number in state.draining)
-        if not state.is_due(passed.deadline_ns) and (may_answer or may_apply):
+        if not state.due_or_wake(passed.deadline_ns) and (may_answer or may_apply):
             return
         reason = f"the member {link.name} has not answered"
         self._end(request, unknown(reason) if may_apply else not_applied("unavailable", reason))
@@ -351,9 +352,9 @@ class CallerRequests:
                 is_shown = not store.pending.hides(waiting.version, waiting.operations)
             if is_shown and not store.epoch.excludes(waiting.version):
                 self._reply(request, self._waiting.pop(request).outcome)
-            elif state.is_due(waiting.deadline_ns):
+            elif state.due_or_wake(waiting.deadline_ns):
                 self._reply(request, self._waiting.pop(request).late)
-            elif waiting.version > state.head and state.is_due(waiting.pull_at_ns):
+            elif waiting.version > state.head and state.due_or_wake(waiting.pull_at_ns):
                 needs_pull = True
             elif store.position < waiting.version <= state.head and state.is_following:
                 self._kept.store_waiting()  # readers see only the stored position
@@ -361,9 +362,9 @@ class CallerRequests:
         # On a slow line, its answer would be a copy of a delta that is on its way.
         may_pull = state.is_following and not state.is_slow(state.upstream)
         state.is_member_urgent |= needs_pull and may_pull
-        if needs_pull and may_pull and (link := state.member_link()) is not None:
+        if needs_pull and may_pull and (link := state.request_member_link()) is not None:
             self.links.keep_member()
-            if state.is_due(self._pulled_ns + _PULL_NS):
+            if state.due_or_wake(self._pulled_ns + _PULL_NS):
                 self._pulled_ns = state.now_ns
                 state.send(link, Graft(state.head, is_once=True))
-                state.is_due(self._pulled_ns + _PULL_NS)
+                state.wake_at(self._pulled_ns + _PULL_NS)

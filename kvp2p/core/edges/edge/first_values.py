@@ -41,21 +41,21 @@ class FirstValues:
         if self._began_ns is None:
             self._began_ns = state.now_ns
         if (asked := self._asked) is not None:
-            if asked.number in state.links and not state.is_due(self._gives_up_at_ns(asked)):
+            if asked.number in state.links and not state.due_or_wake(self._gives_up_at_ns(asked)):
                 return asked
             self.on_lacking(asked)
         if usual is not None and not usual.is_member:
             return usual
         neighbours = state.open_links(to_members=False)
         if state.enrolment.neighbours and not neighbours:
-            return usual if state.is_due(self._began_ns + _FIRST_LINK_NS) else None
+            return usual if state.due_or_wake(self._began_ns + _FIRST_LINK_NS) else None
         for link in neighbours if len(self._wasted_ns) < EDGE_NEIGHBOURS_MAX else ():
             if (
                 link.name not in self._lacking
                 and self._wasted_ns.get(link.name, 0) < _WASTED_NS_MAX
             ):
                 self._asked, self._asked_ns = link, state.now_ns
-                state.is_due(self._gives_up_at_ns(link))
+                state.wake_at(self._gives_up_at_ns(link))
                 return link
         return usual
 

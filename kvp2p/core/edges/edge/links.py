@@ -205,7 +205,10 @@ class Links:
         for drained, _ in list(state.draining.values()):
             if not drained.open_writes:
                 self._end_draining(drained)
-        if state.is_due(self._renew_at_ns) and (link := state.member_link()) is not None:
+        if (
+            state.due_or_wake(self._renew_at_ns)
+            and (link := state.request_member_link()) is not None
+        ):
             self._ask_renewal(link)
         if state.needs_member:
             self._dial_member()
@@ -214,7 +217,7 @@ class Links:
         upstream = state.upstream
         if upstream is not None and upstream.is_member and upstream.opening_ns > _NEAR_NS:
             self._race(upstream)
-        if state.is_due(self._review_at_ns):
+        if state.due_or_wake(self._review_at_ns):
             # The state of the links changes seldom, so do not look at them after each event.
             wake_at_ns, state.wake_at_ns = state.wake_at_ns, state.now_ns + MEMBER_SILENCE_NS
             self._close_unused(self._dial_neighbours())
@@ -238,8 +241,8 @@ class Links:
     def keep_member_alive(self) -> None:
         """Have a link to a member, and use it often enough for the member and for a NAT."""
         self.keep_member()
-        link = self.state.member_link()
-        if link is not None and self.state.is_due(link.heard_ns + _MEMBER_IDLE_NS):
+        link = self.state.request_member_link()
+        if link is not None and self.state.due_or_wake(link.heard_ns + _MEMBER_IDLE_NS):
             self._ask_renewal(link)
 
     def _ask_renewal(self, link: EdgeLink) -> None:
@@ -252,13 +255,13 @@ class Links:
         state = self.state
         links = [link for link in state.links.values() if link.is_member and not link.is_doubted]
         opened = [link for link in links if link.is_open]
-        if opened and not self._is_other_member_due(opened):
+        if opened and not self._other_member_due_or_wake(opened):
             return
         # On a full line, the handshakes of a whole site would keep each other from ending.
         dials_max = 1 if state.is_slow(state.upstream) else _DIALS_MAX
-        if len(links) >= dials_max or not state.is_due(self._dial_at_ns):
+        if len(links) >= dials_max or not state.due_or_wake(self._dial_at_ns):
             return
-        if not (state.is_member_urgent or state.is_due(self._next_round_ns)):
+        if not (state.is_member_urgent or state.due_or_wake(self._next_round_ns)):
             return
         busy = {Way(link.url, link.is_tunnel) for link in links}
         way = next((way for way in self.ways if way not in busy), self.ways[0])
@@ -269,7 +272,7 @@ class Links:
             for link in answering
             if not link.is_tunnel
         ]
-        if (answering and way in busy) or not state.is_due(max(turns_end, default=0)):
+        if (answering and way in busy) or not state.due_or_wake(max(turns_end, default=0)):
             return  # the line is slow, and a second handshake would not be quicker
         self.ways.remove(way)
         self.ways.append(way)
@@ -284,7 +287,7 @@ class Links:
         wait_ns = min(_NEXT_DIAL_NS << doublings, longest_ns)
         wait_ns = state.jitter(wait_ns) if doublings else wait_ns
         self._dial_at_ns = state.now_ns + max(wait_ns, self.dial_ns)
-        state.is_due(self._dial_at_ns)
+        state.wake_at(self._dial_at_ns)
 
     def _round_ns(self) -> int:
         """Return how long this edge leaves the uplink to the others after a dial."""
@@ -295,23 +298,26 @@ class Links:
             return _SLOW_DIAL_NS
         return TURN_NS * (1 + len(state.enrolment.neighbours))
 
-    def _is_other_member_due(self, opened: list[EdgeLink]) -> bool:
-        """Return whether the open links to members bring no deltas, although they were asked to."""
+    def _other_member_due_or_wake(self, opened: list[EdgeLink]) -> bool:
+        """Return whether to dial another member, because the open links bring no deltas.
+
+        If two such links are open, close the first one instead.
+        """
         state = self.state
         if state.upstream is not None or not all(link.is_grafted for link in opened):
             return False
         newest = max(opened, key=lambda link: link.began_ns)
         ends = [state.patience_ends(link, newest.clocks_ns[1], 2_000 * MS) for link in opened]
-        if not state.is_due(max(ends)):
+        if not state.due_or_wake(max(ends)):
             return False
-        if len(opened) > 1 and state.is_due(newest.began_ns + MEMBER_SILENCE_NS):
+        if len(opened) > 1 and state.due_or_wake(newest.began_ns + MEMBER_SILENCE_NS):
             self.close(opened[0], "it brings nothing new")
         return len(opened) < 2
 
     def _race(self, upstream: EdgeLink) -> None:
         """Dial other members. Give up each dial that is not clearly quicker than the upstream's."""
         state = self.state
-        if state.is_due(max(upstream.began_ns + _RACE_AFTER_NS, self._raced_ns + _RENEWAL_NS)):
+        if state.due_or_wake(max(upstream.began_ns + _RACE_AFTER_NS, self._raced_ns + _RENEWAL_NS)):
             self._raced_ns = state.now_ns
             others = [way for way in self.ways if not way.is_tunnel and way.url != upstream.url]
             for way in others[: _DIALS_MAX - 1]:
@@ -334,7 +340,7 @@ class Links:
         link = EdgeLink(number, is_member, name, now_ns, Allowance(now_ns), heard_ns=now_ns)
         link.answer_due_ns = now_ns + (HANDSHAKE_NS if is_member else _NEIGHBOUR_DIAL_NS)
         self.state.links[number] = link
-        self.state.is_due(link.answer_due_ns)
+        self.state.wake_at(link.answer_due_ns)
         self.review(link.answer_due_ns)
         return link
 
@@ -359,7 +365,7 @@ class Links:
                     chosen.append(link)
                     break
                 retry = self._retries.get(name)
-                if link is None and dials_left > 0 and state.is_due(retry[0] if retry else 0):
+                if link is None and dials_left > 0 and state.due_or_wake(retry[0] if retry else 0):
                     self._dial(name, url, is_member=False)
                     by_name[name] = state.links[-self._dials]
                     dials_left = dials_left - 1
@@ -371,17 +377,17 @@ class Links:
         state = self.state
         for link in list(state.links.values()):
             silence_ns = MEMBER_SILENCE_NS if link.is_member and link.is_grafted else _SILENCE_NS
-            if state.is_due(min(link.answer_due_ns, link.heard_ns + silence_ns)):
+            if state.due_or_wake(min(link.answer_due_ns, link.heard_ns + silence_ns)):
                 self.on_ended(link, "it does not answer")
                 state.effects.append(CloseLink(link.number))
             elif link.number > 0 or link.is_grafted or link.subscribed_at is not None:
                 continue
             elif link.is_member:
-                is_idle = state.is_due(self._member_used_ns + _MEMBER_IDLE_NS)
+                is_idle = state.due_or_wake(self._member_used_ns + _MEMBER_IDLE_NS)
                 if is_idle and not state.needs_member and link.is_open:
                     self.close(link)
                 elif is_idle:
-                    state.is_due(state.now_ns + 1_000 * MS)
+                    state.wake_at(state.now_ns + 1_000 * MS)
             elif link.is_open and link not in chosen:
                 self.close(link)
 
@@ -778,8 +784,8 @@ class Links:
         }
         self.review()
 
-    def has_fresh_clock(self, link: EdgeLink) -> bool:
-        """Return whether deadlines can be translated for a member. If not, ask for a reading."""
+    def check_clock(self, link: EdgeLink) -> bool:
+        """Ask a member for its clock if necessary. Return whether deadlines can be translated."""
         # The time that the reading was on its way is lost from each deadline.
         age_ns = self.state.now_ns - link.clocks_ns[1]
         is_useless = link.reading_ms > _USELESS_READING_MS and age_ns > _NEXT_DIAL_NS

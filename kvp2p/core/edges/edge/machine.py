@@ -229,7 +229,7 @@ class EdgeMachine:
         is_halted = state.paused_until_ns == NEVER  # the store may have another epoch soon
         if state.clock.is_known and change_ms > OFFSET_CHANGE_MS_MIN and not is_halted:
             state.store_enrolment()  # the wall clock was set, and readers of the file rely on it
-        if state.is_due(self._trim_at_ns):
+        if state.due_or_wake(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + self._trim_ns
             settings = self._settings
             older_than = self._log_ages.old_below(state.store.position, state.now, state.current_ms)
@@ -274,7 +274,7 @@ class EdgeMachine:
         def on_stored(_: EdgeResult) -> None:
             self._is_converting = False
 
-        if state.is_due(state.paused_until_ns):
+        if state.due_or_wake(state.paused_until_ns):
             self._is_converting = True
             state.persist(CachingBatch(self._cached), on_stored)
 
@@ -441,7 +441,7 @@ class EdgeMachine:
             first_contact_ns = state.started_ns + self._settings.first_contact_ms * MS
             # Members without a leader lag, too. Then this edge has all that it can get.
             has_all = self.tree.is_idle and state.current_ms >= self.tree.head_current_ms
-            is_settled = state.is_due(first_contact_ns) and (has_all or state.upstream is None)
+            is_settled = state.due_or_wake(first_contact_ns) and (has_all or state.upstream is None)
             self._was_ready = is_settled or self.lag_ms() == 0
         return "" if self._was_ready else "this edge is catching up"
 
@@ -488,7 +488,7 @@ class EdgeMachine:
             self.outbox.report(),
             self.outbox.sender.obstacle_code,
         )
-        if not self._report_times.is_due(facts):
+        if not self._report_times.due_or_wake(facts):
             return
         link = upstream or next(iter(state.open_links(to_members=True)), None)
         if link is None:

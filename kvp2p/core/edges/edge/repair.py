@@ -103,7 +103,7 @@ class EdgeRepair:
             self._compare(self._expected)
             self._expected = None
         state, step = self.state, self._step
-        if step is _RepairStep.DUE and state.is_due(state.paused_until_ns):
+        if step is _RepairStep.DUE and state.due_or_wake(state.paused_until_ns):
             self._step = _RepairStep.STORING
             state.persist(RecountBatch(), self._copy)
         elif (

@@ -54,11 +54,11 @@ class ReportTimes:
         """Make the next report due now."""
         self._sent_ns = -NEVER
 
-    def is_due(self, facts: ReportFacts) -> bool:
+    def due_or_wake(self, facts: ReportFacts) -> bool:
         """Return whether a report is due. If not, wake up when it is."""
         is_called = facts.call is not None
         self._called_ns = min(self._called_ns, self.state.now_ns) if is_called else NEVER
-        return self.state.is_due(min(self._due_ns(facts), self._sent_ns + REPORT_NS))
+        return self.state.due_or_wake(min(self._due_ns(facts), self._sent_ns + REPORT_NS))
 
     def on_sent(self, facts: ReportFacts) -> None:
         """Note that a report with these facts was sent."""
@@ -67,7 +67,7 @@ class ReportTimes:
         self._repeat_ns = min(2 * self._repeat_ns, REPORT_NS) if is_repeated else _REPEAT_NS
         self._sent, self._sent_ns, self._answered = facts, self.state.now_ns, answer
         self._called_ns = NEVER
-        self.is_due(facts)
+        self.due_or_wake(facts)  # for the next report
 
     def _answer(self, facts: ReportFacts) -> tuple[object, ...]:
         """Return what a report tells the caller, or () if the edge has not reached the version."""

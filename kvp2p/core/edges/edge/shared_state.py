@@ -2,8 +2,14 @@
 
 Decides: when the machine wakes up, for how long it waits for a link, and avoids a neighbour.
 
-The parts have no timers. After each event, each part does what is due, and calls `is_due` for each
-time that it waits for.
+The machine has one timer, `wake_at_ns`, and clears it after each event. Each part then does what is
+due, and names again each time that it still waits for. The earliest of these times wins. So a part
+never cancels a timer. It names a time in one of two ways:
+
+    state.wake_at(at_ns)            it has just begun to wait
+    if state.due_or_wake(at_ns):    it acts if the time has come, and otherwise waits for it
+
+A method of a part whose name ends in `due_or_wake` sets the timer in the same way.
 """
 
 from collections import deque
@@ -195,12 +201,15 @@ class EdgeState:
     def notice(self, kind: str, level: str = "info", **fields: object) -> None:
         self.effects.append(Notice(kind, level, fields))
 
-    def is_due(self, at_ns: int) -> bool:
-        """Return whether a time has come. If not, wake up then."""
-        if at_ns <= self.now_ns:
-            return True
-        self.wake_at_ns = min(self.wake_at_ns, at_ns)
-        return False
+    def wake_at(self, at_ns: int) -> None:
+        """Set the timer to this time at the latest. A time that has come already is ignored."""
+        if at_ns > self.now_ns:
+            self.wake_at_ns = min(self.wake_at_ns, at_ns)
+
+    def due_or_wake(self, at_ns: int) -> bool:
+        """Return True if a time has come. Otherwise set the timer for it, and return False."""
+        self.wake_at(at_ns)
+        return at_ns <= self.now_ns
 
     def jitter(self, length_ns: int) -> int:
         """Return a random time from half of a length to all of it."""
@@ -288,9 +297,9 @@ class EdgeState:
         if len(self._penalties) > 256:
             del self._penalties[next(iter(self._penalties))]
 
-    def is_trusted(self, name: str) -> bool:
-        """Return whether a neighbour has no penalty now."""
-        return name not in self._penalties or self.is_due(self._penalties[name].until_ns)
+    def penalty_ends_ns(self, name: str) -> int:
+        """Return when the penalty of a neighbour ends. Without one, return a time in the past."""
+        return self._penalties[name].until_ns if name in self._penalties else -NEVER
 
     # --- links
 
@@ -324,8 +333,8 @@ class EdgeState:
             link for link in self.links.values() if link.is_open and link.is_member == to_members
         ]
 
-    def member_link(self) -> EdgeLink | None:
-        """Return the link to a member that was heard last. Without one, ask for one."""
+    def request_member_link(self) -> EdgeLink | None:
+        """Make the edge dial a member, or keep its link. Return the link that was heard last."""
         self.needs_member = True
         links = self.open_links(to_members=True)
         return max(links, key=lambda link: (not link.is_doubted, link.heard_ns), default=None)

@@ -56,5 +56,5 @@ class SlowUplink:
             return
         if self._dial_at_ns == NEVER:
             self._dial_at_ns = state.now_ns + TURN_NS + self.links.turn_wait_ns
-        if may_write and state.is_due(self._dial_at_ns):
+        if may_write and state.due_or_wake(self._dial_at_ns):
             self.links.keep_member_alive()

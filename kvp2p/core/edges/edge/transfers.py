@@ -97,11 +97,11 @@ class _Asker:
             # Only a slow line explains why it takes long. A relay may just claim to have one.
             ends_ns = state.patience_ends(upstream, since_ns, 0)
             since_ns = min(ends_ns, max(since_ns, upstream.slow_ns))
-        if not state.is_due(since_ns + PATIENCE_NS):
+        if not state.due_or_wake(since_ns + PATIENCE_NS):
             return upstream
         if upstream is not None and since_ns >= self.waiting_since_ns + SLOW_RELAY_NS:
             upstream.has_stalled = not upstream.is_member
-        member, asked = state.member_link(), self.asked
+        member, asked = state.request_member_link(), self.asked
         # Otherwise each answer on one of two links would replace the request on the other.
         if asked is not None and asked.is_member and self._awaits(asked):
             return asked
@@ -111,11 +111,17 @@ class _Asker:
         """Return whether the answer to a request may still come on this link."""
         state = self.state
         is_open = link is self.asked and link.number in state.links
-        return is_open and not state.is_due(state.patience_ends(link, self._asked_ns, PATIENCE_NS))
+        return is_open and not state.due_or_wake(
+            state.patience_ends(link, self._asked_ns, PATIENCE_NS)
+        )
 
     def may_ask(self, source: EdgeLink | None) -> bool:
         """Return whether a request may go to this link now."""
-        return source is not None and not self._awaits(source) and self.state.is_due(self.ask_at_ns)
+        return (
+            source is not None
+            and not self._awaits(source)
+            and self.state.due_or_wake(self.ask_at_ns)
+        )
 
     def ask(self, source: EdgeLink, request: PartRequest | SliceRequest) -> None:
         self.state.send(source, request)
@@ -126,7 +132,7 @@ class _Asker:
         self.asked, self._asked_ns = source, self.state.now_ns
         if source.is_member:  # a link without heartbeats can die unnoticed
             self.links.expect_answer(source)
-        self.state.is_due(self._asked_ns + PATIENCE_NS)
+        self.state.wake_at(self._asked_ns + PATIENCE_NS)
 
     def on_progress(self, link: EdgeLink | None) -> None:
         """Go on with the upstream if it has helped, or if the member is slow, too."""
@@ -229,18 +235,18 @@ class Snapshots:
     def advance(self) -> None:
         state = self.state
         is_waiting = self._is_running and self._after is None
-        if not (state.is_following or is_waiting) and state.is_due(state.paused_until_ns):
+        if not (state.is_following or is_waiting) and state.due_or_wake(state.paused_until_ns):
             self.reset()
             self._is_running = True
             # A relay that claims a slow line has used a part of its time for the deltas.
             is_slow = state.is_slow(state.upstream)
             self._asker.waiting_since_ns = self.tree.heard_ns if is_slow else state.now_ns
             self._hash_after(None)
-        while self._kept and state.is_due(self._kept[0].arrived_ns + _PART_KEPT_NS):
+        while self._kept and state.due_or_wake(self._kept[0].arrived_ns + _PART_KEPT_NS):
             self._drop_oldest()
         unanswered = self._serve_neighbours()
         source = state.upstream
-        if unanswered and not state.is_due(self._relay_at_ns):
+        if unanswered and not state.due_or_wake(self._relay_at_ns):
             unanswered = []
         # Also while the store works. Otherwise the link to a member would be closed as unused.
         own_source = self._asker.source() if self._is_running else None
@@ -503,7 +509,7 @@ class ChunkFetcher:
             asker.waiting_since_ns = self._logged_ns = state.now_ns
             self._received_bytes = 0
         self._is_idle = not wanted
-        if self._is_idle or self._is_storing or not state.is_due(state.paused_until_ns):
+        if self._is_idle or self._is_storing or not state.due_or_wake(state.paused_until_ns):
             return
         source = self._first_values.source(asker.source()) or self._any_neighbour()
         if source is not None and asker.may_ask(source):

@@ -159,7 +159,7 @@ class MissFetcher:
             fetch.refusals.clear()
         if attempt is not None and attempt.link.number in state.links:
             ends_ns = state.patience_ends(attempt.link, attempt.heard_ns, attempt.patience_ns)
-            if not state.is_due(ends_ns):
+            if not state.due_or_wake(ends_ns):
                 return
             fetch.timeouts[attempt.link.number] += 1
         fetch.attempt = None
@@ -210,7 +210,7 @@ class MissFetcher:
             first_request=self._next_request,
             unasked=places,
         )
-        state.is_due(state.now_ns + patience_ns)
+        state.wake_at(state.now_ns + patience_ns)
 
     def _failure(self, fetch: _Miss) -> str:
         """Return why a fetch without a source fails, or "" if it should wait."""
@@ -250,7 +250,7 @@ class MissFetcher:
             return False
         queued_bytes = sum([asked.size for asked in window.asked.values()])
         is_full = queued_bytes > window.bytes_max or len(window.asked) == EDGE_SLICES_MAX
-        if is_full or not state.is_due(attempt.ask_at_ns):
+        if is_full or not state.due_or_wake(attempt.ask_at_ns):
             return False
         index, offset = place = heappop(attempt.unasked)
         size = min(CHUNK_PART_BYTES, fetch.size_of(index) - offset)

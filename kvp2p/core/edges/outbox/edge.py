@@ -104,12 +104,12 @@ class Outbox:
         """Send the waiting writes, and remove the kept ones that are old."""
         state, oldest = self.state, self.stored.oldest_kept
         self.unstored.keep_only(None if state.is_rewinding else state.epoch.id)
-        if self.unstored.receipts and not self._storing and state.is_due(self._catch_up_at_ns):
+        if self.unstored.receipts and not self._storing and state.due_or_wake(self._catch_up_at_ns):
             first = self.unstored.receipts[0]
             self.store(SettleBatch(first.receipt, 0, first.last), [])
         self.sender.advance()
         is_old = oldest and is_trimmed(oldest, state.store.position, self._applied_by_ms())
-        if is_old and not self._storing and state.is_due(self._trim_at_ns):
+        if is_old and not self._storing and state.due_or_wake(self._trim_at_ns):
             self.trim()
 
     def _applied_by_ms(self) -> int:
@@ -286,12 +286,12 @@ class OutboxSender:
             return
         self._callers.links.keep_member()
         if self._link is None or self._link.number not in state.links:
-            self._use(state.member_link())
+            self._use(state.request_member_link())
         link = self._link
         if link is None:
             return
         moving = link if self._sent else None  # the bytes of refused batches are no progress
-        if state.is_due(state.patience_ends(moving, self._served_ns, _PATIENCE_NS)):
+        if state.due_or_wake(state.patience_ends(moving, self._served_ns, _PATIENCE_NS)):
             self._callers.links.leave_member(link, "it takes no queued writes")
         elif link.protocol < OUTBOX_EDGE_PROTOCOL:
             self.obstacle = f"the release of the member {link.name} has no outbox; upgrade it"
@@ -301,7 +301,7 @@ class OutboxSender:
         elif self._outbox.unstored.is_full:
             self.obstacle, self.obstacle_code = _DISK_FULL, ""
             self._served_ns = state.now_ns
-        elif state.is_due(self._send_at_ns):
+        elif state.due_or_wake(self._send_at_ns):
             self._settle(None)
 
     def _use(self, link: EdgeLink | None) -> None:
@@ -334,7 +334,7 @@ class OutboxSender:
             return
         # A rewind may put earlier writes before these [O5].
         is_held = state.is_rewinding or unstored.is_full
-        if not writes or is_held or not state.is_due(self._send_at_ns):
+        if not writes or is_held or not state.due_or_wake(self._send_at_ns):
             return
         request = _request_for(writes, state.epoch.id)
         if request.keys and link.protocol < IDEMPOTENCY_EDGE_PROTOCOL:
