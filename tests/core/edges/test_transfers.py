@@ -54,9 +54,10 @@ def fill(world: World, count: int, namespace: NamespaceId = MENU) -> None:
 @pytest.fixture
 def single_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let edges fetch and store one part at a time, so that a test can act between two of them."""
-    monkeypatch.setattr("kvp2p.core.edges.edge.transfers._Pace.fit", lambda _, request, __: request)
+    folder = "kvp2p.core.edges.edge.transfers"
+    monkeypatch.setattr(f"{folder}.snapshots._Pace.fitted", lambda _, request, __: request)
     for limit in ("EDGE_ANSWER_PARTS_MAX", "EDGE_UNSTORED_PARTS_MAX"):
-        monkeypatch.setattr(f"kvp2p.core.edges.edge.transfers.{limit}", 1)
+        monkeypatch.setattr(f"{folder}.own_snapshot.{limit}", 1)
 
 
 def trim_log(world: World) -> None:
@@ -536,7 +537,7 @@ def test_part_waits_for_the_deltas_before_it_at_a_relay() -> None:
 
 
 def test_relay_keeps_a_limited_size_of_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.core.edges.edge.transfers.EDGE_PARTS_BYTES_MAX", 150_000)
+    monkeypatch.setattr("kvp2p.core.edges.edge.transfers.kept_parts.EDGE_PARTS_BYTES_MAX", 150_000)
     world = World()
     fill(world, 1_500)
     first = world.add_edge("e0", "shop")

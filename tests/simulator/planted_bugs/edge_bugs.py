@@ -140,9 +140,9 @@ class SliceIsTrusted(EdgeHost):
 
     def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
         if isinstance(event, Arrived) and isinstance(piece := event.message, Slice) and piece.data:
-            for fetch in self.machine.values._fetches.values():
-                ids = (chunk_id(piece.data) if x == piece.chunk else x for x in fetch.chunks.ids)
-                fetch.chunks = fetch.chunks._replace(ids=tuple(ids))
+            for miss in self.machine.misses._misses.values():
+                ids = (chunk_id(piece.data) if x == piece.chunk else x for x in miss.chunks.ids)
+                miss.chunks = miss.chunks._replace(ids=tuple(ids))
         return super()._handle(event)
 
 

@@ -21,8 +21,9 @@ from kvp2p.core.edges.edge.report_times import ReportFacts, ReportTimes
 from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.edge.slow_uplink import SlowUplink
 from kvp2p.core.edges.edge.store import CachingBatch, EdgeResult, EdgeSummary, RewindBatch
-from kvp2p.core.edges.edge.transfers import ChunkFetcher, Snapshots
-from kvp2p.core.edges.edge.values import MissFetcher
+from kvp2p.core.edges.edge.transfers.cache_misses import MissFetcher
+from kvp2p.core.edges.edge.transfers.chunks import ChunkFetcher
+from kvp2p.core.edges.edge.transfers.snapshots import Snapshots
 from kvp2p.core.edges.events import (
     Arrived,
     CallerWrite,
@@ -98,7 +99,7 @@ class EdgeMachine:
         self.tree = Tree(state, self.links, KeptDeltas(state, summary.deltas))
         self.snapshots = Snapshots(state, self.tree)
         self.chunks = ChunkFetcher(state, self.links)
-        self.values = MissFetcher(state, self.links)
+        self.misses = MissFetcher(state, self.links)
         self.repair = EdgeRepair(state, self.tree, is_due=summary.state.is_recounting)
         self.callers = CallerRequests(state, self.links, self.tree.kept)
         self.outbox = Outbox(state, self.callers, summary.outbox, outbox_bytes_max, outbox_keep_s)
@@ -165,9 +166,9 @@ class EdgeMachine:
             case Await():
                 self.callers.on_await(event)
             case FetchValue():
-                self.values.begin(event)
+                self.misses.begin(event)
             case EndFetch():
-                self.values.end(event.fetch)
+                self.misses.end(event.fetch)
             case Resync():
                 self.repair.begin("a scrub has found damage")
             case ShutDown():
@@ -188,7 +189,7 @@ class EdgeMachine:
             return
         self.state.on_disk_full(event.reason)
         self.snapshots.reset()
-        self.chunks.reset()
+        self.chunks.on_disk_full()
         self.repair.on_disk_full()
         self._is_resetting = True
         self._is_converting = False
@@ -214,7 +215,7 @@ class EdgeMachine:
         self.repair.advance()
         self.tree.advance()
         self.chunks.advance()
-        self.values.advance()
+        self.misses.advance()
         self.outbox.advance()
         applied = self.outbox.stored.totals.kept_upto
         if applied and state.store.position < applied <= state.head and state.is_following:
@@ -322,7 +323,7 @@ class EdgeMachine:
     def _on_progress(self, link: EdgeLink, arriving_ms: int) -> None:
         self.uplink.on_progress(link, arriving_ms)
         self.callers.on_heard(link)
-        self.values.on_progress(link)
+        self.misses.on_progress(link)
 
     def _on_handshake(self, link: EdgeLink, message: EdgeMessage) -> None:
         match message:
@@ -351,7 +352,7 @@ class EdgeMachine:
             case messages.Part():
                 self.snapshots.on_part(link, message)
             case messages.Slice():
-                (self.values if message.request else self.chunks).on_slice(link, message)
+                (self.misses if message.request else self.chunks).on_slice(link, message)
             case messages.Renewal() if link.is_member:
                 self._on_renewal(link, message)
             case messages.WriteResponse() if link.is_member:

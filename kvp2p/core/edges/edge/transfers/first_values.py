@@ -29,7 +29,7 @@ class FirstValues:
         self._lacking: set[str] = set()  # the neighbours that were asked for the present chunk
         self._wasted_ns: dict[str, int] = {}  # by neighbour
 
-    def source(self, usual: EdgeLink | None) -> EdgeLink | None:
+    def choose_source(self, usual: EdgeLink | None) -> EdgeLink | None:
         """Return the link to ask for the present chunk in place of a member, or None to wait."""
         state = self.state
         was_current = state.clock.age_ms(state.current_ms) * MS <= state.now_ns - state.started_ns
