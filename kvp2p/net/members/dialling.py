@@ -20,8 +20,8 @@ from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import ROSTER_ROWS_MAX
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.link_security import LinkSecurity, secure_outgoing
-from kvp2p.net.members.handshake import Refusal
-from kvp2p.net.members.link_opening import FailedDial, LinkOpener, Opening, refusal
+from kvp2p.net.members.handshake import Refusal, refusal_error
+from kvp2p.net.members.link_opening import FailedDial, LinkOpener, Opening
 from kvp2p.net.members.link_registry import LinkRegistry
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import Sockets
@@ -226,7 +226,7 @@ class Dialler:
     async def _connect(self, nursery: trio.Nursery, target: DialTarget) -> Transport:
         node = target.node or NodeId(b"")
         if self._registry.is_full_for(node):
-            raise refusal(Refusal.TOO_MANY_LINKS, node)
+            raise refusal_error(Refusal.TOO_MANY_LINKS, node)
         host, port = parse_mesh_url(target.url)  # valid: `Mesh.connect` rejects other URLs
         try:
             with trio.fail_after(self._settings.handshake_timeout_ms / 1_000):

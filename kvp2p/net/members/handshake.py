@@ -54,7 +54,7 @@ from kvp2p.core.formats import (
     length,
 )
 from kvp2p.core.ids import ID_BYTES, ClusterId, NodeId
-from kvp2p.core.limits import HANDSHAKE_BYTES_MAX
+from kvp2p.core.limits import HANDSHAKE_BYTES_MAX, PEERS_MAX
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.array_codec import ArrayCodec
 from kvp2p.version import CLUSTER_VERSIONS, VersionRange
@@ -377,6 +377,19 @@ class Handshake:
         direction = b"D" if by_dialler else b"A"
         message = _DOMAIN + direction + self.version.to_bytes(4, "big") + transcript + refusal
         return hmac.digest(self._identity.key, message, "sha256")
+
+
+def refusal_error(objection: Refusal, node: NodeId) -> HandshakeRefused:
+    """Return the error to raise when a link to `node` is refused because of `objection`."""
+    details = {
+        Refusal.TOO_MANY_LINKS: f"this node has {PEERS_MAX} links; more are not allowed",
+        Refusal.ALREADY_LINKED: f"a link to node {node.hex()} is already open",
+        Refusal.COPY_MUST_WAIT: f"another process with the id {node.hex()} may return",
+        Refusal.NOT_ADMITTED: f"the cluster has not admitted node {node.hex()} with this key",
+        Refusal.LACKS_ADMISSIONS: f"this node does not know yet whether {node.hex()} was admitted",
+        Refusal.NOT_ENCRYPTED: f"the link to node {node.hex()} is not encrypted",
+    }
+    return HandshakeRefused(objection, details[objection])
 
 
 def refuse(reason: str) -> bytes:

@@ -1,7 +1,18 @@
 """Opens links: runs the handshake on a new connection, and registers the link when it succeeds.
 
-Decides: which connections become links. A connection that has not become a link within
-`handshake_timeout_ms` is closed. A member has three times as long, once it is connected.
+A connection goes through these steps, whether this node has dialled it or accepted it. Each step
+may end it with a refusal.
+
+    1. connect    A peer with TLS but without a certificate wants to join, and goes to `joining.py`.
+    2. hellos     The peer names itself. The cluster must have admitted it, and there must be room.
+    3. proofs     Both nodes prove their names (`handshake.py`). Before this node sends its proof,
+                  it checks that the peer is no copy of a running node (`copied_nodes.py`).
+    4. decision   The node with the smaller id decides whether the link opens (`link_registry.py`).
+    5. register   The connection is a link.
+
+Decides: which connections become links, and which failures are logged. A connection that has not
+become a link within `handshake_timeout_ms` is closed. A member has three times as long, once it is
+connected.
 Keeps true: a failed handshake ends only its own connection.
 In and out: in, a function that makes the connection; out, an `Opening` with the session, or with
 the reason why it failed.
@@ -10,6 +21,7 @@ the reason why it failed.
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import structlog
@@ -17,10 +29,10 @@ import trio
 
 from kvp2p.core.errors import HandshakeRefused, LinkClosed, RemoteProtocolError
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import PEERS_MAX
 from kvp2p.net.clocks import MonotonicClock
 from kvp2p.net.joining import serve_joining
 from kvp2p.net.link_security import LinkSecurity
+from kvp2p.net.members.copied_nodes import CopyGuard
 from kvp2p.net.members.handshake import (
     CHECKS,
     NONCE_BYTES,
@@ -29,6 +41,7 @@ from kvp2p.net.members.handshake import (
     LocalIdentity,
     Refusal,
     RemoteIdentity,
+    refusal_error,
 )
 from kvp2p.net.members.link import Encoder, Link
 from kvp2p.net.members.link_registry import LinkRegistry, RegisteredLink
@@ -42,6 +55,8 @@ from kvp2p.version import VersionRange
 # peer's dial. Guess: enough for a handshake, which takes two round trips.
 OWN_DIAL_GRACE_SECONDS: Final = 1.0
 REFUSAL_SECONDS: Final = 0.25  # time limit for sending the reason of a refusal; guess
+# The handshake of a member takes six round trips, each up to 2 s on a full, thin line.
+_MEMBER_TIMEOUT_FACTOR: Final = 3
 _LOST: Final = "connection_lost"
 # These refusals are logged at debug level only. The host reports COPIED_NODE_ID, and the others
 # need no action.
@@ -52,12 +67,8 @@ _QUIET: Final = {
     Refusal.COPIED_NODE_ID,
     Refusal.LACKS_ADMISSIONS,
 }
-# Called when two processes run with one node id. Arguments: the node id, the addresses of both
-# processes, and the peer that has refused this node for that reason, or None if this node refused.
-CopyCallback = Callable[[NodeId, tuple[str, str], NodeId | None], Awaitable[bool]]
 
-# The handshake of a member takes six round trips, each up to 2 s on a full, thin line.
-_MEMBER_FACTOR = 3
+_Connect = Callable[[], Awaitable[Transport]]
 
 _log = structlog.get_logger("kvp2p.mesh")
 
@@ -89,6 +100,40 @@ class Opening:
     failure: FailedDial | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class _OwnDial:
+    """A dial of this node."""
+
+    node: NodeId | None  # None for a seed URL
+    has_failed_before: bool
+    is_over: trio.Event  # set when its handshake has succeeded or failed
+
+
+@dataclass(slots=True)
+class _LinkAttempt:
+    """One connection on its way to a link."""
+
+    remote: str  # the dialled URL, or the `host:port` of a peer that has connected
+    dial: _OwnDial | None  # None if the peer has connected
+    handshake: Handshake
+    transport: Transport | None = None  # None until it is connected
+
+    @property
+    def is_dialled(self) -> bool:
+        return self.dial is not None
+
+    @property
+    def host(self) -> str:
+        """The peer's host, without scheme and port."""
+        return self.remote.rpartition("://")[2].rpartition(":")[0] or self.remote
+
+    @property
+    def peer(self) -> RemoteIdentity:
+        """What the peer has said in its hello."""
+        assert self.handshake.peer is not None, "the peer's hello comes before its proof"
+        return self.handshake.peer
+
+
 @dataclass(eq=False)
 class LinkOpener:
     """Opens links for one mesh."""
@@ -99,21 +144,14 @@ class LinkOpener:
     _warnings: RateLimitedLog
     _token_bytes: Callable[[int], bytes]
     _clock: MonotonicClock
-    _on_copy: CopyCallback
+    _copies: CopyGuard
     _security: LinkSecurity | None
 
     def __post_init__(self) -> None:
-        # a peer has refused this process as a copy, and no peer has accepted it since then
-        self._is_copy = False
-        # for each node id with which a refused copy asks for a link: the time of its first attempt
-        self._waiting_copies: dict[NodeId, float] = {}
         self._encoder = Encoder()
-        # For each node that this node is dialling: an event that is set when the handshake is over.
-        self._own_dials: dict[NodeId, trio.Event] = {}
+        self._own_dials: dict[NodeId, _OwnDial] = {}  # those under way, by their peers
 
-    async def accept(
-        self, connect: Callable[[], Awaitable[Transport]], remote: str, *, is_member: bool
-    ) -> Opening:
+    async def accept(self, connect: _Connect, remote: str, *, is_member: bool) -> Opening:
         """Open a link on a connection that a peer, or any other program, has made to this node.
 
         `is_member` says that it has named the protocol of this cluster's members.
@@ -121,151 +159,148 @@ class LinkOpener:
         return await self._open(connect, remote, None, is_member=is_member)
 
     async def dial(
-        self,
-        connect: Callable[[], Awaitable[Transport]],
-        node: NodeId | None,
-        url: str,
-        *,
-        has_failed: bool = False,
+        self, connect: _Connect, node: NodeId | None, url: str, *, has_failed: bool = False
     ) -> Opening:
         """Open a link on a connection that this node makes. A seed URL has no `node`.
 
         `has_failed` says that the previous dial of this node has failed.
         """
-        handshake_over = trio.Event()
+        dial = _OwnDial(node, has_failed, trio.Event())
         if node is not None:
-            self._own_dials[node] = handshake_over
+            self._own_dials[node] = dial
         try:
-            return await self._open(connect, url, handshake_over, node, has_failed=has_failed)
+            return await self._open(connect, url, dial, is_member=True)
         finally:
-            handshake_over.set()
-            for dialled in [
-                key for key, event in self._own_dials.items() if event is handshake_over
-            ]:
-                del self._own_dials[dialled]
+            dial.is_over.set()
+            # The dial is also listed under the node that has answered, which may be another one.
+            self._own_dials = {
+                peer: other for peer, other in self._own_dials.items() if other is not dial
+            }
+
+    # --- the steps
 
     async def _open(
-        self,
-        connect: Callable[[], Awaitable[Transport]],
-        remote: str,
-        own_dial: trio.Event | None,
-        dialled: NodeId | None = None,
-        *,
-        has_failed: bool = False,
-        is_member: bool = True,
+        self, connect: _Connect, remote: str, dial: _OwnDial | None, *, is_member: bool
     ) -> Opening:
-        timeout_ms = self._settings.handshake_timeout_ms * (_MEMBER_FACTOR if is_member else 1)
-        is_dialled = own_dial is not None
-        handshake = Handshake(
-            self._present_identity(), is_dialled, self._token_bytes(NONCE_BYTES), self._is_copy
-        )
-        transport: Transport | None = None
+        """Run all steps within the time limit. Close the connection unless it becomes a link."""
+        factor = _MEMBER_TIMEOUT_FACTOR if is_member else 1
+        attempt = _LinkAttempt(remote, dial, self._new_handshake(is_dialler=dial is not None))
         versions = None
         try:
-            with trio.fail_after(timeout_ms / 1_000) as time_limit:
-                transport = await connect()
-                if (
-                    self._security is not None
-                    and transport.is_encrypted
-                    and transport.peer_certificate is None
-                ):
-                    await serve_joining(transport, self._security, time_limit, remote)
+            with trio.fail_after(self._settings.handshake_timeout_ms * factor / 1_000) as limit:
+                attempt.transport = transport = await connect()
+                if self._security is not None and _wants_to_join(transport):
+                    await serve_joining(transport, self._security, limit, remote)
                     return Opening(None, None, "joined")
-                return await self._shake_hands(handshake, transport, remote, own_dial)
+                began_at = trio.current_time()
+                await self._authenticate(attempt, transport, began_at)
+                acceptance = await self._decide(attempt, transport, began_at)
+                # No task may run between the decision and `_register`. Otherwise it could register
+                # another link to the peer.
+                return self._register(attempt, transport, acceptance)
         except trio.TooSlowError:
             reason, detail = "timeout", "the handshake took too long"
-            if transport is None:
+            if attempt.transport is None:
                 detail = f"no answer within {self._settings.handshake_timeout_ms} ms"
         except HandshakeRefused as error:
             reason, detail = error.reason, str(error)
-            addresses = error.addresses
-            if transport is not None and not error.by_peer:
-                await _send_refusal(transport, handshake.refuse(error))
-            if error.versions and self._is_member(dialled, transport):
+            await _send_refusal(attempt, error)
+            if error.versions and self._has_reached_dialled_member(attempt):
                 versions = error.versions
-            if addresses and handshake.peer is not None:
-                await self._report_copy(handshake.peer.node, addresses, remote, error.by_peer)
+            await self._report_copy(attempt, error)
         except RemoteProtocolError as error:
             reason, detail = str(Refusal.MALFORMED), str(error)
         except LinkClosed as error:
             reason, detail = _LOST, str(error)
         finally:
-            if transport is not None and handshake.phase is not HandshakePhase.OPEN:
-                await transport.close(CODE_NORMAL, "no link")
-        # A node with other links logs an unreachable member once, because it may not need that
-        # link. A seed is only for the first contact, and its address may be out of date by now.
-        is_optional = is_dialled and (dialled is None or has_failed) and self._registry.all()
-        if not (is_optional and transport is None):
-            self._log_failure(reason, detail, remote, is_dialled)
-        # The peer may claim falsely that a link is open already, because a refusal needs no proof.
-        # That does no harm: the dialler then finds no open link to the node, and dials again.
-        linked_with = handshake.peer if reason == Refusal.ALREADY_LINKED else None
-        node = None if linked_with is None else linked_with.node
-        return Opening(None, node, reason, FailedDial(remote, CHECKS.get(reason, detail), versions))
+            if attempt.transport is not None and attempt.handshake.phase is not HandshakePhase.OPEN:
+                await attempt.transport.close(CODE_NORMAL, "no link")
+        self._log_failure(attempt, reason, detail)
+        return _failed_opening(attempt, reason, detail, versions)
 
-    def _present_identity(self) -> LocalIdentity:
-        """Return the identity without the versions below the one that this node has applied."""
-        if self._security is None:
-            return self._identity
-        oldest, newest = self._identity.versions
-        applied = self._security.cluster_version
-        return replace(self._identity, versions=VersionRange(max(oldest, applied), newest))
+    def _new_handshake(self, *, is_dialler: bool) -> Handshake:
+        identity = self._identity
+        if self._security is not None:  # offer no version below the one that this node has applied
+            oldest = max(identity.versions.oldest, self._security.cluster_version)
+            identity = replace(identity, versions=VersionRange(oldest, identity.versions.newest))
+        return Handshake(identity, is_dialler, self._token_bytes(NONCE_BYTES), self._copies.is_copy)
 
-    def _is_member(self, node: NodeId | None, transport: Transport | None) -> bool:
-        """Return whether the other end of a dial has shown the certificate of this member."""
-        if node is None or transport is None:
-            return False
-        return self._security is None or not self._security.objection(
-            node, transport.peer_certificate, is_dialled=True
+    async def _authenticate(
+        self, attempt: _LinkAttempt, transport: Transport, began_at: float
+    ) -> None:
+        """Exchange the hellos and the proofs. The dialler sends each of them first.
+
+        Copies are refused just before this node's proof, because the peer may then open the link.
+        """
+        handshake = attempt.handshake
+        refuse_if_copy = partial(
+            self._copies.refuse_if_copy,
+            host=attempt.host,
+            began_at=began_at,
+            is_dialled=attempt.is_dialled,
         )
-
-    def _log_failure(self, reason: str, detail: str, remote: str, is_dialled: bool) -> None:
-        if reason in _QUIET or (reason == _LOST and not is_dialled):
-            _log.debug("handshake_ended", reason=reason, remote=remote, detail=detail)
-            return
-        fields = {"remote": remote, "detail": detail}
-        if reason in CHECKS:
-            fields["check"] = CHECKS[reason]
-        self._warnings.warn(
-            "dial_failed" if reason == _LOST else "handshake_refused", reason, **fields
-        )
-
-    async def _shake_hands(
-        self, handshake: Handshake, transport: Transport, remote: str, own_dial: trio.Event | None
-    ) -> Opening:
-        began_at = trio.current_time()
-        is_dialled = own_dial is not None
-        hello = handshake.start()
-        if hello is not None:
-            await transport.send(hello)
-        while handshake.phase is not HandshakePhase.PROVEN:
-            answer = handshake.receive(await transport.receive())
-            if handshake.phase is HandshakePhase.PROOF and handshake.peer is not None:
-                self._check_admission(handshake.peer, transport, is_dialled=is_dialled)
-                self._refuse_early(handshake.peer, is_dialled)
-                if own_dial is not None:
-                    self._own_dials[handshake.peer.node] = own_dial
-            if handshake.phase is (HandshakePhase.PROOF if is_dialled else HandshakePhase.PROVEN):
-                # The next message is this node's proof. After that the peer may open the link.
-                await self._refuse_copy(handshake.peer, remote, began_at, is_dialled)
-            if answer is not None:
-                await transport.send(answer)
-        peer = handshake.peer
-        assert peer is not None, "the peer's hello comes before its proof"
-        acceptance: bytes | None = None
-        if handshake.decides:
-            other_dial = None if is_dialled else self._own_dials.get(peer.node)
-            if other_dial is not None:
-                with trio.move_on_after(OWN_DIAL_GRACE_SECONDS):
-                    await other_dial.wait()
-            objection = self._registry.objection(peer, began_at, is_dialled)
-            if objection is not None:
-                raise refusal(objection, peer.node)
-            acceptance = handshake.accept()
+        if attempt.dial is not None:
+            await _send(transport, handshake.start())
+            own_proof = handshake.receive(await transport.receive())  # the peer's hello
+            self._check_hello(attempt, transport)
+            self._own_dials[attempt.peer.node] = attempt.dial
+            await refuse_if_copy(attempt.peer)
+            await _send(transport, own_proof)
+            handshake.receive(await transport.receive())  # the peer's proof
         else:
+            own_hello = handshake.receive(await transport.receive())  # the peer's hello
+            self._check_hello(attempt, transport)
+            await _send(transport, own_hello)
+            own_proof = handshake.receive(await transport.receive())  # the peer's proof
+            await refuse_if_copy(attempt.peer)
+            await _send(transport, own_proof)
+
+    def _check_hello(self, attempt: _LinkAttempt, transport: Transport) -> None:
+        """Raise HandshakeRefused if the peer's hello already shows that the link cannot open.
+
+        The hello may be forged, because no proof was checked yet. So it must not have any effect on
+        other connections.
+        """
+        peer, is_dialled = attempt.peer, attempt.is_dialled
+        if objection := self._admission_objection(peer.node, transport, is_dialled=is_dialled):
+            raise refusal_error(objection, peer.node)
+        if self._registry.is_full_for(peer.node):
+            raise refusal_error(Refusal.TOO_MANY_LINKS, peer.node)
+        present = self._registry.get(peer.node)
+        is_linked = present is not None and present.link.reason is None and present.peer == peer
+        if is_dialled and is_linked:
+            raise refusal_error(Refusal.ALREADY_LINKED, peer.node)
+
+    def _admission_objection(
+        self, node: NodeId, transport: Transport, *, is_dialled: bool
+    ) -> Refusal | None:
+        """Return None if the cluster has admitted a node with the certificate of a connection."""
+        if self._security is None:
+            return None
+        return self._security.objection(node, transport.peer_certificate, is_dialled=is_dialled)
+
+    async def _decide(
+        self, attempt: _LinkAttempt, transport: Transport, began_at: float
+    ) -> bytes | None:
+        """Decide that the link opens, or wait for the peer to do so. Raises HandshakeRefused.
+
+        If this node decides, return the message with which the link must begin.
+        """
+        handshake, peer = attempt.handshake, attempt.peer
+        if not handshake.decides:
             handshake.receive(await transport.receive())
-        # There must be no `await` between `objection` and `add`. Otherwise another link to the peer
-        # could be registered in between.
+            return None
+        if not attempt.is_dialled and (own_dial := self._own_dials.get(peer.node)):
+            with trio.move_on_after(OWN_DIAL_GRACE_SECONDS):
+                await own_dial.is_over.wait()
+        if objection := self._registry.objection(peer, began_at, attempt.is_dialled):
+            raise refusal_error(objection, peer.node)
+        return handshake.accept()
+
+    def _register(
+        self, attempt: _LinkAttempt, transport: Transport, acceptance: bytes | None
+    ) -> Opening:
+        peer = attempt.peer
         link = Link(
             peer=peer.node,
             pipe=transport,
@@ -275,120 +310,77 @@ class LinkOpener:
             clock=self._clock,
             count_links=lambda: len(self._registry.all()),
         )
-        session = self._registry.add(peer, link, is_dialled)
-        session.address = _host_of(remote)
+        session = self._registry.add(peer, link, attempt.is_dialled)
+        session.address = attempt.host
         session.certificate = transport.peer_certificate
-        self._is_copy = False
-        self._waiting_copies.pop(peer.node, None)
+        self._copies.on_link(peer.node)
         return Opening(session, peer.node, "")
 
-    async def _refuse_copy(
-        self, peer: RemoteIdentity | None, remote: str, began_at: float, is_dialled: bool
-    ) -> None:
-        """Raise HandshakeRefused if another process runs with the peer's node id.
+    # --- failures
 
-        The other process has a link to this node and answers a ping, or it is this node itself.
-        """
-        assert peer is not None, "the peer's hello comes before its proof"
-        present = self._registry.get(peer.node)
-        if peer.node == self._identity.node:
-            if is_dialled:
-                return  # the peer refuses this node
-            address = ""
-        elif (
-            present is None
-            or present.peer.instance == peer.instance
-            or not await present.link.answers(self._settings.handshake_timeout_ms / 2_000)
-        ):
-            if peer.is_copy and self._must_wait(peer.node):
-                raise refusal(Refusal.COPY_MUST_WAIT, peer.node)
+    def _has_reached_dialled_member(self, attempt: _LinkAttempt) -> bool:
+        """Return whether the other end has shown the certificate of the member that was dialled."""
+        dial, transport = attempt.dial, attempt.transport
+        if dial is None or dial.node is None or transport is None:
+            return False
+        return self._admission_objection(dial.node, transport, is_dialled=True) is None
+
+    async def _report_copy(self, attempt: _LinkAttempt, error: HandshakeRefused) -> None:
+        """Tell the host if either node has refused the other as a copy."""
+        peer = attempt.handshake.peer
+        if error.addresses and peer is not None:
+            await self._copies.report(
+                peer.node, attempt.host, error.addresses, by_peer=error.by_peer
+            )
+
+    def _log_failure(self, attempt: _LinkAttempt, reason: str, detail: str) -> None:
+        if self._is_unreachable_as_expected(attempt):
             return
-        elif is_dialled or present.opened_at > began_at:
-            # The peer is not authenticated yet, or it may have ended before the present link was
-            # opened. If it still runs, it will dial this node, and is then refused as a copy.
-            raise refusal(Refusal.ALREADY_LINKED, peer.node)
-        else:
-            # The linked process ran before this handshake and after it, so this is no restart.
-            address = present.address
-        raise HandshakeRefused(
-            Refusal.COPIED_NODE_ID,
-            f"another process with the id {peer.node.hex()} runs",
-            addresses=(address, _host_of(remote)),
+        if reason in _QUIET or (reason == _LOST and not attempt.is_dialled):
+            _log.debug("handshake_ended", reason=reason, remote=attempt.remote, detail=detail)
+            return
+        fields = {"remote": attempt.remote, "detail": detail}
+        if reason in CHECKS:
+            fields["check"] = CHECKS[reason]
+        self._warnings.warn(
+            "dial_failed" if reason == _LOST else "handshake_refused", reason, **fields
         )
 
-    def _must_wait(self, copy: NodeId) -> bool:
-        """Return whether a process that was refused as a copy must wait for its link.
+    def _is_unreachable_as_expected(self, attempt: _LinkAttempt) -> bool:
+        """Return whether a dial got no connection, and the operator need not hear of it.
 
-        It waits for twice the longest back-off, so that the process that had the link before can
-        dial first. That process may be restarting. Or this node has restarted, and that process has
-        not dialled it again yet.
+        A node with other links logs an unreachable member once, because it may not need that link.
+        A seed is only for the first contact, and its address may be out of date by now.
         """
-        now = trio.current_time()
-        if copy not in self._waiting_copies and len(self._waiting_copies) >= PEERS_MAX:
-            self._waiting_copies.clear()
-        since = self._waiting_copies.setdefault(copy, now)
-        return now - since < 2 * self._settings.backoff_ms_max / 1_000
-
-    async def _report_copy(
-        self, peer: NodeId, addresses: tuple[str, str], remote: str, by_peer: bool
-    ) -> None:
-        if not by_peer:
-            await self._on_copy(peer, addresses, None)
-            return
-        # If the peer itself is the other process, it does not know its own address.
-        first, second = addresses
-        shown = (first or _host_of(remote), second)
-        if await self._on_copy(self._identity.node, shown, peer):
-            self._is_copy = True
-
-    def _check_admission(
-        self, peer: RemoteIdentity, transport: Transport, *, is_dialled: bool
-    ) -> None:
-        """Raise HandshakeRefused unless the cluster has admitted the peer with its certificate."""
-        if self._security is None:
-            return
-        objection = self._security.objection(
-            peer.node, transport.peer_certificate, is_dialled=is_dialled
-        )
-        if objection is not None:
-            raise refusal(objection, peer.node)
-
-    def _refuse_early(self, peer: RemoteIdentity, is_dialled: bool) -> None:
-        """Raise HandshakeRefused if the peer's hello already shows that the link cannot open.
-
-        The hello may be forged, because no proof was checked yet. So it must not have any effect on
-        other connections.
-        """
-        if self._registry.is_full_for(peer.node):
-            raise refusal(Refusal.TOO_MANY_LINKS, peer.node)
-        present = self._registry.get(peer.node)
-        if (
-            is_dialled
-            and present is not None
-            and present.link.reason is None
-            and present.peer == peer
-        ):
-            raise refusal(Refusal.ALREADY_LINKED, peer.node)
+        dial = attempt.dial
+        if dial is None or attempt.transport is not None or not self._registry.all():
+            return False
+        return dial.node is None or dial.has_failed_before
 
 
-def _host_of(remote: str) -> str:
-    """Return the host of `host:port` or of a mesh URL."""
-    return remote.rpartition("://")[2].rpartition(":")[0] or remote
+def _wants_to_join(transport: Transport) -> bool:
+    return transport.is_encrypted and transport.peer_certificate is None
 
 
-def refusal(objection: Refusal, node: NodeId) -> HandshakeRefused:
-    """Return the error to raise when a link to `node` is refused because of `objection`."""
-    details = {
-        Refusal.TOO_MANY_LINKS: f"this node has {PEERS_MAX} links; more are not allowed",
-        Refusal.ALREADY_LINKED: f"a link to node {node.hex()} is already open",
-        Refusal.COPY_MUST_WAIT: f"another process with the id {node.hex()} may return",
-        Refusal.NOT_ADMITTED: f"the cluster has not admitted node {node.hex()} with this key",
-        Refusal.LACKS_ADMISSIONS: f"this node does not know yet whether {node.hex()} was admitted",
-        Refusal.NOT_ENCRYPTED: f"the link to node {node.hex()} is not encrypted",
-    }
-    return HandshakeRefused(objection, details[objection])
+async def _send(transport: Transport, message: bytes | None) -> None:
+    assert message is not None, "the handshake has a message for this step"
+    await transport.send(message)
 
 
-async def _send_refusal(transport: Transport, message: bytes) -> None:
-    with trio.move_on_after(REFUSAL_SECONDS), suppress(LinkClosed):
-        await transport.send(message)
+async def _send_refusal(attempt: _LinkAttempt, error: HandshakeRefused) -> None:
+    """Tell the peer why this node has refused the link, if it has."""
+    if attempt.transport is not None and not error.by_peer:
+        message = attempt.handshake.refuse(error)
+        with trio.move_on_after(REFUSAL_SECONDS), suppress(LinkClosed):
+            await attempt.transport.send(message)
+
+
+def _failed_opening(
+    attempt: _LinkAttempt, reason: str, detail: str, versions: VersionRange | None
+) -> Opening:
+    # The peer may claim falsely that a link is open already, because a refusal needs no proof.
+    # That does no harm: the dialler then finds no open link to the node, and dials again.
+    peer = attempt.handshake.peer
+    node = peer.node if peer is not None and reason == Refusal.ALREADY_LINKED else None
+    failure = FailedDial(attempt.remote, CHECKS.get(reason, detail), versions)
+    return Opening(None, node, reason, failure)

@@ -7,7 +7,7 @@ different links, or none. So only the node with the smaller id decides (`Handsha
 the other node follows. The rules for a new link while another one is open:
 
 1. The new link comes from another instance of the peer, and the present link answers no ping
-   (`link_opening.py`): the new link stays. The peer's process has restarted, and this node has not
+   (`copied_nodes.py`): the new link stays. The peer's process has restarted, and this node has not
    noticed yet that the old link is dead. If the present link does answer, two processes run with
    one node id, and the present link stays. It also stays if it opened after the handshake of the
    new link began, because then the new link may be that of the older process.

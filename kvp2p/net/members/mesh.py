@@ -38,6 +38,7 @@ from kvp2p.net.link_security import (
     place_in,
     secure_incoming,
 )
+from kvp2p.net.members.copied_nodes import CopyGuard
 from kvp2p.net.members.dialling import Dialler
 from kvp2p.net.members.handshake import INSTANCE_BYTES, LocalIdentity
 from kvp2p.net.members.link import Link, Traffic
@@ -134,7 +135,7 @@ class Mesh:
             self._warnings,
             token_bytes,
             clock,
-            host.on_copy,
+            CopyGuard(node, settings, self._registry, host.on_copy),
             security,
         )
         self._dialler = Dialler(

@@ -39,7 +39,7 @@ async def test_claim_that_the_host_does_not_believe_has_no_effect() -> None:
         await peer.host.until_up(B)
         copy.mesh.connect(peer.id, peer.url)
         await until(lambda: copy.host.copy is not None)
-        assert not copy.mesh._opener._is_copy
+        assert not copy.mesh._opener._copies.is_copy
 
 
 async def test_copy_does_not_take_the_link_of_a_process_that_restarts() -> None:
@@ -99,15 +99,17 @@ async def test_late_handshake_of_an_ended_process_is_not_taken_for_a_copy() -> N
 
 
 async def test_number_of_waiting_copies_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.net.members.link_opening.PEERS_MAX", 2)
+    monkeypatch.setattr("kvp2p.net.members.copied_nodes.PEERS_MAX", 2)
     peer = Node("a")
     async with running(peer):
-        opener = peer.mesh._opener
+        copies = peer.mesh._opener._copies
         for name in "bcb":
-            assert opener._must_wait(node_id(name))
-        assert set(opener._waiting_copies) == {B, node_id("c")}
-        assert opener._must_wait(node_id("d"))
-        assert set(opener._waiting_copies) == {node_id("d")}
+            copies._begin_wait(node_id(name))
+            assert copies._is_waiting(node_id(name))
+        assert set(copies._waiting_since) == {B, node_id("c")}
+        copies._begin_wait(node_id("d"))
+        assert copies._is_waiting(node_id("d"))
+        assert set(copies._waiting_since) == {node_id("d")}
 
 
 async def test_two_processes_with_one_id_that_meet_report_each_other() -> None:
