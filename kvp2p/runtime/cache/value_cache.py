@@ -1,12 +1,21 @@
-"""Fills the cache of a node: it fetches the values that readers miss, and those that have changed.
+"""Fills the cache of a node with the values that readers miss.
+
+A reader that finds no file for a row sends that row to the cache socket. It joins the *fetch* of
+the value (`fetch.py`), or starts it. It gets the descriptor of the file, and hears how many chunks
+it may read. A fetch has a task of its own, which goes through these steps:
+
+    wait for a slot --> wait for the source --> get a file --> add chunks --> whole
+           |                     |                   |             |            |
+           '---------------------+--> failed <-------+-------------'            |
+                                        |        the cache keeps the file, or it lingers
+                                        v                                       |
+                          close the file after its last reader <----------------'
 
 Decides: when a value is fetched, and whether it passes through the cache, through memory, or
-through a temporary file.
+through a file without a name. `refresher.py` starts the fetches of values that have changed.
 Keeps true
-* B6: a chunk is written only if it matches the hash in its row.
 * All readers of a value share one fetch. Each reads from the file at its own speed.
-* I9: the readers, the fetches, and the bytes outside the cache are limited. A fetch ends if nothing
-  arrives for too long.
+* I9: the readers, the fetches, and the bytes outside the cache are limited.
 In and out: the requests of `store/reads/cached_values.py` in, file descriptors out. A `ValueSource`
 brings the chunks: the bucket on a member, and other nodes on an edge.
 """
@@ -14,11 +23,8 @@ brings the chunks: the bucket on a member, and other nodes on an edge.
 import array
 import os
 import socket
-import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -26,19 +32,21 @@ from weakref import WeakValueDictionary
 import trio
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import chunk_id, row_checksum_holds
+from kvp2p.core.data.row import row_checksum_holds
 from kvp2p.core.errors import StoreCorrupt, StoreError, ValueUnavailable
-from kvp2p.core.ids import EpochId, NamespaceId, Version
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import (
     CACHE_FETCHES_MAX,
     CACHE_MEMORY_BYTES_MAX,
     CACHE_READ_SECONDS_MAX,
     CACHE_READERS_MAX,
-    CACHE_WAIT_SECONDS,
 )
 from kvp2p.net.linux import create_memory_file
 from kvp2p.net.rate_limited_log import RateLimitedLog
+from kvp2p.runtime.cache.byte_budget import ByteBudget
+from kvp2p.runtime.cache.fetch import Fetch, FilePlace, ValueSource
 from kvp2p.runtime.cache.files import CacheFiles
+from kvp2p.runtime.cache.refresher import Refresher
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import (
     CACHE_DIRECTORY,
@@ -48,7 +56,6 @@ from kvp2p.store.reads.cached_values import (
     CacheLayout,
     ValueCipher,
     needs_cache,
-    slot_of,
 )
 from kvp2p.version import __version__
 
@@ -56,123 +63,10 @@ _REQUEST_BYTES_MAX: Final = 8 * 1024  # the longest key and row have under 6 KiB
 # All of these are guesses.
 _SCAN_WAIT_SECONDS: Final = 1.0  # how long a fetch waits for the scan at the start
 _LINGER_SECONDS: Final = 1.0  # an edge reads a value in slices, each with a request of its own
-_FOLLOW_SECONDS: Final = 0.05
-_STEP_ITEMS: Final = 256  # positions or files, after which other tasks run
-_REFRESHES_MAX: Final = 4  # at a time
-_REFRESH_ATTEMPTS_MAX: Final = 30
-_REFRESH_PAUSE_SECONDS: Final = 2.0
+_ACCEPT_PAUSE_SECONDS: Final = 0.05
+_STEP_FILES: Final = 256  # of the scan, after which other tasks run
 _NO_SLOT: Final = "other fetches, which are slow, have taken all the time"
 _NO_MEMORY: Final = "too many values pass through its memory, because cache and disk have no room"
-_Followed = tuple[EpochId, Version]
-
-
-class ByteBudget:
-    """Bytes of memory that tasks wait for. If none are used, any number fits."""
-
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max = bytes_max
-        self._used = 0
-        self._waiting = trio.lowlevel.ParkingLot()
-        self._lingering = trio.lowlevel.ParkingLot()
-
-    def has_room(self, size: int) -> bool:
-        return not self._used or self._used + size <= self._bytes_max
-
-    async def take(self, size: int) -> None:
-        while not self.has_room(size):
-            self._lingering.unpark_all()
-            await self._waiting.park()
-        self._used += size
-
-    def release(self, size: int) -> None:
-        self._used -= size
-        self._waiting.unpark_all()
-
-    async def wait_until_wanted(self) -> None:
-        """Return when a task waits for bytes."""
-        if not self._waiting:
-            await self._lingering.park()
-
-
-class Fetch:
-    """One value on its way into a file.
-
-    A source awaits `begin()` when it has the first chunk. So a source that fails or hangs evicts
-    nothing. Then it calls `add` for each chunk, from any thread.
-    """
-
-    def __init__(
-        self, layout: CacheLayout, at: RowKey, row: bytes, begin: Callable[[Fetch], Awaitable[None]]
-    ) -> None:
-        self.at = at
-        self.row = row
-        self.cipher = ValueCipher.of(row, layout.secret)
-        self.name = layout.file_name(at, row)
-        self.begin = partial(begin, self)
-        self.is_kept = False  # whether its file becomes a part of the cache
-        # The size of a file that is not kept. It is either in memory or unnamed on the disk.
-        self.memory_bytes = self.unnamed_bytes = 0
-        self.obstacle = ""  # why it waits, unless it waits for its source
-        self.added = 0  # the number of chunks in the file
-        self.ready = 0  # the number of chunks that readers may read
-        self.extensions = 0
-        self.file = -1
-        self.failure = ""
-        self.readers = self.readers_total = 0
-        self.changed = trio.Event()
-        self.scope = trio.move_on_after(CACHE_WAIT_SECONDS)
-        self._lock = threading.Lock()  # a thread may outlive the fetch, and its descriptor
-        self._token = trio.lowlevel.current_trio_token()
-
-    @property
-    def is_whole(self) -> bool:
-        return self.added == len(self.cipher.chunks.ids)
-
-    def add(self, content: bytes, encrypted: bytes = b"") -> None:
-        """Add the next chunk. A source that has decrypted it also passes what it has received.
-
-        Raises ValueUnavailable, and OSError if the disk fails.
-        """
-        index = self.added
-        if chunk_id(content) != self.cipher.chunks.ids[index]:
-            raise ValueUnavailable("a chunk of it does not match its hash")
-        encrypted = encrypted or self.cipher.encrypt(index, content)
-        with self._lock:
-            if self.failure:
-                raise ValueUnavailable(self.failure)
-            os.pwrite(self.file, encrypted, self.cipher.span(index)[1])
-            self.added += 1
-        if not self.is_whole:  # the last chunk waits for the file's name, so the next read is a hit
-            with suppress(trio.RunFinishedError):
-                self._token.run_sync_soon(self.announce, index + 1)
-
-    def announce(self, ready: int = 0) -> None:
-        """Wake the tasks that wait for this fetch."""
-        if ready > self.ready:
-            self.ready = ready
-            self.scope.deadline = trio.current_time() + CACHE_WAIT_SECONDS
-        changed, self.changed = self.changed, trio.Event()
-        changed.set()
-
-    def extend(self) -> None:
-        """Give the source more time, and let the readers wait: a chunk is arriving slowly."""
-        self.scope.deadline = trio.current_time() + CACHE_WAIT_SECONDS
-        self.extensions += 1
-        self.announce()
-
-    def fail(self, reason: str) -> None:
-        """Accept no more chunks."""
-        with self._lock:
-            self.failure = self.failure or reason
-        self.announce()
-
-    async def wait_until_unread(self) -> None:
-        while self.readers:
-            await self.changed.wait()
-
-
-# It adds all chunks of a fetch, or raises ValueUnavailable. It may be cancelled.
-ValueSource = Callable[[Fetch], Awaitable[None]]
 
 
 class CacheSamples(NamedTuple):
@@ -205,36 +99,43 @@ class ValueCache:
         self.files = CacheFiles(directory / CACHE_DIRECTORY, bytes_max)
         self._store = store
         with store.read() as txn:
-            self._layout = CacheLayout.of(str(directory), txn)
+            self.layout = CacheLayout.of(str(directory), txn)  # as it was last loaded
         self._source = source
         self._source_name = source_name
-        self._fetches: dict[str, Fetch] = {}  # by the name of the file
-        self._fetching = trio.Semaphore(CACHE_FETCHES_MAX)
-        self._namespaces = WeakValueDictionary[NamespaceId, trio.Semaphore]()
+        self._refresher = Refresher(self, store)
+        self._fetches: dict[str, Fetch] = {}  # those that readers can join, by their files' names
+        self._scanned = trio.Event()
+        # --- the limits
+        self._reader_slots = trio.Semaphore(CACHE_READERS_MAX)
+        self._fetch_slots = trio.Semaphore(CACHE_FETCHES_MAX)
+        self._namespace_slots = WeakValueDictionary[NamespaceId, trio.Semaphore]()
         self._memory = ByteBudget(CACHE_MEMORY_BYTES_MAX)
         self._unnamed_bytes = 0
-        self._readers = trio.Semaphore(CACHE_READERS_MAX)
-        self._is_scanned = trio.Event()
-        self._has_files = trio.lowlevel.ParkingLot()
-        self._changed: dict[RowKey, int] = {}  # cached keys with newer values, and the attempts
-        self._has_changed = trio.lowlevel.ParkingLot()
+        # --- for the log and the metrics
         self._warnings = RateLimitedLog()
         self._fetch_count = self._failure_count = self._fetched_bytes = 0
 
     @property
     def is_scanned(self) -> bool:
         """Whether the files of the last run are counted. Until then, no file is added."""
-        return self._is_scanned.is_set()
+        return self._scanned.is_set()
 
     @property
     def is_fetching(self) -> bool:
         return any(fetch.readers and not fetch.is_whole for fetch in self._fetches.values())
 
-    def layout(self) -> CacheLayout:
-        """Return the present layout. `kvp2p encrypt` may change it at any time."""
+    def reload_layout(self) -> CacheLayout:
+        """Load the layout again, and return it. `kvp2p encrypt` may change it at any time."""
         with suppress(StoreError), self._store.read() as txn:  # such as too many readers
-            self._layout = CacheLayout.of(self._layout.directory, txn)
-        return self._layout
+            self.layout = CacheLayout.of(self.layout.directory, txn)
+        return self.layout
+
+    def cacheable_row(self, at: RowKey) -> bytes | None:
+        """Return the present row of a key, if the store does not have its value."""
+        with suppress(StoreError), self._store.read() as txn:  # such as too many readers
+            row = txn.row(*at)
+            return row if row and needs_cache(txn, row) else None
+        return None
 
     def samples(self) -> CacheSamples:
         files = self.files
@@ -252,19 +153,29 @@ class ValueCache:
     async def run(self, listener: socket.socket) -> None:
         """Serve the cache socket, and follow the log, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            self._nursery.start_soon(self._keep_current)
-            for _ in range(_REFRESHES_MAX):
-                self._nursery.start_soon(self._refresh)
+            self._nursery.start_soon(self._scan_and_follow_log)
+            self._refresher.start_workers(self._nursery)
             with trio.socket.from_stdlib_socket(listener.dup()) as accepting:
                 while True:
-                    await self._readers.acquire()
+                    await self._reader_slots.acquire()
                     try:
                         connection, _ = await accepting.accept()
                     except OSError:  # too many open files
-                        self._readers.release()
-                        await trio.sleep(_FOLLOW_SECONDS)
+                        self._reader_slots.release()
+                        await trio.sleep(_ACCEPT_PAUSE_SECONDS)
                     else:
                         self._nursery.start_soon(self._serve, connection)
+
+    async def _scan_and_follow_log(self) -> None:
+        """Count the files of the last run, and then keep all files current."""
+        suffix = self.layout.suffix
+        found = await trio.to_thread.run_sync(self.files.scan, suffix)
+        for count, (_, name, size, mode) in enumerate(found):
+            self.files.adopt(name, size, mode)
+            if count % _STEP_FILES == 0:
+                await trio.lowlevel.checkpoint()
+        self._scanned.set()
+        await self._refresher.follow_log(suffix)
 
     # --- readers
 
@@ -273,13 +184,14 @@ class ValueCache:
             with connection, suppress(OSError, trio.TooSlowError):
                 with trio.fail_after(CACHE_READ_SECONDS_MAX):
                     request = await connection.recv(_REQUEST_BYTES_MAX)
-                own = self.layout().format
-                if request and request[0] != own:
-                    await connection.send(FAILED + _other_format(request[0], own).encode())
+                own_format = self.reload_layout().format
+                if request and request[0] != own_format:
+                    reason = _other_format(request[0], own_format)
+                    await connection.send(FAILED + reason.encode())
                 elif len(request) > REQUEST_HEAD.size:
                     await self._answer(connection, request)
         finally:
-            self._readers.release()
+            self._reader_slots.release()
 
     async def _answer(self, connection: trio.socket.SocketType, request: bytes) -> None:
         _, inode, namespace, key_bytes = REQUEST_HEAD.unpack_from(request)
@@ -291,36 +203,24 @@ class ValueCache:
         except StoreCorrupt:
             await connection.send(FAILED + b"its row is damaged; run `kvp2p scrub`")
             return
-        name = self._layout.file_name(at, row)
+        name = self.layout.file_name(at, row)
         if name not in self._fetches and (file := self.files.open(name, inode)) is not None:
             try:  # the file was finished after the reader had looked for it
                 await _send_ready(connection, chunks, file)
             finally:
                 os.close(file)
             return
-        with self._reading(at, row) as fetch:
-            sent, extensions = 0, fetch.extensions
-            while sent < chunks:
-                if fetch.ready > sent:
-                    file, sent = None if sent else fetch.file, fetch.ready
-                    await _send_ready(connection, sent, file)
-                elif fetch.failure:
-                    await connection.send(FAILED + fetch.failure.encode())
-                    return
-                elif fetch.extensions > extensions:
-                    extensions = fetch.extensions
-                    await _send_ready(connection, sent, None)  # so the reader goes on waiting
-                else:
-                    await fetch.changed.wait()
-            if self._fetches.get(name) is fetch:  # count its file until the reader has finished
-                await connection.recv(1)
+        with self.join_fetch(at, row) as fetch:
+            await _send_progress(connection, fetch, chunks)
+            if fetch.ready >= chunks and self._fetches.get(name) is fetch:
+                await connection.recv(1)  # count its file until the reader has finished
 
     @contextmanager
-    def _reading(self, at: RowKey, row: bytes) -> Iterator[Fetch]:
+    def join_fetch(self, at: RowKey, row: bytes) -> Iterator[Fetch]:
         """Join the fetch of a value, or start it. Its file stays open meanwhile."""
-        name = self._layout.file_name(at, row)
+        name = self.layout.file_name(at, row)
         if name not in self._fetches:
-            self._fetches[name] = Fetch(self._layout, at, row, self._open_file)
+            self._fetches[name] = Fetch(self.layout, at, row, self._open_file)
             self._nursery.start_soon(self._run_fetch, self._fetches[name])
         fetch = self._fetches[name]
         fetch.readers += 1
@@ -330,7 +230,7 @@ class ValueCache:
         finally:
             fetch.readers -= 1
             if not fetch.readers:
-                fetch.announce()
+                fetch.wake_waiters()
 
     # --- fetches
 
@@ -341,28 +241,26 @@ class ValueCache:
                 self._fail(fetch, reason)
             else:
                 self._finish(fetch)
-                if not fetch.is_kept:
+                if fetch.place is not FilePlace.CACHE:
                     await self._linger(fetch)
             del self._fetches[fetch.name]
-            self.files.abandon(fetch.name)
+            self.files.abandon(fetch.name)  # no effect if the cache has kept the file
             await fetch.wait_until_unread()
         finally:
-            fetch.fail("the node is stopping")
-            self._memory.release(fetch.memory_bytes)
-            self._unnamed_bytes -= fetch.unnamed_bytes
-            if fetch.file >= 0:
-                os.close(fetch.file)
+            fetch.fail("the node is stopping")  # so a late thread does not write to a closed file
+            self._close_file(fetch)
 
     async def _ask_source(self, fetch: Fetch) -> str:
-        """Return why the value has not arrived, or ""."""
+        """Let the source add all chunks. Return why the value has not arrived, or ""."""
+        namespace, _ = fetch.at
         try:
-            with fetch.scope:
+            with fetch.time_limit:
                 # So the slow values of one namespace leave room for the others.
-                own = self._namespaces.setdefault(
-                    fetch.at[0], trio.Semaphore(CACHE_FETCHES_MAX // 2)
+                namespace_slots = self._namespace_slots.setdefault(
+                    namespace, trio.Semaphore(CACHE_FETCHES_MAX // 2)
                 )
                 fetch.obstacle = _NO_SLOT
-                async with own, self._fetching:
+                async with namespace_slots, self._fetch_slots:
                     fetch.obstacle = ""
                     await self._source(fetch)
         except ValueUnavailable as error:
@@ -372,36 +270,13 @@ class ValueCache:
             return f"its cache cannot be written ({error.strerror})"
         return "" if fetch.is_whole else fetch.obstacle or f"{self._source_name} does not answer"
 
-    async def _open_file(self, fetch: Fetch) -> None:
-        size = fetch.cipher.object_bytes
-        file = None
-        if not self.is_scanned:
-            with trio.move_on_after(_SCAN_WAIT_SECONDS):
-                await self._is_scanned.wait()
-        # A value of the history must not replace the file of the present one.
-        if self.is_scanned and self._cacheable_row(fetch.at) == fetch.row:
-            file = self.files.create(fetch.name, fetch.at, size)
-        fetch.is_kept = file is not None
-        # Slow downloads can occupy the memory for an hour, so use the disk before waiting for it.
-        if file is None and not self._memory.has_room(size):
-            file = self.files.create_unnamed(size, self._unnamed_bytes)
-            fetch.unnamed_bytes = 0 if file is None else size
-            self._unnamed_bytes += fetch.unnamed_bytes
-        if file is None:
-            fetch.obstacle = _NO_MEMORY
-            await self._memory.take(size)
-            fetch.obstacle = ""
-            fetch.memory_bytes = size
-            file = create_memory_file("kvp2p value")
-        fetch.file = file
-
     def _finish(self, fetch: Fetch) -> None:
         self._fetched_bytes += fetch.cipher.chunks.value_bytes
-        if fetch.is_kept and fetch.name.endswith(self.layout().suffix):
+        # The suffix differs if the data key has changed during the fetch.
+        if fetch.place is FilePlace.CACHE and fetch.name.endswith(self.reload_layout().suffix):
             self.files.finish(fetch.name)
-            self._has_files.unpark()
-            self._review(fetch.at)  # the log may have passed a change of the key meanwhile
-        fetch.announce(fetch.added)
+            self._refresher.on_new_file(fetch.at)
+        fetch.show(fetch.added)
 
     def _fail(self, fetch: Fetch, reason: str) -> None:
         self._failure_count += 1
@@ -411,98 +286,47 @@ class ValueCache:
 
     async def _linger(self, fetch: Fetch) -> None:
         """Keep a value that is not in the cache until it has had no reader for a moment."""
-        total = -1
-        while total != fetch.readers_total:
+        while True:
             await fetch.wait_until_unread()
-            total = fetch.readers_total
+            readers_before = fetch.readers_total
             with trio.move_on_after(_LINGER_SECONDS):
                 await self._memory.wait_until_wanted()
+            if fetch.readers_total == readers_before:
+                return
 
-    # --- changes of cached keys
+    # --- the file of a fetch
 
-    def _cacheable_row(self, at: RowKey) -> bytes | None:
-        with suppress(StoreError), self._store.read() as txn:  # such as too many readers
-            row = txn.row(*at)
-            return row if row and needs_cache(txn, row) else None
-        return None
-
-    def _review(self, at: RowKey) -> None:
-        """If a key has a file with an earlier value, replace the file or remove it."""
-        name = self.files.names.get(slot_of(at))
-        if name is None:
+    async def _open_file(self, fetch: Fetch) -> None:
+        """Give a fetch its file: in the cache, or else in memory, or else without a name."""
+        size = fetch.cipher.object_bytes
+        if not self.is_scanned:
+            with trio.move_on_after(_SCAN_WAIT_SECONDS):
+                await self._scanned.wait()
+        # A value of the history must not replace the file of the present one.
+        may_be_kept = self.is_scanned and self.cacheable_row(fetch.at) == fetch.row
+        if may_be_kept and (file := self.files.create(fetch.name, fetch.at, size)) is not None:
+            fetch.place, fetch.file = FilePlace.CACHE, file
             return
-        if (row := self._cacheable_row(at)) is None:
-            self.files.remove(slot_of(at))
-        elif self._layout.file_name(at, row) != name:
-            self._changed.setdefault(at, 0)
-            self._has_changed.unpark()
+        if not self._memory.has_room(size):
+            # Slow downloads can occupy the memory for an hour, so try the disk before waiting.
+            file = self.files.create_unnamed(size, self._unnamed_bytes)
+            if file is not None:
+                fetch.place, fetch.file = FilePlace.UNNAMED, file
+                self._unnamed_bytes += size
+                return
+        fetch.obstacle = _NO_MEMORY
+        await self._memory.take(size)
+        fetch.obstacle = ""
+        fetch.place = FilePlace.MEMORY  # first, so the bytes are released if the next line fails
+        fetch.file = create_memory_file("kvp2p value")
 
-    async def _keep_current(self) -> None:
-        suffix = self._layout.suffix
-        for count, file in enumerate(await trio.to_thread.run_sync(self.files.scan, suffix)):
-            _, name, size, mode = file
-            self.files.adopt(name, size, mode)
-            if count % _STEP_ITEMS == 0:
-                await trio.lowlevel.checkpoint()
-        self._is_scanned.set()
-        followed: _Followed | None = None
-        while True:
-            if not self.files.names:
-                await self._has_files.park()
-            if self.layout().suffix != suffix:
-                suffix = self._layout.suffix
-                self.files.keep_only(suffix)
-            self.files.make_room()  # the store may have grown
-            with suppress(StoreError):
-                followed = await self._follow_log(followed)
-            await trio.sleep(_FOLLOW_SECONDS)
-
-    async def _follow_log(self, followed: _Followed | None) -> _Followed:
-        """Review the keys written since the last call. If the log lacks them, review all files."""
-        while True:
-            with self._store.read() as txn:
-                epoch = txn.epoch.id
-                end = txn.position
-                if followed is None or followed[0] != epoch or followed[1] < txn.log_start:
-                    break
-                written = list(islice(txn.positions(followed[1]), _STEP_ITEMS))
-            for _, at in written:
-                self._review(at)
-            if len(written) < _STEP_ITEMS:
-                return epoch, end
-            followed = epoch, written[-1][0]
-            await trio.lowlevel.checkpoint()
-        await self._review_all()
-        return epoch, end
-
-    async def _review_all(self) -> None:
-        for count, slot in enumerate(list(self.files.names)):
-            if (at := self.files.key_in(slot)) is None:
-                self.files.remove(slot)
-            else:
-                self._review(at)
-            if count % (_STEP_ITEMS // 4) == 0:
-                await trio.lowlevel.checkpoint()
-
-    async def _refresh(self) -> None:
-        while True:
-            while not self._changed:
-                await self._has_changed.park()
-            at = next(iter(self._changed))
-            attempts = self._changed.pop(at) + 1
-            slot = slot_of(at)
-            row = self._cacheable_row(at)
-            earlier = self.files.names.get(slot)
-            if row is not None and earlier not in (None, self._layout.file_name(at, row)):
-                with self._reading(at, row) as fetch:
-                    while not (fetch.failure or fetch.ready == len(fetch.cipher.chunks.ids)):
-                        await fetch.changed.wait()
-                if not fetch.is_whole and attempts < _REFRESH_ATTEMPTS_MAX:
-                    await trio.sleep(_REFRESH_PAUSE_SECONDS)
-                    self._changed[at] = attempts
-                elif self.files.names.get(slot) == earlier and self._cacheable_row(at) == row:
-                    self.files.remove(slot)  # the new value cannot be cached
-            await trio.lowlevel.checkpoint()
+    def _close_file(self, fetch: Fetch) -> None:
+        if fetch.place is FilePlace.MEMORY:
+            self._memory.release(fetch.cipher.object_bytes)
+        elif fetch.place is FilePlace.UNNAMED:
+            self._unnamed_bytes -= fetch.cipher.object_bytes
+        if fetch.file >= 0:
+            os.close(fetch.file)
 
 
 def _other_format(asked: int, own: int) -> str:
@@ -516,6 +340,24 @@ def _chunk_count(row: bytes) -> int:
     if not row_checksum_holds(row):
         raise StoreCorrupt("a row does not match its checksum")
     return len(ValueCipher.of(row, b"").chunks.ids)
+
+
+async def _send_progress(connection: trio.socket.SocketType, fetch: Fetch, chunks: int) -> None:
+    """Tell a reader of each progress, until it may read all `chunks`, or the fetch fails."""
+    sent_chunks, sent_extensions = 0, fetch.extensions
+    while sent_chunks < chunks:
+        if fetch.ready > sent_chunks:
+            file = None if sent_chunks else fetch.file  # only the first message has the descriptor
+            sent_chunks = fetch.ready
+            await _send_ready(connection, sent_chunks, file)
+        elif fetch.failure:
+            await connection.send(FAILED + fetch.failure.encode())
+            return
+        elif fetch.extensions > sent_extensions:
+            sent_extensions = fetch.extensions
+            await _send_ready(connection, sent_chunks, None)  # so the reader goes on waiting
+        else:
+            await fetch.changed.wait()
 
 
 async def _send_ready(connection: trio.socket.SocketType, chunks: int, file: int | None) -> None:

@@ -23,7 +23,8 @@ from kvp2p.core.limits import CACHE_FETCHES_MAX
 from kvp2p.http.expiry_clock import ExpiryClock
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime import log_output
-from kvp2p.runtime.cache.value_cache import Fetch, ValueCache
+from kvp2p.runtime.cache.fetch import Fetch
+from kvp2p.runtime.cache.value_cache import ValueCache
 from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS, ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
 from kvp2p.runtime.ipc.node_client import NodeClient

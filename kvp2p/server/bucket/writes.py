@@ -40,7 +40,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.judge import NOT_IN_BUCKET
 from kvp2p.net.rate_limited_log import RateLimitedLog
-from kvp2p.runtime.cache.value_cache import ByteBudget
+from kvp2p.runtime.cache.byte_budget import ByteBudget
 from kvp2p.runtime.ipc.messages import LocalDecoder, SubmitWrite
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter

@@ -50,8 +50,8 @@ from kvp2p.core.ids import Now, Version
 from kvp2p.core.member.events import Await, EndUpload, Notice, PersistFailed, Reply, StageChunk
 from kvp2p.net.clocks import MONOTONIC_CLOCK, WallClock
 from kvp2p.net.edges.links import EdgeLinks
+from kvp2p.runtime.cache.fetch import Fetch
 from kvp2p.runtime.cache.slice_server import SliceServer
-from kvp2p.runtime.cache.value_cache import Fetch
 from kvp2p.runtime.config import NodeConfig
 from kvp2p.server.node.member_driver import MS, OutcomeCallback
 from kvp2p.server.node.store_writer import StoreWriter

@@ -113,7 +113,7 @@ async def _serve(
             claims=ClaimedAddresses(config.mesh_url, machine.links.is_claimed),
             data_url=config.data_url,
         )
-        driver.slices = SliceServer(nursery, CacheReads(cache.layout), driver.links.perform)
+        driver.slices = SliceServer(nursery, CacheReads(cache.reload_layout), driver.links.perform)
         await nursery.start(driver.run)
         nursery.start_soon(cache.run, reads)
         _, listeners = await TcpSockets().listen(listen_address(config), config.mesh_port)

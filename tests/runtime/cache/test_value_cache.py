@@ -18,8 +18,9 @@ from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.ids import moved_version, version_stamp
 from kvp2p.core.limits import CACHE_FETCHES_MAX, CACHE_FREE_BYTES_MIN, CHUNK_BYTES
 from kvp2p.core.state.batches import ApplyBatch
+from kvp2p.runtime.cache.fetch import Fetch
 from kvp2p.runtime.cache.reads import CacheReads
-from kvp2p.runtime.cache.value_cache import Fetch, ValueCache
+from kvp2p.runtime.cache.value_cache import ValueCache
 from kvp2p.runtime.listeners import open_cache_listener
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import CACHE_SOCKET_FILE, CacheLayout
@@ -161,7 +162,7 @@ async def test_chunk_with_another_hash_reaches_no_reader_and_no_file(node: Node)
 async def test_fetch_that_makes_no_progress_ends(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.runtime.cache.value_cache.CACHE_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr("kvp2p.runtime.cache.fetch.CACHE_WAIT_SECONDS", 0.05)
     node.put(b"a")
     node.chunks_allowed = 0
     async with node.running():
@@ -388,8 +389,8 @@ async def test_changed_key_is_fetched_again_only_if_it_is_cached(node: Node) -> 
 async def test_key_that_changed_while_the_node_was_down_is_fetched_when_its_source_is_back(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.runtime.cache.value_cache._REFRESH_PAUSE_SECONDS", 0.05)
-    monkeypatch.setattr("kvp2p.runtime.cache.value_cache._REFRESH_ATTEMPTS_MAX", 10_000)
+    monkeypatch.setattr("kvp2p.runtime.cache.refresher._REFRESH_PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr("kvp2p.runtime.cache.refresher._REFRESH_ATTEMPTS_MAX", 10_000)
     node.put(b"a")
     async with node.running():
         await node.read(b"a")
