@@ -129,6 +129,12 @@ ASYNC_BY_PROTOCOL = {
 }
 ASYNC_MARK = "# async is required by "
 
+# A function with such a name is a question, as a property is.
+QUESTION = re.compile(r"_?(is|are|has|can|may|must)_")
+CHANGING_METHODS = {"add", "append", "clear", "discard", "pop", "popleft", "remove", "setdefault"}
+# A question with this comment in its head may keep what it has found, as a cache does.
+CACHE_MARK = "# remembers "
+
 Rule = Callable[[str, str], Iterator[str]]
 
 
@@ -316,6 +322,59 @@ def async_without_waiting(path: str, text: str) -> Iterator[str]:
             yield f"{path}:{node.lineno}: {node.name} is async, but never waits"
 
 
+def is_own_state(node: ast.expr) -> bool:
+    """Return whether an expression is an attribute of `self`, or something inside one."""
+    while isinstance(node, ast.Attribute | ast.Subscript):
+        node = node.value
+        if isinstance(node, ast.Name):
+            return node.id == "self"
+    return False
+
+
+def changes_state(method: ast.FunctionDef, others: dict[str, ast.FunctionDef]) -> bool:
+    """Return whether a method sets an attribute or the timer of an edge, or changes a container.
+
+    It also counts if one of the `others` does, and the method calls it.
+    """
+    for node in ast.walk(method):
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()):
+                return True
+            case ast.Subscript(ctx=ast.Store() | ast.Del()) if is_own_state(node):
+                return True
+            case ast.Call(func=ast.Attribute(attr=name)) if name.endswith(("wake_at", "_or_wake")):
+                return True
+            case ast.Call(func=ast.Attribute(value=ast.Name("self"), attr=name)) if name in others:
+                rest = {other: others[other] for other in others if other != name}
+                if changes_state(others[name], rest):
+                    return True
+            case ast.Call(func=ast.Attribute(value=owner, attr=name)):
+                if name in CHANGING_METHODS and is_own_state(owner):
+                    return True
+    return False
+
+
+def question_that_changes_state(path: str, text: str) -> Iterator[str]:
+    """Find properties, and methods such as `is_due`, that change something."""
+    if not path.startswith("kvp2p/"):
+        return
+    lines = text.splitlines()
+    for owner in statements(text):
+        if not isinstance(owner, ast.ClassDef):
+            continue
+        methods = [
+            node
+            for node in owner.body
+            if isinstance(node, ast.FunctionDef)
+            if not any(CACHE_MARK in line for line in lines[node.lineno - 1 : node.body[0].lineno])
+        ]
+        by_name = {method.name: method for method in methods}
+        for method in methods:
+            is_property = "property" in map(ast.unparse, method.decorator_list)
+            if (is_property or QUESTION.match(method.name)) and changes_state(method, by_name):
+                yield f"{path}:{method.lineno}: {method.name} changes state; split or rename it"
+
+
 def path_of_one_machine(path: str, text: str) -> Iterator[str]:
     """Find absolute paths of one machine, and addresses of package indexes."""
     for found in PLACE.finditer(text):
@@ -349,6 +408,7 @@ PYTHON_RULES: list[Rule] = [
     module_without_docstring,
     test_name_that_is_too_short,
     async_without_waiting,
+    question_that_changes_state,
 ]
 # Rules for all files, also those that are not in Python.
 GENERAL_RULES: list[Rule] = [path_of_one_machine, line_too_long]
@@ -573,6 +633,18 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
         "a.md",
         "kvp2p init --dir /var/lib/kvp2p, net/wo" + "rk/x, https://a.example/ho" + "me/x\n",
         0,
+    ),
+    *(
+        (question_that_changes_state, "kvp2p/a.py", f"class A:\n {methods}\n", faults)
+        for methods, faults in (
+            ("def is_due(self): self.at = 1", 1),
+            ("@property\n def size(self): del self.rows[0]", 1),
+            ("def _has_room(self): self.rows.pop()", 1),
+            ("def may_ask(self): return self.state.due_or_wake(1)", 1),
+            ("def can_go(self): self.go()\n def go(self): self.go(); self.steps += 1", 1),
+            ("def is_new(self): seen = {}; seen[1] = 2; seen.pop(1)", 0),
+            (f"def is_new(self):  {CACHE_MARK}the answer\n  self.answer = 1", 0),
+        )
     ),
     (line_too_long, "scripts/a", f"# {LONG_LINE}\n{LONG_LINE}\nshort\n", 2),
     (line_too_long, "a.c", LONG_LINE[:LINE_CHARS_MAX], 0),

@@ -96,7 +96,7 @@ class Addresses:
     def is_member(self, node: int) -> bool:
         return self._all[node].is_edge is False
 
-    def is_answering_edge(self, node: int) -> bool:
+    def check_edge(self, node: int) -> bool:
         """Return whether an address is an edge that answers. If it may become one, probe it."""
         address = self._all[node]
         if address.is_edge and address.state <= AddressState.LAGGING:

@@ -53,7 +53,7 @@ class _BlockingTransports:
         self._by_process: dict[int, BlockingTransport] = {}
 
     @property
-    def own(self) -> BlockingTransport:
+    def own(self) -> BlockingTransport:  # remembers one for each process
         process = os.getpid()
         return self._by_process.get(process) or self._by_process.setdefault(process, self._create())
 

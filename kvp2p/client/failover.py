@@ -202,7 +202,7 @@ class Nodes:
         if self.addresses.is_member(node):
             return None
         yield from rounds.go_to(node)
-        if not self.addresses.is_answering_edge(node):
+        if not self.addresses.check_edge(node):
             return None
         headers, timeout_s = _RESPOND_ASYNC + keyed.headers, min(self.timeout_s, COPY_TIMEOUT_S)
         step = steps.SendRequest("POST", rounds.url, target, headers, body, timeout_s, True)

@@ -58,12 +58,12 @@ class PauseDetector:
             self.ended_at = monotonic()
             _LOG.warning("process_was_paused", ms=passed_ns // 1_000_000)
 
-    def has_paused_since(self, moment: float) -> bool:
+    def has_paused_since(self, moment: float) -> bool:  # remembers a new pause
         """Call `check`, and return whether a pause ended after `moment` (monotonic seconds)."""
         self.check()
         return moment < self.ended_at
 
-    def may_have_old_bytes(self, now: float) -> bool:
+    def may_have_old_bytes(self, now: float) -> bool:  # remembers a new pause
         """Call `check`, and return whether received bytes may have waited during a pause.
 
         `now` is the current time in monotonic seconds.

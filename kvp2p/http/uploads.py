@@ -177,12 +177,12 @@ class Upload:
         self._number = self._node.open_upload()
         if self._memory.take_buffer(holder):
             self._use_buffer()
-        elif self._may_wait():
+        elif self._begin_wait():
             self._is_waiting_for_buffer = True
             self.wait_deadline = monotonic() + HTTP_BUFFER_WAIT_SECONDS
             self._memory.wait_for_buffer(self._take_first_buffer, holder)
 
-    def _may_wait(self) -> bool:
+    def _begin_wait(self) -> bool:
         """Return whether the upload may wait for others. If not, end it with an error."""
         if self._wait_refusal is not None:
             self.fail(self._wait_refusal)
@@ -207,7 +207,7 @@ class Upload:
         if self._is_stored and not (self._has_started or self._is_queued):
             if self._large_writes.start(self.value_bytes):
                 self._has_started = True
-            elif self._may_wait():
+            elif self._begin_wait():
                 self._is_queued = True
                 self.wait_deadline = monotonic() + HTTP_LARGE_WRITE_WAIT_SECONDS
                 self._large_writes.wait(self.value_bytes, self._start_write, self._holder)
@@ -263,7 +263,7 @@ class Upload:
         asked_at, self._asked_at = self._asked_at, monotonic()
         self._node_seconds += self._asked_at - asked_at
         if self._node_seconds > WRITE_DEADLINE_MS / 1_000:
-            self._may_wait()  # a slow line is a wait too: the client may have given up [I10]
+            self._begin_wait()  # a slow line is a wait too: the client may have given up [I10]
         self._on_change()
 
     def submit(

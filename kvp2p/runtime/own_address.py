@@ -96,15 +96,15 @@ async def end_at_new_address(config: NodeConfig, process: ChildProcess, drain: D
 
     A node keeps an address as long as its machine has it, whatever the routes and DNS say.
     """
-    has_moved = _has_name_moved if is_host_name(config.host) else _has_auto_moved
+    check_if_moved = _check_if_name_moved if is_host_name(config.host) else _check_if_auto_moved
     while not drain.requested.is_set():
         await trio.sleep(_CHECK_SECONDS)
-        if await has_moved(config):
+        if await check_if_moved(config):
             process.exit_status = EXIT_MOVED
             drain.requested.set()
 
 
-async def _has_name_moved(config: NodeConfig) -> bool:
+async def _check_if_name_moved(config: NodeConfig) -> bool:
     """Store the new address of `host`, which DNS may have been too slow to tell the supervisor."""
     if not has_lost_address(last := listen_address(config)):
         return False
@@ -114,7 +114,7 @@ async def _has_name_moved(config: NodeConfig) -> bool:
     return listen_address(config) != last
 
 
-async def _has_auto_moved(config: NodeConfig) -> bool:
+async def _check_if_auto_moved(config: NodeConfig) -> bool:
     if not (is_loopback(config.host) or has_lost_address(config.host)):
         return False
     if address := _address_towards(await _await_addresses(_join_hosts(config))):

@@ -133,12 +133,12 @@ class Reserve:
         # grows. So half of the reserve must be free on the disk itself. If the map is the limit, no
         # space can be freed. Then the rule applies only while such a reader is open.
         half = STORE_RESERVE_BYTES // 2
-        if free < half and (store.bytes_below_map() > free or self._has_grown_for_a_reader(handle)):
+        if free < half and (store.bytes_below_map() > free or self._check_for_old_reader(handle)):
             return 0
         missing = STORE_RESERVE_BYTES - (free + store.used_bytes() - store.bytes_in_use())
         return missing if missing > 0 else None
 
-    def _has_grown_for_a_reader(self, handle: lmdb.Environment) -> bool:
+    def _check_for_old_reader(self, handle: lmdb.Environment) -> bool:
         """Return whether a reader is open that began before the file last grew."""
         facts = handle.info()
         if facts["last_pgno"] > self._last_page:

@@ -144,7 +144,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._cache.facts[field.name] = value
         self._changed_facts[field.name] = field
 
-    def _all_totals(self) -> dict[NamespaceId, NamespaceTotals]:
+    def _all_totals(self) -> dict[NamespaceId, NamespaceTotals]:  # remembers them
         totals = self._cache.totals
         if totals is None:
             totals = self._cache.totals = dict(super().all_totals())
@@ -456,7 +456,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         self._set_fact(meta.IDENTITY, identity)
 
     @property
-    def tail(self) -> Tail:
+    def tail(self) -> Tail:  # remembers it
         if self._cache.tail is None:
             self._cache.tail = super().tail
         return self._cache.tail

@@ -122,7 +122,7 @@ def force(session: Session, node: Node, yes: Yes = False) -> None:
         confirm(f"Make {chosen.name} the leader, and accept these losses?", "nothing was changed")
     began = time.monotonic()
     asked = session_with(session, chosen)
-    if not _is_confirmed(asked, "force"):
+    if not _send_command(asked, "force"):
         _wait_for(asked, chosen, "lead", lambda status: status.leader and status.takes_writes)
     _report_leader(session, chosen, began)
 
@@ -204,7 +204,7 @@ def rejoin(
         say(f"{name} has writes that {kept.name} lacks. They move to the journal of {name}.")
     if not yes:
         confirm(f"Replace the data of {name} with that of {kept.name}?", "nothing was changed")
-    _is_confirmed(asked, "rejoin", NodeRequest(kept.node_id))
+    _send_command(asked, "rejoin", NodeRequest(kept.node_id))
     after = _wait_for(
         asked,
         chosen,
@@ -235,7 +235,7 @@ def _peer_of(status: NodeStatus, text: str) -> MemberInfo:
     return peer
 
 
-def _is_confirmed(session: Session, command: str, document: object = None) -> bool:
+def _send_command(session: Session, command: str, document: object = None) -> bool:
     """Send an admin command. Return False if the member has not finished it in time."""
     try:
         session.api("POST", f"/leader/{command}", document)

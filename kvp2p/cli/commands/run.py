@@ -184,7 +184,7 @@ class _Environment:
         self._keys.connect()
         state = self._keys.next_state(_STEP_S)
         self._note_waiting(self._keys.problem)
-        if state is None or not self._keys.is_final():
+        if state is None or not self._keys.wait_until_final():
             return False
         self._require_keys(state)
         require_variables(state.keys, self._allowed)

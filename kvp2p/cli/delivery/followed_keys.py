@@ -186,18 +186,18 @@ class FollowedKeys:
         """Wait up to `timeout_s` for a change, and then for half the quiet time.
 
         Return None without a change, or if it is incomplete. The caller can prepare the state
-        during the other half, and must then ask `is_final`.
+        during the other half, and must then call `wait_until_final`.
         """
         if self._resets != self._count_resets():  # a reset may change no key
             self._resets = self._count_resets()
             self._has_changed.set()
         if not self._has_changed.wait(timeout_s):
-            self._may_switch()
+            self._try_switch()
             return None
         if not self._is_superseded:
             self._burst_deadline = time.monotonic() + QUIET_TIMES_MAX * self._quiet_s
         _sleep_until(lambda: min(self._quiet_at - self._quiet_s / 2, self._burst_deadline))
-        if not self._may_switch():
+        if not self._try_switch():
             time.sleep(_LOOK_S)
             return None
         self._has_changed.clear()
@@ -205,8 +205,8 @@ class FollowedKeys:
         self._is_superseded = False
         return self._present_state()
 
-    def _may_switch(self) -> bool:
-        """Return whether each mirror has a state that fits those of the others.
+    def _try_switch(self) -> bool:
+        """Accept the states of the mirrors if they fit each other. Return whether they do.
 
         One that is catching up has an older state, unless it has just ended the last catch-up.
         """
@@ -219,7 +219,7 @@ class FollowedKeys:
             self._catch_ups = {name: progress.catch_ups for name, progress in found.items()}
         return may_switch
 
-    def is_final(self) -> bool:
+    def wait_until_final(self) -> bool:
         """Wait for the rest of the quiet time. Return False if a write has come within it."""
         _sleep_until(lambda: self._final_at)
         return not self._is_superseded

@@ -153,7 +153,7 @@ class Syncer:
             self._fill(new, state)
             files = counted(len(new.files), "file")
             if new.written or new.removed or directory.manifest is None:
-                if not self._keys.is_final():
+                if not self._keys.wait_until_final():
                     raise _Superseded
                 self._switch_to(new, state)
                 say(f"Switched to {files}, {len(new.written)} of them new.")

@@ -119,7 +119,7 @@ class ArrivalJudge:
                     self._index.close(stream)
                     del self._holdings[stream]
 
-    def holding(self, txn: ReadTransaction, name: str) -> Holding:
+    def holding(self, txn: ReadTransaction, name: str) -> Holding:  # remembers it
         """Return the namespaces that an edge must hold now."""
         edge = self.directory.edges[name]
         if edge.stream not in self._holdings:

@@ -279,20 +279,23 @@ class Forgetting:
         self._overdue_since: dict[str, int] = {}
         self._decided_ms = 0
 
-    def is_due(self, edges: Mapping[str, KnownEdge], now_ms: int) -> bool:
-        """Return whether the members must be asked. A new or changed row is a sign of life."""
+    def on_rows(self, edges: Mapping[str, KnownEdge], now_ms: int) -> None:
+        """Note the present rows of the edges. A new or changed row is a sign of life."""
         before, self._alive = self._alive, {}
         for name, edge in edges.items():
             if edge.row.forget_after_s:
                 version, alive_ms = before.get(name, (None, 0))
                 self._alive[name] = (edge.version, alive_ms if version == edge.version else now_ms)
+
+    def is_due(self, edges: Mapping[str, KnownEdge], now_ms: int) -> bool:
+        """Return whether the members must be asked. Call `on_rows` first."""
         return bool(self._overdue(edges, now_ms))
 
     def decide(
         self, edges: Mapping[str, KnownEdge], answers: Sequence[ContactPage | None], now_ms: int
     ) -> list[str]:
         """Return the edges to forget. `answers` has all contacts of each member, or None for a
-        member that has not answered. They were requested at `now_ms`, after a call of `is_due`.
+        member that has not answered. They were requested at `now_ms`, after a call of `on_rows`.
         """
         pages = [page for page in answers if page is not None]
         if not pages or len(pages) < len(answers):

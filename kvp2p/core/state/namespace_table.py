@@ -44,7 +44,7 @@ class NamespaceTable:
         self._position = VERSION_ZERO
 
     @property
-    def ordered(self) -> tuple[StoredNamespace, ...]:
+    def ordered(self) -> tuple[StoredNamespace, ...]:  # remembers them
         """The namespaces that clients see, in the order of their ids."""
         if self._ordered is None:
             self._ordered = tuple(map(self.shown.__getitem__, sorted(self.shown)))

@@ -256,7 +256,7 @@ class QuotaJudge:
             for limited in self._limits(write[0].namespace)
         )
 
-    def _limits(self, namespace: NamespaceId) -> tuple[_Limited, ...]:
+    def _limits(self, namespace: NamespaceId) -> tuple[_Limited, ...]:  # remembers them
         """Return the namespace and its account, as far as they have a quota of bytes or keys."""
         if namespace not in self._namespaces:
             row = self._row(SYSTEM_NAMESPACE, system_rows.namespace_key(namespace))

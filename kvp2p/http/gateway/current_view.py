@@ -108,7 +108,7 @@ class CurrentView:
         if authorization not in self.token_checker.unlimited:
             require_keys(self.token(authorization), permission, namespace, keys)
 
-    def has_version(self, version: Version) -> bool:
+    def has_version(self, version: Version) -> bool:  # remembers the shown position
         """Return what `View.has_all_chunks` returns. Raises StoreError.
 
         A client that has written asks this with each read, so most answers come from memory.

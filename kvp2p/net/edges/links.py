@@ -189,11 +189,11 @@ class EdgeLinks:
             queued_bytes = link.flow.queued_bytes + link.queued_bytes
             if is_delta and (queued_bytes > EDGE_PUSH_BYTES_MAX or link.flow.is_congested(now_ns)):
                 self.counters.dropped_deltas += 1  # safe: the receiver sees the gap [E1]
-            elif self._has_room(link, len(payload)):
+            elif self._require_room(link, len(payload)):
                 link.flow.push(effect.message, payload, now_ns)
                 self._flush(link, frames)
 
-    def _has_room(self, link: _EdgeConnection, size: int) -> bool:
+    def _require_room(self, link: _EdgeConnection, size: int) -> bool:
         """Return whether the queues of a link can take more bytes. If not, end the link."""
         if link.flow.queued_bytes + link.queued_bytes + size <= EDGE_QUEUE_BYTES_MAX:
             return True
@@ -316,7 +316,7 @@ class EdgeLinks:
                 _fail(link, _reason_of(error))
                 return
             # The peer may send fragments without reading their confirmations.
-            if link.reading.cancel_called or not self._has_room(link, 0):
+            if link.reading.cancel_called or not self._require_room(link, 0):
                 return
             self._flush(link, {})
             if event is not None:

@@ -164,7 +164,7 @@ class AuditLog:
         omitted = 0
         if is_refusal or self._omitted:
             with self._changed:
-                if is_refusal and not self._may_log_refusal():
+                if is_refusal and not self._count_refusal():
                     self._omitted += 1
                     return
                 omitted, self._omitted = self._omitted, 0
@@ -234,7 +234,8 @@ class AuditLog:
             return (side,) if self._is_file and not self.logged else (self, side)
         return (self,) if self.may_log(operation, status) else ()
 
-    def _may_log_refusal(self) -> bool:
+    def _count_refusal(self) -> bool:
+        """Count a refusal against the limit of this minute. Return whether it may be logged."""
         now = self._clock()
         if now >= self._minute_ends:
             self._minute_ends = now + 60

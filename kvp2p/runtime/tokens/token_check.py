@@ -435,7 +435,7 @@ class TokenChecker:
         if invalid := self._namespaces.invalid:
             raise StoreCorrupt(f"the rows of {len(invalid)} namespaces are damaged")
 
-    def _table(self, view: View) -> dict[NamespaceId, StoredNamespace]:
+    def _table(self, view: View) -> dict[NamespaceId, StoredNamespace]:  # remembers it
         """Return all namespaces. An invalid row is skipped, so that the others are still served."""
         if not self._is_table_current:
             before = self._namespaces

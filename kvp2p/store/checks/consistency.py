@@ -545,7 +545,7 @@ class CheckedView:
         row = self.reader.row(*split_key(full_key))
         return row if row is not None and len(row) >= ROW_HEAD_BYTES else None
 
-    def is_deleted(self, namespace: NamespaceId) -> bool:
+    def is_deleted(self, namespace: NamespaceId) -> bool:  # remembers the answer
         """Return whether a namespace has no live system row. Its rows only wait for a sweep."""
         is_deleted = self._deleted.get(namespace)
         if is_deleted is None:

@@ -201,7 +201,7 @@ class View:
         return self._replica.fact(self._transaction, meta.POSITION)
 
     @property
-    def transaction(self) -> StoreReadTransaction:
+    def transaction(self) -> StoreReadTransaction:  # remembers it
         """This view as a full `ReadTransaction`. It ends with the view."""
         if self._reader is None:
             store = self._replica.store

@@ -511,7 +511,7 @@ class ChangeReader:
         for position, row_key in txn.positions(read_upto):
             if position <= read_upto:
                 continue  # a part of the atomic write that was just reported
-            if not self._has_room():
+            if not self._count_row():
                 self._advance(read_upto)
                 return
             if not self._wants(row_key):
@@ -541,7 +541,7 @@ class ChangeReader:
             yield EventGroup(tuple(events), self.position)
         self._advance(txn.position)
 
-    def _has_room(self) -> bool:
+    def _count_row(self) -> bool:
         """Count one more row. Return False if this call of `read` has reached its limit."""
         self._rows_left -= 1
         if self._rows_left < 0 or self._bytes_left <= 0:
@@ -617,7 +617,7 @@ class ChangeReader:
         for index_key, row_key in txn.expiring(read_upto):
             if index_key > last:
                 break
-            if not self._has_room():
+            if not self._count_row():
                 self.position = self.position._replace(expired_upto=read_upto)
                 return
             read_upto = index_key

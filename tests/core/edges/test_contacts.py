@@ -147,7 +147,7 @@ class Leader:
         self.edges = {"till": edge(3_600), "shop": edge(0)}
         self.members = [Member(), Member(), Member()]
         self.now_ms = self.questions = 0
-        self.forgetting.is_due(self.edges, 0)
+        self.forgetting.on_rows(self.edges, 0)
 
     def run(self, length_ms: int) -> list[str]:
         """Let time pass, and return the edges that were forgotten."""
@@ -156,6 +156,7 @@ class Leader:
             self.now_ms += ROUND_MS
             for member in self.members:
                 member.heard_ms |= dict.fromkeys(member.alive, self.now_ms)
+            self.forgetting.on_rows(self.edges, self.now_ms)
             if self.forgetting.is_due(self.edges, self.now_ms):
                 self.questions += 1
                 answers = [member.contacts(self.now_ms) for member in self.members]

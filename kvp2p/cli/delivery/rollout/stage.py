@@ -183,7 +183,7 @@ class Stage:
         """Give the reserved key a new version. Each `sync` answers that with a report."""
         self.retrying(lambda: self._commit(self.own_record))
 
-    def has_saved_values(self) -> bool:
+    def check_for_saved_values(self) -> bool:
         return bool(self.retrying(lambda: self._versions(SAVED_PREFIX)))
 
     def delete_saved_values(self) -> None:

@@ -59,7 +59,7 @@ def undo_scope(
     stages = []
     for stage in listed:
         if (own := stage.read()) is None:
-            is_stage = stage.has_saved_values()
+            is_stage = stage.check_for_saved_values()
         else:  # another rollout may have taken a stage that this one had not claimed, or freed
             is_stage = own.rollout == record.rollout or not held.isdisjoint(own.stages)
         stages += [stage] if is_stage else []
@@ -104,7 +104,7 @@ def take_over(
     for stage in stages:
         if not stage.is_owned:
             # If saved values exist, the reserved key was deleted after the change began.
-            phase = StagePhase.BAKING if stage.has_saved_values() else phase_if_free
+            phase = StagePhase.BAKING if stage.check_for_saved_values() else phase_if_free
             stage.claim(replace(record, phase=phase), rules)
     return None
 

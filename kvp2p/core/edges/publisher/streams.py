@@ -296,7 +296,7 @@ class _GrowingPart:
     def send(self, rows: Iterable[KeyedRow]) -> bool:
         """Add rows with their content. Return whether all have found room."""
         for keyed_row in rows:
-            if not self._has_room(sent_bytes(keyed_row[1], keyed_row[2])):
+            if not self._take_room(sent_bytes(keyed_row[1], keyed_row[2])):
                 return False
             self._sent.append(keyed_row)
             self.reached = keyed_row[:2]
@@ -304,7 +304,7 @@ class _GrowingPart:
 
     def _leave_out(self, keyed_row: KeyedRow, *, is_listed: bool) -> bool:
         if is_listed:
-            if not self._has_room(sent_bytes(keyed_row[1], b"")):
+            if not self._take_room(sent_bytes(keyed_row[1], b"")):
                 return False
             self._kept_keys.append(keyed_row[:2])
         self._is_patch = True
@@ -312,7 +312,8 @@ class _GrowingPart:
         self.reached = keyed_row[:2]
         return True
 
-    def _has_room(self, size: int) -> bool:
+    def _take_room(self, size: int) -> bool:
+        """Count more bytes. Return whether they still fit."""
         before, self._size = self._size, self._size + size
         return self._size <= self._bytes_max or before < DELTA_BYTES
 

@@ -46,7 +46,7 @@ class CheckQuorum:
         self.recent_lasts.append(self.shared.store.tail.last)
 
     @property
-    def is_healthy(self) -> bool:
+    def is_healthy(self) -> bool:  # remembers the last time at which it decided alone
         """Return whether a majority has answered lately, and this node's disk works."""
         shared = self.shared
         if shared.decides_alone:

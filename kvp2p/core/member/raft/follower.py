@@ -138,12 +138,12 @@ class Follower:
             if shared.now.mono_ns - self._waits_since_ns < shared.settings.heartbeat_ms * MS:
                 return False
             may_use_reserve = True
-        if not self._has_chunks(entry):
+        if not self._ensure_chunks(entry):
             return False
         self.log.append((entry,), lambda _: None, may_use_reserve=may_use_reserve)
         return True
 
-    def _has_chunks(self, entry: LogEntry) -> bool:
+    def _ensure_chunks(self, entry: LogEntry) -> bool:
         """Return whether the chunks of an entry are staged here. If not, pull them."""
         chunks = chunks_of_entry(entry)
         if not chunks or self.stagings.has_all(chunks):

@@ -211,6 +211,13 @@ class WriteQueue:
 
     # --- groups. All writes that arrive while the disk syncs share the next one.
 
+    def _note_first_entry(self, tail: Tail) -> None:
+        """Note since when the first entry of the tail has waited."""
+        if tail.entries and (first := tail.entries[0].position) != self._first_in_tail:
+            self._first_in_tail = first
+            # Stamps are ahead of a clock that was corrected.
+            self._first_since_ms = min(self.shared.clock_ms(), version_ms(first))
+
     def _is_backed_up(self, tail: Tail) -> bool:
         """Return whether the tail is full, or its first entry has waited too long.
 
@@ -218,17 +225,13 @@ class WriteQueue:
         """
         if not tail.entries:
             return False
-        first = tail.entries[0].position
-        clock_ms = self.shared.clock_ms()
-        if first != self._first_in_tail:
-            # Stamps are ahead of a clock that was corrected.
-            self._first_in_tail, self._first_since_ms = first, min(clock_ms, version_ms(first))
-        age_ms = clock_ms - self._first_since_ms
+        age_ms = self.shared.clock_ms() - self._first_since_ms
         is_full = tail.size >= TAIL_BYTES_MAX or len(tail.entries) >= TAIL_ENTRIES_MAX
         return is_full or age_ms > self.shared.settings.check_quorum_ms
 
     def _judge_next(self) -> None:
         shared, tail = self.shared, self.replication.log.tail
+        self._note_first_entry(tail)
         if self._is_backed_up(tail) or not self.replication.commit.has_applied_own_term:
             return
         while self._queue and self._queue[0].deadline_ns <= shared.now.mono_ns:

@@ -237,6 +237,7 @@ class EdgeSurvey:
             for name, edge in self.rows().items()
             if not (is_waiting(name) or edge.rights.queue)
         }
+        self._forgetting.on_rows(rows, now_ms)
         if not (self._forgetting.is_due(rows, now_ms) and self._leads()):
             return
         # A node that has been replaced as the leader may not know all members.

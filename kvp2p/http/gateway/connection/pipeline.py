@@ -335,12 +335,12 @@ class Pipeline:
             if head is self._uploading:
                 self._uploading = None
             self._send_response(head)
-            if pending and self._is_slice_over():
+            if pending and self._yield_if_slice_is_over():
                 return
         if self._owes_continue and not pending:
             self._continue()
 
-    def _is_slice_over(self) -> bool:
+    def _yield_if_slice_is_over(self) -> bool:
         """Return whether other connections must run now. If so, this one continues after them."""
         if not self.is_preempted and monotonic() >= self._slice_ends:
             self.is_preempted = True

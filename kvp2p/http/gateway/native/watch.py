@@ -177,7 +177,7 @@ class Watcher:
         """Return whether the last heartbeat has named a reason, which the next one must end."""
         return bool(self._told)
 
-    def has_new_delay(self) -> bool:
+    def check_for_new_delay(self) -> bool:
         """Return whether the reason for a wait has changed, and has lasted since the last call."""
         noted, self._noted = self._noted, self._delay()
         return noted == self._noted != self._told
@@ -471,7 +471,7 @@ class Watchers:
         lag_s = int(self._lag_s())
         due_before = now - WATCH_HEARTBEAT_SECONDS
         due = [watcher for watcher in self._all if watcher.heartbeat_at <= due_before]
-        due += [watcher for watcher in self._alone if watcher.has_new_delay()]
+        due += [watcher for watcher in self._alone if watcher.check_for_new_delay()]
         for watcher in dict.fromkeys(due):
             if watcher.is_reading and not watcher.watch.is_paused:
                 is_live = watcher in self._live
