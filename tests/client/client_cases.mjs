@@ -56,7 +56,8 @@ test("a compressed value keeps its bytes and only the given headers", async () =
   const headers = { "content-encoding": "gzip", "content-type": "text/plain" };
   await kv.put(space, "zip/1", bytes, { headers });
   await kv.write(space, [{ op: "put", key: "zip/2", value: bytes, headers }]);
-  for (const key of ["zip/1", "zip/2"]) {
+  await kv.put(space, "zip/3", bytes, { headers, ifExists: false });
+  for (const key of ["zip/1", "zip/2", "zip/3"]) {
     const found = await kv.get(space, key);
     assert.deepEqual([found.bytes, found.headers], [bytes, headers]);
   }

@@ -995,8 +995,9 @@ export class Client {
       [value].flat().map((part) => (part === true ? name : `${name}=${encodeURIComponent(part)}`)),
     );
     const fields = present({ ...headers, Authorization: !isForUrl && `Bearer ${token}` });
-    // With "no-store", fetch adds a Cache-Control to the request, and the value would keep it.
-    const cache = method === "PUT" ? "default" : "no-store";
+    // With "no-store", fetch adds a Cache-Control to the request, and the value would keep it. With
+    // "default", it does so if the request has a condition. No cache answers a PUT.
+    const cache = method === "PUT" ? "force-cache" : "no-store";
     // After 421, fetch repeats the request. With "error", Node.js has lost the body by then.
     const redirect = "manual";
     return {
