@@ -53,10 +53,12 @@ REFUSALS = (
     ("PUT .*/storage", "only the storage"),
     # JSON Schema counts characters, and not bytes.
     ("[A-Z]+ /v1/", "(key|prefix)_too_long|metadata_too_large|bytes with their names"),
+    ("POST /flags/", "key_too_long"),
     ("POST /admin/v1/tokens", "bytes of UTF-8"),
     # Rules for texts and numbers that generators of clients could not use.
     ("[A-Z]+ /v1/", "must not (be|look)"),
     ("(PUT|POST) /v1/", "printable|bad_metadata"),
+    ("POST /flags/", "bad_flag"),  # a trial checks its flag as a write does
     ("POST /admin/v1/(accounts|namespaces|tokens|join-tokens)", "printable|must not look"),
     ("POST /admin/v1/tokens", "invalid address range"),
     ("PUT /admin/v1/edges/", "is too short"),
