@@ -11,6 +11,7 @@ from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_flags import HOSTILE_FLAGS, USUAL_FLAGS, create_flags
 from tests.console.person import accessibility_faults, confirm, dialog, fetch, row_with, tab_to
 from tests.core.data.test_flags import flag
+from tests.system.edges.rig import edge_cluster
 
 pytestmark = pytest.mark.long
 
@@ -301,6 +302,29 @@ def test_key_of_a_namespace_of_flags_opens_in_the_flag_editor(
         button(page, action).click()
         expect(button(page, "Add rule")).to_be_visible()
         confirm(page, "Cancel")
+
+
+def test_recent_changes_say_the_change_of_a_flag_in_words(
+    page: Page, node: Node, kv: Client, features: str
+) -> None:
+    kv.put(features, "new-checkout", flag({"if": [BERLIN, "on"]}))
+    sign_in(page, node.url, node.token, f"flags/{features}")
+    link(page, "Recent changes").click()
+    page.get_by_role("button", name="Show the change of new-checkout").first.click()
+    expect(control(page, "Changes in words").locator("ins")).to_have_text(["Otherwise off"])
+
+
+def test_flag_is_tried_and_saved_at_an_edge(page: Page) -> None:
+    with edge_cluster() as cluster:
+        create_flags(cluster.member, cluster.admin, "menu", USUAL_FLAGS)
+        edge = cluster.join_edge("till", is_writable=True)
+        sign_in(page, edge.url, edge.token, "flags/menu")
+        button(page, "Edit page-size").click()
+        control(page, "Value").fill("50")
+        expect(result(page, "Your draft")).to_have_text("50")
+        confirm(page, "Save")
+        assert stored(cluster.member, "menu", "page-size") == 50
+        page.goto("about:blank")
 
 
 def test_hostile_flags_run_no_code_and_fit_a_phone(

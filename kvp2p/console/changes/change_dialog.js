@@ -6,6 +6,7 @@
 
 import { ask, inform } from "../dialogs.js";
 import { el, fill } from "../dom.js";
+import { changesView } from "../flags/words.js";
 import { count, dateTime, shown } from "../format.js";
 import { VALUE_BYTES_MAX, diffView } from "../keys/diff.js";
 import { author } from "../keys/history.js";
@@ -152,7 +153,12 @@ async function difference(namespace, name, from, to) {
   };
   const values = await Promise.all([from, to].map(read));
   const isGone = values.some((value) => value && !value.bytes && value.size <= VALUE_BYTES_MAX);
-  return [isGone && note("A value has expired, or is no longer kept."), diffView(...values)];
+  const hasWords = namespace.has_flags && values.every((value) => !value || value.bytes);
+  return [
+    isGone && note("A value has expired, or is no longer kept."),
+    hasWords && changesView("Changes in words", ...values.map((value) => value?.text() ?? null)),
+    diffView(...values),
+  ];
 }
 
 function unread(state) {

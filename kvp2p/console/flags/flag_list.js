@@ -4,6 +4,7 @@
 import { ask } from "../dialogs.js";
 import { el, fill, patch } from "../dom.js";
 import { number, shown } from "../format.js";
+import { changesLink } from "../keys/keys.js";
 import { keptOf } from "../keys/values.js";
 import { poll, refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
@@ -48,7 +49,7 @@ export function flagList(root, signal, namespace) {
   );
   fill(
     root,
-    heading(1, title, filter, add),
+    heading(1, title, may.read && changesLink({ title: namespace }), filter, add),
     el("div.content", {}, problem.element, failure.element, el("div.beside", {}, list, trialPanel)),
   );
   // A browser has too few connections to watch each of several prefixes.
