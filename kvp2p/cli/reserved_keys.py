@@ -4,6 +4,7 @@
     .kvp2p/import/HASH     a large import has begun, and is not complete
     .kvp2p/rollout         the rollout that holds this namespace as a stage
     .kvp2p/saved/DIGEST    the plan of that rollout, and each value that it replaces
+    .kvp2p/saved/heartbeat the last sign of life from the command of that rollout
 
 Keeps true: `import`, `rollout` and `undo` never treat these keys as data. While one of them has the
 metadata {"incomplete": true}, `sync` and `run` keep their present state.
@@ -16,6 +17,7 @@ CLOUDFLARE_PREFIX: Final = f"{RESERVED_PREFIX}cloudflare/"
 IMPORT_PREFIX: Final = f"{RESERVED_PREFIX}import/"
 ROLLOUT_KEY: Final = f"{RESERVED_PREFIX}rollout"
 SAVED_PREFIX: Final = f"{RESERVED_PREFIX}saved/"
+HEARTBEAT_KEY: Final = f"{SAVED_PREFIX}heartbeat"
 
 
 def is_reserved(key: str) -> bool:

@@ -27,6 +27,7 @@ from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
 from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.cli.bulk.writes import RETRY_S
 from kvp2p.cli.delivery.hooks import require_unix
+from kvp2p.cli.delivery.rollout.heartbeat import beating
 from kvp2p.cli.delivery.rollout.records import (
     STAGES_MAX,
     TIMEOUT_S_DEFAULT,
@@ -225,7 +226,10 @@ def rollout(
             own = replace(record.shared_part, owner=secrets.token_hex(8))
             with _unfinished_on_errors(titles):
                 rules = None if undoes else options.rules_after
-                outcome = claim(stages, own, rules) or _run(steps, files, unreachable)
+                outcome: Failure | str | None = claim(stages, own, rules)
+                if outcome is None:
+                    with beating(client, stages[0], undoes=undoes):
+                        outcome = _run(steps, files, unreachable)
                 if undoes and not isinstance(outcome, Failure):
                     outcome = find_hidden_stage(client, stages, open_stage) or outcome
     document: dict[str, object] = {"stages": list(steps.results.values())}

@@ -36,6 +36,13 @@ _ENDED_LIFETIME_S: Final = 86_400
 _SITE_NAME: Final = re.compile(NAME_PATTERN)
 
 
+class LastRefusal(MapStruct, frozen=True):
+    """What `refused` and `rollouts` of an earlier report had."""
+
+    message: str = field(name="message")
+    rollouts: dict[str, str] = field(name="rollouts")
+
+
 class SyncReport(MapStruct, frozen=True):
     """The value of a report, as JSON. Its key has the site and the name of the machine.
 
@@ -44,6 +51,7 @@ class SyncReport(MapStruct, frozen=True):
     `rollouts` has the version that the reserved key of each rollout had in that state.
     `waiting` says why the machine gets no newer state. `edge` is the edge that it uses.
     `process` is random, and new at each start. `sync --once` has none.
+    `last_refusal` is for the console: the undo of a rollout ends a refusal within a second.
 
     After a clean end, `ended` replaces `running`. So no later roll call waits for the machine, not
     even one of an earlier release.
@@ -56,6 +64,7 @@ class SyncReport(MapStruct, frozen=True):
     edge: str | None = field(name="edge", default=None)
     ended: dict[str, str | None] | UnsetType = field(name="ended", default=UNSET)
     process: str | UnsetType = field(name="process", default=UNSET)
+    last_refusal: LastRefusal | UnsetType = field(name="last_refusal", default=UNSET)
 
     @property
     def has_ended(self) -> bool:

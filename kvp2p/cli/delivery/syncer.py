@@ -20,11 +20,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET, UnsetType
+
 from kvp2p.cli.bulk.reads import VersionGone
 from kvp2p.cli.delivery.directory.synced_directory import NewState, SyncedDirectory
 from kvp2p.cli.delivery.followed_keys import FollowedKeys, KeyState, StateRefused
 from kvp2p.cli.delivery.hooks import run_on_folder
-from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport
+from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, LastRefusal, SyncReport
 from kvp2p.cli.delivery.safe_names import require_paths
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.client import RequestFailed
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
 PASS_INTERVAL_S: Final = 30.0  # without a change. It doubles with each refusal of one state
 PASS_INTERVAL_S_MAX: Final = 3_600.0
 _STEP_S: Final = 1.0
+_REFUSAL_KEPT_S: Final = 86_400.0  # as long as the history has the record of its rollout
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,17 +78,21 @@ class Syncer:
         self.tried: KeyState | None = None
         self._running: dict[str, str] = {}
         self._refused = ""
+        self._last_refusal: LastRefusal | UnsetType = UNSET  # during a rollout
+        self._refusal_kept_until = 0.0
         self._waiting = ""
         self._interval_s = PASS_INTERVAL_S
         self._next_pass_at = 0.0
 
     @property
     def report(self) -> SyncReport:
+        has_last_refusal = not self._refused and time.monotonic() < self._refusal_kept_until
         return SyncReport(
             running={name: self._running.get(name) or None for name in self._options.namespaces},
             refused=self._refused or None,
             rollouts=self.tried.rollouts if self.tried else {},
             waiting=self._waiting or None,
+            last_refusal=self._last_refusal if has_last_refusal else UNSET,
         )
 
     def recover(self) -> None:
@@ -131,6 +138,9 @@ class Syncer:
                 self._reload_if_due()
             self._next_pass_at = time.monotonic() + self._interval_s
         self.tried = state
+        if self._refused and state.rollouts:
+            self._last_refusal = LastRefusal(self._refused, state.rollouts)
+            self._refusal_kept_until = time.monotonic() + _REFUSAL_KEPT_S
 
     def _undo_unfinished_switch(self) -> None:
         if self._directory.recover():

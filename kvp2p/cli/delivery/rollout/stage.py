@@ -39,7 +39,13 @@ from kvp2p.cli.delivery.rollout.records import (
     StageRules,
 )
 from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.reserved_keys import ROLLOUT_KEY, SAVED_PREFIX, change_mark, is_reserved
+from kvp2p.cli.reserved_keys import (
+    HEARTBEAT_KEY,
+    ROLLOUT_KEY,
+    SAVED_PREFIX,
+    change_mark,
+    is_reserved,
+)
 from kvp2p.client import (
     ConditionFailed,
     KeyPut,
@@ -179,12 +185,15 @@ class Stage:
             lambda: self._commit(replace(self.own_record, changed=self._changed, bake=times))
         )
 
-    def touch(self) -> None:
-        """Give the reserved key a new version. Each `sync` answers that with a report."""
-        self.retrying(lambda: self._commit(self.own_record))
+    def touch(self, puts: Sequence[KeyPut] = ()) -> None:
+        """Give the reserved key a new version. Each `sync` answers that with a report.
+
+        `puts` are a part of the same write, so only the owner of the stage can make them.
+        """
+        self.retrying(lambda: self._commit(self.own_record, puts=puts))
 
     def check_for_saved_values(self) -> bool:
-        return bool(self.retrying(lambda: self._versions(SAVED_PREFIX)))
+        return bool(self.retrying(lambda: self._versions(SAVED_PREFIX)).keys() - {HEARTBEAT_KEY})
 
     def delete_saved_values(self) -> None:
         def attempt() -> None:
@@ -405,7 +414,9 @@ class Stage:
             if_version=version,
         )
 
-    def _commit(self, record: StageRecord, writes: Iterable[KeyWrite] = ()) -> str:
+    def _commit(
+        self, record: StageRecord, writes: Iterable[KeyWrite] = (), puts: Sequence[KeyPut] = ()
+    ) -> str:
         """Store a record and some writes in one atomic write, and return its version."""
         fence = KeyPut(
             ROLLOUT_KEY,
@@ -414,7 +425,7 @@ class Stage:
             if_version=self.version,
             if_exists=None if self.version else False,
         )
-        version = str(self._client.write(self.id, [fence, *map(operation_of, writes)]))
+        version = str(self._client.write(self.id, [fence, *puts, *map(operation_of, writes)]))
         self.record, self.version = record, version
         if record.phase in (StagePhase.BAKING, StagePhase.PASSED):
             self.changed_versions.add(version)

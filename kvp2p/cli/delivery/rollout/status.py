@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, SyncReport, parse_report
+from kvp2p.cli.delivery.rollout.heartbeat import command_state
 from kvp2p.cli.delivery.rollout.records import (
     TIMEOUT_S_DEFAULT,
     StagePhase,
@@ -37,6 +38,12 @@ if TYPE_CHECKING:
 
 _UNDO_PHASES: Final = (StagePhase.UNDOING, StagePhase.UNDONE)
 _STATES: Final = ("refused", "silent", "waiting", "ended", "running")  # in the order of the text
+_COMMAND_STATES: Final = {
+    "running": "Its command is running.",
+    "stopped": "Its command has stopped. Nothing goes on by itself.",
+    "silent": "Its command is silent: it was killed, or cannot reach the cluster.",
+    "unknown": "It is unknown whether its command still runs.",
+}
 _FILES: Final = {
     "new": "the new files",
     "old": "the old files",
@@ -87,11 +94,15 @@ class StageStatus(Struct, kw_only=True):
 
 
 class UnfinishedRollout(Struct, kw_only=True):
-    """A rollout, with the titles of its stages. A command is None if it would be refused."""
+    """A rollout, with the titles of its stages. A command is None if it would be refused.
+
+    `command_state` is running, stopped, silent or unknown, by the heartbeat of its process.
+    """
 
     id: str
     started_ms: int
     stages: list[str]
+    command_state: str = "unknown"
     continue_command: str | None = None
     undo_command: str | None = None
     problem: str | None = None
@@ -181,6 +192,8 @@ class StatusReader:
             return found
         if hidden := sorted(set(record.stages) - self._visible.keys()):
             found.problem = f"deleted, or without a right for this token: {', '.join(hidden)}"
+        held = next(stage for stage in stages if stage.record)
+        found.command_state = command_state(self._client, held)
         phases = {stage.record.phase for stage in stages if stage.record}
         if StagePhase.DONE not in phases:
             found.undo_command = undo_command(titles)
@@ -299,6 +312,7 @@ def describe_status(status: RolloutStatus) -> Iterator[str]:
     for rollout in status.rollouts:
         age = shown_duration(max(0, _now_ms() - rollout.started_ms))
         yield f"A rollout began {age} ago, and is unfinished: {' > '.join(rollout.stages)}"
+        yield _COMMAND_STATES[rollout.command_state]
     for stage in status.stages:
         yield ""
         yield from _describe_stage(stage)
