@@ -36,6 +36,17 @@ export function poll(load, ms, problem, signal) {
   return refresh;
 }
 
+// Like `poll`, for a load whose cost grows with the cluster. It takes at most a fifth of the time.
+export function pacedPoll(load, ms, problem, signal) {
+  let nextAt = 0;
+  async function paced() {
+    await sleep(nextAt - performance.now());
+    const began = performance.now();
+    await load().finally(() => (nextAt = performance.now() + 4 * (performance.now() - began)));
+  }
+  poll(paced, ms, problem, signal);
+}
+
 // Call `onChange(key)` for each change under a prefix, and `onChange(null)` whenever any key may
 // have changed. `onState` gets whether the watch is connected.
 export function watch(namespace, prefix, signal, onChange, onState = () => {}) {

@@ -15,6 +15,7 @@ import { el, fill } from "./dom.js";
 import { flagsPage } from "./flags/flags.js";
 import { keysPage } from "./keys/keys.js";
 import { namespacesPage } from "./keys/namespaces.js";
+import { rolloutsPage } from "./rollouts/rollouts.js";
 import { session, signIn, signOut, signOutAndRevoke } from "./session.js";
 import { handedOverPage, offerSignInAgain, signInPage } from "./sign_in.js";
 import { tokensPage } from "./tokens.js";
@@ -23,6 +24,7 @@ import { button, toast } from "./widgets.js";
 const PAGES = {
   keys: (root, signal, name) => (name ? keysPage : namespacesPage)(root, signal, name),
   flags: flagsPage,
+  rollouts: rolloutsPage,
   cluster: clusterPage,
   members: membersPage,
   sites: sitesPage,
@@ -64,7 +66,7 @@ function showPage() {
 
 function usualSections() {
   const { may, token } = session;
-  if (may.read) return ["keys", "flags"];
+  if (may.read) return ["keys", "flags", "rollouts"];
   if (!token.permissions.includes("evaluate")) return ["keys"];
   return may.write ? ["keys", "flags"] : ["flags"];
 }

@@ -87,8 +87,8 @@ export function rightsIn(name) {
 
 // Return whether the token may write a key that it can read, in the namespace with this id.
 export function mayWriteKey(id, key) {
-  const prefixes = session.token.write_prefixes?.[id] ?? [""];
-  return rightsIn(id).write && prefixes.some((prefix) => key.startsWith(prefix));
+  const { write, writePrefixes } = rightsIn(id);
+  return write && (writePrefixes?.some((prefix) => key.startsWith(prefix)) ?? true);
 }
 
 // Return the prefixes whose lists together have all keys with `prefix` that the token may use.

@@ -47,7 +47,7 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     for value in ("old", "new"):
         kv.put(namespace, "theme", value)
     sign_in(page, node.url, node.new_token("read", name="web", namespaces=[namespace]), "tokens")
-    expect(page.get_by_role("link")).to_have_text(["Keys", "Flags", namespace])
+    expect(page.get_by_role("link")).to_have_text(["Keys", "Flags", "Rollouts", namespace])
     expect(page.get_by_role("button")).to_have_text(["Sign out"])
     link(page, namespace).click()
     page.get_by_label("Select theme").check()
@@ -138,7 +138,7 @@ def test_admin_creates_an_account_and_a_token_and_revokes_it(page: Page, node: N
     other = page.context.new_page()
     sign_in(other, node.url, secret)
     expect(other.get_by_text("This token sees no namespaces")).to_be_visible()
-    expect(other.get_by_role("link")).to_have_text(["Keys", "Flags"])
+    expect(other.get_by_role("link")).to_have_text(["Keys", "Flags", "Rollouts"])
     button(page, "Revoke ops").click()
     confirm(page, "Revoke")
     expect(row_with(page, "ops")).to_have_count(0)

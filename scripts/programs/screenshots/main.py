@@ -2,13 +2,16 @@
 
 Starts a cluster of three nodes, and shows it empty, with usual data, and very full with a lost
 node. Each picture is made at three widths, light and dark: DIR/usual-keys-390-dark.png. All data is
-real, except the reports of the edges, and an hour of traffic for the plots of the full cluster.
+real, except the reports of the edges and of a thousand machines, and an hour of traffic for the
+plots of the full cluster. The pictures DIR/console*.png belong into kvp2p/docs/guides/use.
 
 Needs Chromium. Fails if a page is wider than its window, or if a script of the page fails.
 """
 
+import json
 import math
 import random
+import re
 import sys
 import time
 from pathlib import Path
@@ -19,6 +22,7 @@ from playwright.sync_api import Locator, Page, Route, expect
 
 from kvp2p import Client
 from kvp2p.cli.standard_streams import run_program
+from kvp2p.client import KeyDelete, KeyPut
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.command_line import program_parser
@@ -27,8 +31,11 @@ from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, 
 from scripts.programs.screenshots.sample_data import HOSTILE, USUAL, many_keys
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report, sample_mesh
 from scripts.programs.screenshots.sample_flags import HOSTILE_FLAGS, USUAL_FLAGS, create_flags
+from scripts.programs.screenshots.sample_rollouts import sample_shops
 
 WINDOWS: Final = ((390, 800), (900, 800), (1400, 860))
+GUIDE_WIDTH: Final = 1_000  # about as wide as the text of a guide
+GUIDE_HEIGHT: Final = 800
 
 
 class Camera:
@@ -73,6 +80,18 @@ class Camera:
         part.evaluate("part => part.style.borderRadius = 0")  # or the corners show what is behind
         part.screenshot(path=self._folder / f"{name}.png")
 
+    def take_for_guide(self, name: str, last: Locator) -> None:
+        """Take one narrow, light picture, from the top of the page to the end of an element."""
+        self.page.set_viewport_size({"width": GUIDE_WIDTH, "height": GUIDE_HEIGHT})
+        self.page.emulate_media(color_scheme="light")
+        box = last.bounding_box()
+        assert box is not None, "the element is visible"
+        self.page.screenshot(
+            path=self._folder / f"{name}.png",
+            full_page=True,
+            clip={"x": 0, "y": 0, "width": GUIDE_WIDTH, "height": box["y"] + box["height"] + 12},
+        )
+
 
 def show_empty(camera: Camera, node: Node, kv: Client) -> None:
     camera.page.goto(node.url)
@@ -97,6 +116,7 @@ def show_usual(camera: Camera, node: Node, kv: Client) -> None:
     camera.visit("usual-image", "keys/settings?key=images/logo.svg", "History")
     camera.visit("usual-hex", "keys/settings?key=keys/signing.bin&view=list", "History")
     camera.visit("usual-key", "keys/settings?key=flags/checkout", "History")
+    camera.take_for_guide("console", page.get_by_role("definition").last)
     page.get_by_role("button", name="Show the version").nth(1).click()
     camera.take("usual-diff", "What it changed")
     button(page, "Cancel").click()
@@ -119,6 +139,7 @@ def show_usual(camera: Camera, node: Node, kv: Client) -> None:
     kv.delete("settings", "banner")
     camera.visit("usual-deleted", "keys/settings?view=deleted&key=banner", "its last value")
     camera.visit("usual-cluster", "cluster", "Reads and writes of keys")
+    camera.take_for_guide("console-cluster", page.get_by_role("table").first)
     camera.visit("usual-members", "members", "Fingerprint")
     button(page, "Change settings").click()
     camera.take("usual-settings", "Replace after")
@@ -157,6 +178,43 @@ def show_flags(camera: Camera, node: Node, kv: Client) -> None:
     button(page, "Cancel").click()
 
 
+def show_changes(camera: Camera, node: Node, kv: Client) -> None:
+    page = camera.page
+    kv.create_namespace("shop")
+    camera.visit("empty-changes", "changes/shop", "No recent changes")
+    tokens = (node.new_token("write", name=name) for name in ("ada", "price-import"))
+    with Client(node.url, next(tokens)) as ada, Client(node.url, next(tokens)) as job:
+        delivery = {"free_from": 50, "days": 2, "countries": ["de", "fr"]}
+        ada.put("shop", "delivery", json.dumps(delivery))
+        job.write("shop", [KeyPut("prices/coffee", "4.20"), KeyPut("prices/tea", "3.10")])
+        ada.put("shop", "delivery", json.dumps(delivery | {"free_from": 5}))
+        job.write("shop", [KeyPut("prices/coffee", "4.50"), KeyDelete("prices/tea")])
+    camera.visit("usual-changes", "changes/shop", "price-import")
+    camera.take_for_guide("console-changes", page.get_by_role("table"))
+    page.get_by_role("button", name="Show the change").nth(1).click()
+    camera.take("usual-change", "free_from")
+    camera.take_part("console-change", page.get_by_role("dialog"))
+    button(page, "Cancel").click()
+    page.get_by_role("button", name="Show the change").nth(2).click()
+    camera.take("usual-change-overtaken", "What the undo changes now")
+
+
+def show_rollouts(camera: Camera, node: Node, kv: Client) -> None:
+    page = camera.page
+    camera.visit("empty-rollouts", "rollouts", "No recent rollouts")
+    with sample_shops(node, kv) as shops:
+        shops.roll_out("colur = green\n").wait()
+        camera.visit("usual-rollout-undone", "rollouts/config-canary", "unknown setting")
+        rollout = shops.roll_out("colour = green\n")
+        camera.visit("usual-rollouts", "rollouts", "baking")
+        camera.visit("usual-rollout", "rollouts/config-canary", "Baked for")
+        expect(page.get_by_text(re.compile(r"Baked for \d\d"))).to_be_visible()
+        camera.take_for_guide("console-rollouts", page.get_by_role("region", name="Stage 2"))
+        rollout.terminate()
+        shops.invent_reports()
+        camera.visit("full-rollout", "rollouts/config-canary", "command stopped")
+
+
 def show_edges(camera: Camera, node: Node, cluster: Cluster) -> None:
     camera.visit("empty-sites", "sites", "No sites")
     camera.visit("empty-edges", "edges", "No edges")
@@ -192,6 +250,7 @@ def show_full(camera: Camera, node: Node, kv: Client, cluster: Cluster, keys: in
     for name, begin in (("html", "<img"), ("long", "long"), ("deep", "deep")):
         key = next(text for text in HOSTILE if text.startswith(begin))
         camera.visit(f"full-{name}", f"keys/big?key={quote(key, safe='')}", "History")
+    camera.visit("full-changes", "changes/big", "Show older changes")
     camera.visit("full-list", "keys/big?view=list", "Show more")
     began = time.monotonic()
     page.get_by_role("searchbox").fill("sessions/00004")
@@ -262,12 +321,14 @@ def main() -> int:
 
 def take_all(folder: Path, keys: int) -> list[str]:
     """Take all pictures, and return the faults of the pages."""
-    with chromium() as browser, Cluster(3) as cluster:
+    with chromium() as browser, Cluster(3, settings={"audit.keys": "writes"}) as cluster:
         camera = Camera(browser.new_page(), folder)
         node, kv = cluster.members[0], cluster.client("n1")
         show_empty(camera, node, kv)
         show_usual(camera, node, kv)
         show_flags(camera, node, kv)
+        show_changes(camera, node, kv)
+        show_rollouts(camera, node, kv)
         show_edges(camera, node, cluster)
         show_full(camera, node, kv, cluster, keys)
     return camera.faults
