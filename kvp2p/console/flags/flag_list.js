@@ -8,7 +8,7 @@ import { changesLink } from "../keys/keys.js";
 import { keptOf } from "../keys/values.js";
 import { poll, refresher, watch } from "../live.js";
 import { problemArea } from "../problems.js";
-import { allowedPrefixes, evaluateFlags, rightsIn, session } from "../session.js";
+import { allowedPrefixes, evaluateFlags, mayWriteKey, rightsIn, session } from "../session.js";
 import { button, clamped, empty, heading, input, note, rowButton } from "../widgets.js";
 import { table, toast } from "../widgets.js";
 import { draftOf, isSwitchedOn, switched } from "./draft.js";
@@ -24,8 +24,7 @@ export function flagList(root, signal, namespace) {
   const { client } = session;
   const may = rightsIn(namespace);
   const prefixes = allowedPrefixes("");
-  const writable = may.writePrefixes ?? prefixes;
-  const mayWrite = (name) => may.write && writable.some((prefix) => name.startsWith(prefix));
+  const mayWrite = (name) => mayWriteKey(namespace, name);
   let mayRead = may.read;
   let flags = null; // until they are loaded
   let results = new Map();
@@ -35,7 +34,8 @@ export function flagList(root, signal, namespace) {
   const evaluateSoon = refresher(evaluate, trialProblem, signal);
   const trial = contextFields(evaluateSoon);
   const act = (work) => () => work().then(failure.clear, failure.show).then(refresh);
-  const create = act(() => editFlag(namespace, { prefix: writable[0] }));
+  const [firstWritable] = may.writePrefixes ?? prefixes;
+  const create = act(() => editFlag(namespace, { prefix: firstWritable }));
   const filter = input({ type: "search", "aria-label": "Filter", placeholder: "Filter" });
   filter.oninput = draw;
   const title = [el("a", { href: "#/flags" }, "Flags"), " / ", shown(namespace)];
