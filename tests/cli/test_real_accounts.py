@@ -272,3 +272,35 @@ def test_time_for_which_deleted_namespaces_are_kept_is_a_setting(cli: Cli) -> No
     printed(cli("namespace", "create", "brief"))
     assert cli("namespace", "delete", "brief", "--yes").err == "Deleted.\n"
     assert printed(cli("namespace", "keep-deleted", "1 week")) == "7 days"
+
+
+def test_token_that_inherits_an_expiry_is_created_with_a_warning(cli: Cli) -> None:
+    lasting = cli("token", "create", "lasting", "-p", "read")
+    parent = cli("token", "create", "for-a-day", "-p", "admin", "--expires-in", "86400")
+    assert "Warning" not in lasting.err + parent.err
+    till = cli("token", "create", "till", "-p", "read", "--json", token=printed(parent))
+    assert till.document["expires_at"] is not None
+    assert "Warning: the new token expires with your own, at 20" in till.err
+
+
+def test_prefix_without_a_separator_causes_a_warning(cli: Cli) -> None:
+    for title in ("takings", "refunds"):
+        printed(cli("namespace", "create", title))
+    warning = "Warning: the prefix 'till-1' also covers keys such as 'till-12/a'"
+    create = ("token", "create", "till-1", "--write", "takings")
+    assert "Warning" not in cli(*create, "--write-prefix", "takings=till-1/").err
+    grant = ("token", "grant", id_of(cli, "till-1"), "--write", "refunds")
+    assert warning in cli(*grant, "--write-prefix", "refunds=till-1").err
+    assert warning in cli(*create, "--write-prefix", "takings=till-1").err
+    assert warning in cli(*create, "--prefix", "till-1").err
+
+
+def test_account_without_rates_or_a_quota_of_bytes_causes_warnings(cli: Cli) -> None:
+    account = printed(cli("account", "create", "stranger"))
+    create = ("token", "create", "stranger", "-p", "admin", "--account", account)
+    assert "Warning: the token has no rates" in cli(*create).err
+    assert "Warning" not in cli(*create, "--requests-per-second", "500").err
+    printed(cli("namespace", "create", "counted"))
+    for quota in (("account", "quota", account), ("namespace", "quota", "counted")):
+        assert "Also set --bytes" in cli(*quota, "--keys", "10").err
+        assert "Warning" not in cli(*quota, "--bytes", "1MB").err

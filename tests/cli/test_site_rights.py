@@ -144,3 +144,32 @@ def test_withdrawal_asks_at_a_terminal_and_again_if_the_site_has_changed(cli: Cl
         assert b"riga: read prices, queue sales." in question_at(terminal)
         os.write(terminal, b"n\n")
     assert b"riga\tnone\tprices\t-\t-\tsales\n" in cli("site", "list").out
+
+
+@pytest.mark.parametrize("command", ["grant", "set", "import"])
+def test_right_to_write_warns_until_it_has_a_quota_and_a_prefix(
+    cli: Cli, tmp_path: Path, command: str
+) -> None:
+    title = f"{command}-takings"
+
+    def warnings(site: str, prefix: str = "") -> str:
+        arguments = [site, "--queue", f"{command}-tak*"]
+        arguments += ["--write-prefix", f"{command}-tak*={prefix}"] if prefix else []
+        if command == "import":
+            text = f'[sites.{site}]\nqueue = ["{command}-tak*"]\n'
+            text += f'write_prefixes."{command}-tak*" = ["{prefix}"]' if prefix else ""
+            (tmp_path / "sites.toml").write_text(text)
+            arguments = [str(tmp_path / "sites.toml")]
+        result = cli("site", command, *arguments)
+        assert result.status == 0, result.err
+        return "".join(line for line in result.err.splitlines() if line.startswith("Warning"))
+
+    assert cli("namespace", "create", title).status == 0
+    alone = warnings(f"{command}-a")
+    assert alone.endswith(f"kvp2p namespace quota {title} --bytes 100MB")
+    assert cli("namespace", "quota", title, "--bytes", "100MB").err == ""
+    shared = warnings(f"{command}-b")
+    assert f"{command}-b can change the keys of other sites, such as {command}-a" in shared
+    assert "quota" not in shared
+    assert warnings(f"{command}-c", "{site}/") == ""
+    assert "also covers keys such as 'd2/a'" in warnings(f"{command}-d", "d")

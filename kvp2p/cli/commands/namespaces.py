@@ -225,6 +225,8 @@ def namespace_quota(
     path = f"/namespaces/{session.namespace_id(namespace)}/quota"
     request = NamespaceQuotaRequest(**changes) if changes else None
     info = session.ask(NamespaceQuota, "PUT" if changes else "GET", path, request)
+    if changes:
+        _warn_of_unlimited_bytes(info.quota)
     if session.as_json:
         print_json(info)
         return
@@ -580,10 +582,19 @@ def change_quota(
         info = session.ask(
             AccountInfo, "PUT", f"/accounts/{info.id}/quota", QuotaRequest(**changes)
         )
+        _warn_of_unlimited_bytes(info.quota)
     if session.as_json:
         print_json(info)
     else:
         _print_accounts([info])
+
+
+def _warn_of_unlimited_bytes(quota: dict[str, int | None]) -> None:
+    if quota.get("keys") is not None and quota.get("bytes") is None:
+        say(
+            "Warning: a quota of keys limits neither the size of values nor deleted keys, so the "
+            "disks can still become full. Also set --bytes."
+        )
 
 
 def _parse_amount(name: str, text: str) -> int | None:

@@ -15,6 +15,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from kvp2p.cli.admin.site_risks import warn_of_risks
 from kvp2p.cli.bulk.writes import batches_of
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.files import file_or_dash, open_input
@@ -129,6 +130,7 @@ def grant(
             write_prefixes=prefix_lists(added.write_prefixes) or None,
         )
     _print_site(session, site, _unmatched(namespaces, [added]), withdrawn)
+    warn_of_risks(session, {name: added}, namespaces)
 
 
 @with_session
@@ -171,6 +173,7 @@ def change(
     _print_site(session, site, _unmatched(namespaces, [rights]), withdrawn)
     if not session.as_json and before not in (NO_RIGHTS, rights):
         say(f"Before, it had {shown_rights(before)}.")
+    warn_of_risks(session, {name: rights}, namespaces)
 
 
 def _given_rights(name: str, write_prefix: list[str] | None, *options: list[str] | None) -> Rights:
@@ -389,6 +392,8 @@ def import_sites(
             _require_unchanged(session, present)
         with _naming_the_upgrade():
             _apply(session, changes)
+        granted = {step.name: step.after for step in changes if step.after}
+        warn_of_risks(session, granted, namespaces)
     kept = [] if prune else [site.name for site in absent]
     if session.as_json:
         listed = [

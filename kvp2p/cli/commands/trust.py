@@ -116,6 +116,7 @@ def add(
         scope=scope,
     )
     rule = session.ask(TrustInfo, "POST", "/trust", request)
+    options.warn_of_open_prefixes(options.prefixes_in(rights, prefix))
     _warn_of_lost_authors(session)
     if session.as_json:
         print_json(rule)

@@ -5,9 +5,11 @@ Decides: how they become the fields of a request. Sites share only `--write-pref
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
 from kvp2p.cli.failures import usage
+from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 
 if TYPE_CHECKING:
@@ -95,3 +97,18 @@ def parse_write_prefixes(texts: _Repeated) -> dict[str, list[str]]:
             )
         prefixes.setdefault(namespace, []).append(prefix)
     return prefixes
+
+
+def warn_of_open_prefixes(prefixes: Iterable[str]) -> None:
+    """Warn of the first prefix that lacks a separator: `till-1` also covers `till-10/`."""
+    if prefix := next((prefix for prefix in prefixes if prefix[-1:].isalnum()), None):
+        say(
+            f"Warning: the prefix {prefix!r} also covers keys such as {prefix + '2/a'!r}. "
+            f"If you do not want that, use one that ends with a separator: {prefix + '/'!r}."
+        )
+
+
+def prefixes_in(rights: dict[str, Any], key_prefixes: _Repeated = None) -> list[str]:
+    """Return the prefixes in the result of `rights_fields`, and those of --prefix."""
+    lists = (rights["write_prefixes"] or {}).values()
+    return [*(prefix for prefixes in lists for prefix in prefixes), *(key_prefixes or ())]
