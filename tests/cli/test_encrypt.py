@@ -1,6 +1,7 @@
 """`kvp2p encrypt`, and the option --master-key of `init` and `restore`."""
 
 import secrets
+import tempfile
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
@@ -35,7 +36,7 @@ def test_encrypt_stores_the_absolute_path_of_the_key(kvp2p: Run, directory: Path
     refused = kvp2p("encrypt", "--dir", "n1")
     assert (refused.status, "pass --master-key file:PATH" in refused.err) == (2, True)
     done = kvp2p("encrypt", "--dir", "n1", "--master-key", "file:master.key")
-    assert (done.status, done.out, done.err) == (0, b"", "n1 is encrypted.\n")
+    assert (done.status, done.out, done.err.splitlines()[1:]) == (0, b"", ["n1 is encrypted."])
     assert setting_of(directory) == f"file:{directory.parent}/master.key"
     again = kvp2p("encrypt", "--dir", "n1", "--json")
     assert again.document == {
@@ -108,3 +109,14 @@ def test_new_and_restored_nodes_take_the_place_of_the_key(kvp2p: Run, directory:
     restored = kvp2p("restore", "n2.backup", "n3", "--master-key", "file:moved.key")
     assert restored.status == 0
     assert setting_of(place / "n3") == f"file:{place}/moved.key"
+
+
+def test_key_on_the_disk_of_the_node_causes_a_warning(kvp2p: Run, directory: Path) -> None:
+    warning = "Warning: the master key is on the same disk as the node"
+    assert warning in kvp2p("encrypt", "--dir", "n1", "--master-key", "file:master.key").err
+    assert warning in kvp2p("init", "--dir", "n2", "--master-key", "file:master.key").err
+    with tempfile.NamedTemporaryFile("w", dir="/dev/shm") as key:
+        key.write(secrets.token_hex(32))
+        key.flush()
+        elsewhere = kvp2p("encrypt", "--dir", "n1", "--master-key", f"file:{key.name}")
+    assert (elsewhere.status, elsewhere.err) == (0, "n1 is encrypted with new keys.\n")

@@ -363,7 +363,7 @@ def test_backup_restore_and_scrub_work_as_documented(first_cluster: FirstCluster
 def test_running_node_is_encrypted_as_documented(first_cluster: FirstCluster) -> None:
     (commands,) = code_blocks(DOCS / "guides/secure/encryption.md", "Encrypt the disk")
     commands = commands.replace("/mnt/keys", ".")
-    commands = commands.replace("sudo systemctl restart kvp2p", "kvp2p local restart n1")
+    commands = commands.replace("systemctl restart kvp2p", "kvp2p local restart n1")
     commands = commands.replace("# the node runs; exits with 9", "&& exit 1 || test $? = 9")
     run_shell(commands, first_cluster.directory, first_cluster.environment)
     status = json.loads(run_shell("kvp2p status --json", ROOT, first_cluster.environment))

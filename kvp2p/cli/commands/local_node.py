@@ -30,6 +30,7 @@ from kvp2p.cli.options.local_node import (
     MasterKey,
     MeshPort,
     absolute_key_file,
+    warn_of_key_beside_store,
 )
 from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
@@ -197,6 +198,7 @@ def init(
         message = "interrupted; the cluster may have admitted this machine"
         advice = f"{next_step(is_edge=is_edge)}."
         raise Failure(UNKNOWN, "outcome_unknown", message, advice) from None
+    warn_of_key_beside_store(master_key, created.directory)
     document: dict[str, Any] = {
         "cluster_id": created.cluster_id.hex(),
         "account_id": created.account_id.hex(),
@@ -307,8 +309,8 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
     why. For example, a node that ran beside plain values needs a restart and a second run.
 
     Examples:
-      (umask 077; openssl rand -hex 32 > master.key)
-      kvp2p encrypt --dir ./n1 --master-key file:master.key
+      (umask 077; openssl rand -hex 32 > /mnt/keys/master.key)
+      kvp2p encrypt --dir ./n1 --master-key file:/mnt/keys/master.key
       kvp2p encrypt --dir ./n1
     """
     from kvp2p.server.offline.encrypt_node import encrypt_node
@@ -323,6 +325,7 @@ def encrypt(directory: Directory, master_key: MasterKey = None, as_json: Json = 
             "interrupted; the node works, but some values may not be encrypted yet",
             "Run the command again: it continues.",
         ) from error
+    warn_of_key_beside_store(master_key, directory)
     document: dict[str, object] = {
         "directory": str(directory.absolute()),
         "was_encrypted": done.was_encrypted,

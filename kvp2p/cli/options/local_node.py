@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 from kvp2p.cli.failures import REFUSED, Failure, usage
 from kvp2p.cli.options.files import path_only
+from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 
 _HELLO_SECONDS: Final = 2.0  # a node sends its first message at once; guess
@@ -51,6 +52,17 @@ def absolute_key_file(setting: str | None) -> str | None:
     if (kind, path) == ("file", "-"):
         usage("the master key cannot come from stdin, because it is read more than once")
     return f"file:{Path(path).absolute()}" if kind == "file" and path else setting
+
+
+def warn_of_key_beside_store(setting: str | None, directory: Path) -> None:
+    """Warn if a master key is a file on the same file system as a data directory."""
+    kind, _, path = (setting or "").partition(":")
+    with contextlib.suppress(OSError):  # the command has read both, and reported their errors
+        if kind == "file" and Path(path).stat().st_dev == directory.stat().st_dev:
+            say(
+                "Warning: the master key is on the same disk as the node, so a thief of this disk "
+                "can read all data. Move the key, and correct master_key in kvp2p.toml."
+            )
 
 
 def require_socket_version(directory: Path) -> None:
