@@ -2,6 +2,7 @@
 
 import os
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,7 @@ def test_restore_of_the_only_node_recommends_to_lead_alone(
     result = kvp2p("restore", str(tmp_path / "b"), str(tmp_path / "again"))
     assert result.status == 0
     assert "restore again with --lead-alone" in result.err
+    assert "Make sure that the original n1 does not run" in result.err
     assert f"Next: kvp2p serve --dir {tmp_path}/again" in result.err
     assert is_marked(tmp_path / "again")
     document = kvp2p(
@@ -71,6 +73,31 @@ def test_restore_of_the_only_node_recommends_to_lead_alone(
     ).document
     assert (document["directory"], document["waits_for_a_peer"]) == (str(tmp_path / "alone"), False)
     assert not is_marked(tmp_path / "alone")
+
+
+def test_dry_run_of_a_restore_checks_the_backup_and_leaves_no_node(
+    kvp2p: Run, directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (temporary := tmp_path / "temporary").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+    kvp2p("backup", str(directory), file := str(tmp_path / "b"))
+    result = kvp2p("restore", file, str(tmp_path / "again"), "--dry-run")
+    assert (result.status, "can be restored: node n1" in result.err) == (0, True)
+    assert kvp2p("restore", file, "--dry-run", "--json").document["name"] == "n1"
+    whole = Path(file).read_bytes()
+    cut = kvp2p("restore", "-", "--dry-run", stdin=whole[: len(whole) // 2])
+    assert (cut.status, "damaged or incomplete" in cut.err) == (3, True)
+    assert [*temporary.iterdir(), *tmp_path.glob("again")] == []
+
+
+def test_restore_needs_a_directory_and_an_archive_has_no_dry_run(kvp2p: Run) -> None:
+    for arguments, advice in (
+        (["n1.backup"], "DIR is missing"),
+        (["file:///archive"], "an archive needs a DIR"),
+        (["file:///archive", "n1", "--dry-run"], "kvp2p archive verify"),
+    ):
+        result = kvp2p("restore", *arguments)
+        assert (result.status, advice in result.err) == (2, True)
 
 
 def test_restore_of_a_member_explains_that_it_catches_up_first(

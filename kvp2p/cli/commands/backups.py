@@ -149,8 +149,8 @@ def restore(
         ),
     ],
     directory: Annotated[
-        Path, Argument(parser=path_only, metavar="DIR", help="New or empty directory.")
-    ],
+        Path | None, Argument(parser=path_only, metavar="DIR", help="New or empty directory.")
+    ] = None,
     key: ArchiveKey = None,
     at: Annotated[
         str | None,
@@ -175,6 +175,9 @@ def restore(
         ),
     ] = False,
     master_key: MasterKey = None,
+    is_dry_run: Annotated[
+        bool, Option("--dry-run", help="Only check a backup, in TMPDIR. Needs no DIR.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Create a data directory from an archive or a backup file.
@@ -195,12 +198,15 @@ def restore(
       kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --host 10.0.0.1
       kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --at 2026-03-01T12:30
       kvp2p restore n1-monday.backup ./n1
+      kvp2p restore n1-monday.backup --dry-run
       kvp2p restore --lead-alone n1-monday.backup ./n1
       gunzip < n1.backup.gz | kvp2p restore - ./n1
     """
     places = {"host": host, "advertise": advertise, "data_port": data_port, "mesh_port": mesh_port}
     master_key = absolute_key_file(master_key)
     if "://" in source:
+        if is_dry_run or directory is None:
+            usage("an archive needs a DIR, and has no --dry-run; `kvp2p archive verify` checks it")
         if lead_alone:
             usage("a node that is restored from an archive always leads; remove --lead-alone")
         settings = {**places, "master_key": master_key}
@@ -222,7 +228,26 @@ def restore(
         if given is not None:
             flag = "--" + option.replace("_", "-")
             usage(f"{flag} is only for an archive, whose URL begins like s3:// or file://")
-    _restore_backup(file_or_dash(source), directory, master_key, lead_alone, as_json)
+    if is_dry_run:
+        _check_backup(file_or_dash(source), master_key, as_json)
+    elif directory is None:
+        usage("DIR is missing; name a new or empty directory, or add --dry-run")
+    else:
+        _restore_backup(file_or_dash(source), directory, master_key, lead_alone, as_json)
+
+
+def _check_backup(file: Path, master_key: str | None, as_json: bool) -> None:
+    """Take each step of a restore, but leave no second copy of the node that could be started."""
+    from kvp2p.server.offline.restore_backup import open_backup
+
+    with open_backup_file(file) as source, byte_progress("checking") as on_progress:
+        replica, manifest = open_backup(source, master_key=master_key, on_progress=on_progress)
+    replica.close()
+    warn_of_removed_values(manifest)
+    if as_json:
+        print_json({"dry_run": True, **manifest.document()})
+        return
+    say(f"The backup can be restored: node {manifest.name}, as of {manifest.made_at}.")
 
 
 def _restore_backup(
@@ -272,6 +297,7 @@ def _restore_backup(
         say("The node cannot lead until it has caught up with another member.")
     elif made.is_edge:
         say("It is an edge. It fetches the newer writes as soon as it reaches its cluster.")
+    say(f"Make sure that the original {manifest.name} does not run: this is the same node.")
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
 
 
