@@ -198,12 +198,16 @@ class CacheStatus(Struct, kw_only=True):
 
 
 class ExpiringToken(Struct, frozen=True, kw_only=True):
-    """A token or a trust rule that is in use, and expires at a unix second."""
+    """A token or a trust rule that is in use, and expires at a unix second.
+
+    Without `is_seen`, no member has seen it lately, but it may be in use at an edge.
+    """
 
     id: str
     name: str
     expires_at: int
     is_rule: bool
+    is_seen: bool = True
 
 
 class NodeStatus(Struct, kw_only=True):

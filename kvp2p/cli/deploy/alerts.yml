@@ -353,7 +353,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A token or a trust rule that is in use expires in less than 7 days"
+          summary: "A token or a trust rule that may be in use expires in less than 7 days"
           description: >-
             `kvp2p status` names it. Give its programs a new token, and revoke the old one. Add a
             rule anew with a token that lives longer.

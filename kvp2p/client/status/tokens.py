@@ -17,6 +17,7 @@ def describe_expiring(tokens: Sequence[ExpiringToken]) -> Iterator[str]:
             name, advice = f"trust rule {token.name}", "Add it anew with a token that lives longer."
         else:
             name, advice = f"token {token.name!r} ({token.id})", "Replace it, and revoke it."
-        yield f"The {name} is in use, and expires on {when}. {advice}"
+        use = "is in use" if token.is_seen else "may be in use at an edge"
+        yield f"The {name} {use}, and expires on {when}. {advice}"
     if len(tokens) > NAMED_MAX:
         yield "Further tokens expire soon. See `kvp2p token list`."

@@ -21,12 +21,13 @@ from itertools import islice
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from kvp2p.client.admin_documents import ExpiringToken
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION, CLUSTER_VERSION_KEY
-from kvp2p.core.data.edges import decode_row_value
+from kvp2p.core.data.edges import EDGE_PREFIX, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put
-from kvp2p.core.data.row import is_value, row_body, row_version
+from kvp2p.core.data.row import is_value, row_body, row_expires_at, row_version
 from kvp2p.core.data.system_rows import (
     TOKEN_PREFIX,
     USED_PREFIX,
@@ -166,19 +167,30 @@ def last_used_at(txn: ReadTransaction, token: Token) -> int | None:
 
 
 def expiring_tokens(txn: ReadTransaction, now_s: float) -> list[ExpiringToken]:
-    """Return the tokens and rules that are in use and will expire, the first one first.
+    """Return the tokens and rules that may be in use and will expire, the first one first.
 
-    A token that lives no longer than a signed-in one is meant to expire, and is left out.
+    Edges do not report the tokens that they see. So in a cluster with edges, each token may be in
+    use. One that lives no longer than a signed-in one is meant to expire, and is left out.
     """
-    found = []
+    found = {token.id: token for token in _expiring_at_edges(txn) if token.expires_at > now_s}
     for key, row in system_rows_under(txn, USED_PREFIX):
         token_row = _token_row(txn, key)
         token = None if token_row is None else _expiring(token_row)
         if token is not None and token.expires_at > now_s:
             day = _day_in(row)
             if day is not None and day >= now_s // DAY_S - TOKEN_IN_USE_DAYS:
-                found.append(token)
-    return sorted(found, key=lambda token: token.expires_at)
+                found[token.id] = token
+    return sorted(found.values(), key=lambda token: token.expires_at)
+
+
+def _expiring_at_edges(txn: ReadTransaction) -> Iterator[ExpiringToken]:
+    if not any(is_value(row) for _, row in system_rows_under(txn, EDGE_PREFIX)):
+        return
+    for _, row in system_rows_under(txn, TOKEN_PREFIX):
+        # Only the row of a signed-in token expires. There may be many, so do not decode them.
+        token = _expiring(row) if is_value(row) and not row_expires_at(row) else None
+        if token is not None and not token.is_rule:  # only members see the use of a rule
+            yield structs.replace(token, is_seen=False)
 
 
 @lru_cache(TOKENS_MAX)

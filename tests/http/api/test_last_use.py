@@ -1,6 +1,7 @@
 """The last use of tokens, and the warning before one expires."""
 
 import json
+import re
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,7 +14,8 @@ import trio
 from kvp2p.client.admin_documents import ExpiringToken
 from kvp2p.client.status.tokens import describe_expiring
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
-from kvp2p.core.data.operations import Put, refused
+from kvp2p.core.data.edges import edge_key
+from kvp2p.core.data.operations import Delete, Put, refused
 from kvp2p.core.data.row import is_value
 from kvp2p.core.data.system_rows import USED_PREFIX
 from kvp2p.core.ids import SYSTEM_NAMESPACE
@@ -169,3 +171,28 @@ async def test_only_lasting_tokens_and_rules_that_are_in_use_count_as_expiring(
         assert float(line.split()[-1]) == expiring(0)[0].expires_at
         warnings = sorted(describe_expiring((await days.rest.api._status()).expiring_tokens))
         assert [text[:17] for text in warnings] == ["The token 'soon' ", "The trust rule ci"]
+
+
+async def test_token_that_no_member_has_seen_counts_as_expiring_while_an_edge_exists(
+    short_tmp_path: Path,
+) -> None:
+    async with calendar(short_tmp_path) as days:
+        for name, life in (("brief", 0.5), ("endless", 0), ("till", 2)):
+            await days.create(name, life)
+        await days.use(token := (await days.create("web", 3))["token"])
+        await days.member.add("idle", token)
+        await days.rest.gateway.used_tokens.store()
+
+        def warnings() -> list[str]:
+            with days.rest.replica.view() as view:
+                tokens = expiring_tokens(view.transaction, time.time())
+            return [
+                re.sub(r" \(\w+\)|, and expires.*", "", text) for text in describe_expiring(tokens)
+            ]
+
+        seen = "The token 'web' is in use"
+        assert warnings() == [seen]
+        days.rest.writer.write(Put(SYSTEM_NAMESPACE, edge_key("till-1"), b"{}"))
+        assert warnings() == ["The token 'till' may be in use at an edge", seen]
+        days.rest.writer.write(Delete(SYSTEM_NAMESPACE, edge_key("till-1")))
+        assert warnings() == [seen]
