@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -27,7 +28,7 @@ from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
-from kvp2p.client.tokens.sources import HeldToken, TokenSource
+from kvp2p.client.tokens.sources import TOKEN_FILE_IGNORED, HeldToken, TokenSource
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
 
@@ -243,6 +244,8 @@ def session_of(
         from kvp2p.client.tokens.sign_in import default_source
 
         tokens = default_source(urls, is_command=True)
+    elif tokens is root.tokens and all(map(os.environ.get, ("KVP2P_TOKEN", "KVP2P_TOKEN_FILE"))):
+        say(f"Warning: {TOKEN_FILE_IGNORED}.")
     session = context.obj = Session(urls, tokens, as_json or root.as_json, ca_file=root.ca_file)
     return session
 

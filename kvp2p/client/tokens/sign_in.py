@@ -35,6 +35,7 @@ from kvp2p.client.tokens.logins import (
 )
 from kvp2p.client.tokens.sources import (
     ARRIVAL_S,
+    TOKEN_FILE_IGNORED,
     HeldToken,
     OpenRoutes,
     TokenFile,
@@ -68,6 +69,8 @@ def default_source(urls: Sequence[str], *, is_command: bool = False) -> TokenSou
     """
     token, token_file, jwt_file = (os.environ.get(name, "") for name in VARIABLES)
     if token:
+        if token_file:
+            _LOG.warning(TOKEN_FILE_IGNORED)
         return TokenSource(token)
     if token_file:
         return TokenFile(token_file)

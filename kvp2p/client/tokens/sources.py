@@ -30,6 +30,8 @@ FILE_BYTES_MAX: Final = 64 * 1024  # more than any token or JWT
 _PAUSE_S_MIN: Final = 0.05
 _PRINTABLE: Final = re.compile("[!-~]*")
 _WHOLE_TOKENS: Final = re.compile(r"({0})(?:\s+({0}))?".format("kv[a-z]{0,16}_[!-~]{43,}"))
+# A new token in that file would seem to work, until the old one is revoked.
+TOKEN_FILE_IGNORED: Final = "KVP2P_TOKEN_FILE is ignored, because KVP2P_TOKEN is set; unset one"
 _LOG: Final = logging.getLogger("kvp2p.client")
 
 

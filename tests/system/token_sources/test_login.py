@@ -110,7 +110,10 @@ def test_stored_token_is_sent_neither_to_another_address_nor_to_another_cluster(
 
 
 def test_first_source_in_the_order_counts(
-    run_command: Run, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+    run_command: Run,
+    tenant: Tenant,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     tenant.add_rule()
     sign_in(run_command, tenant)
@@ -126,8 +129,12 @@ def test_first_source_in_the_order_counts(
         printed.append(run_command("token", "print").out)
     assert printed[0] != printed[1] != printed[2] == tenant.token_file.read_bytes()
     assert printed[3] == b"kv_variable\n"
+    ignored = "KVP2P_TOKEN_FILE is ignored, because KVP2P_TOKEN is set"
+    assert run_command("token", "print").err.count(ignored) == 1
     assert run_command("token", "print", "--token", "kv_option").out == b"kv_option\n"
     assert "Run: unset KVP2P_TOKEN\n" in sign_in(run_command, tenant).err
+    with Client():
+        assert caplog.text.count(ignored) == 1
 
 
 def test_commands_of_a_pod_share_a_token_but_need_no_folder(
