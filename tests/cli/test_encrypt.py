@@ -115,6 +115,8 @@ def test_key_on_the_disk_of_the_node_causes_a_warning(kvp2p: Run, directory: Pat
     warning = "Warning: the master key is on the same disk as the node"
     assert warning in kvp2p("encrypt", "--dir", "n1", "--master-key", "file:master.key").err
     assert warning in kvp2p("init", "--dir", "n2", "--master-key", "file:master.key").err
+    assert kvp2p("backup", "n2", "b").status == 0
+    assert warning in kvp2p("restore", "b", "n3", "--master-key", "file:master.key").err
     with tempfile.NamedTemporaryFile("w", dir="/dev/shm") as key:
         key.write(secrets.token_hex(32))
         key.flush()

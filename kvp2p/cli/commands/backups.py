@@ -36,6 +36,7 @@ from kvp2p.cli.options.local_node import (
     MeshPort,
     absolute_key_file,
     require_socket_version,
+    warn_of_key_beside_store,
 )
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.parameters import Argument, Option
@@ -222,6 +223,7 @@ def restore(
             archives=not no_archive,
             as_json=as_json,
         )
+        warn_of_key_beside_store(master_key, directory)
         return
     options = {"key": key, "at": at, "epoch": epoch, "no_archive": no_archive or None, "name": name}
     for option, given in (options | places).items():
@@ -264,6 +266,7 @@ def _restore_backup(
             on_progress=on_progress,
         )
     manifest = made.manifest
+    warn_of_key_beside_store(master_key, directory)
     warn_of_removed_values(manifest)
     if manifest.values_kept_until_ms and lead_alone:
         say(COPIES_OBJECTS)
