@@ -67,6 +67,10 @@ SECTIONS: Final = {
     "Feature flags": {
         "FLAG_BYTES_MAX": "a flag",
         "FLAG_CONTEXT_BYTES_MAX": "the body of an evaluation, with its context",
+        "FLAG_TRIAL_BYTES_MAX": (
+            "the body of a [trial](flags.md#try-a-flag-before-you-store-it), with its flag and its"
+            " context"
+        ),
         "FLAG_LEVELS_MAX": "levels of JSON in a flag or in such a body",
         "FLAG_STEPS_MAX": "steps of one rule",
         "FLAGS_MAX": "flags that are evaluated together, with recently deleted ones",
