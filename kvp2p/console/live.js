@@ -44,7 +44,7 @@ export function pacedPoll(load, ms, problem, signal) {
     const began = performance.now();
     await load().finally(() => (nextAt = performance.now() + 4 * (performance.now() - began)));
   }
-  poll(paced, ms, problem, signal);
+  return poll(paced, ms, problem, signal);
 }
 
 // Call `onChange(key)` for each change under a prefix, and `onChange(null)` whenever any key may

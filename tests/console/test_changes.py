@@ -216,3 +216,14 @@ def test_large_namespace_shows_more_on_request_and_hides_reserved_keys(
     expect(show(page, 0)).to_contain_text("A rollout holds this namespace")
     confirm(page, UNDO)
     assert (kv.get(namespace, "file"), kv.get(namespace, ".kvp2p/rollout")) == (None, b"{ }")
+
+
+def test_search_for_a_rare_prefix_ends_and_does_not_claim_that_nothing_has_changed(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    kv.put(namespace, "rare", "")
+    kv.put_many(namespace, {f"key/{number}": "" for number in range(20_000)})
+    sign_in(page, node.url, node.token, f"changes/{namespace}")
+    page.get_by_label("Only keys that begin with").fill("rare")
+    expect(page.get_by_text("Too many other keys were written lately")).to_be_visible()
+    expect(page.get_by_text("No recent changes")).to_have_count(0)

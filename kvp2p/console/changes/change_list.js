@@ -7,24 +7,27 @@ import { RESERVED_PREFIX, ROLLOUT_KEY } from "../keys/reserved_keys.js";
 import { session } from "../session.js";
 
 const REQUEST_CHANGES_MAX = 100; // with authors, a node sends no more
+const REQUESTS_MAX = 100; // of one search; guess: a few seconds
 const LOGGED_WITHIN_MS = 2_000; // a write reaches the audit file after its commit; guess
 const ASK_AGAIN_MS = 10_000; // after a member has not answered
 
-// Return the `wanted` newest changes. All namespaces share the log, so this may take many pages.
+// Return the `wanted` newest changes. A page may be empty, so the search may end with `hasGivenUp`.
 export async function readChanges(namespace, { prefix, wanted, authors, signal, onProgress }) {
   const changes = [];
   let cursor = null;
-  for (;;) {
+  for (let requests = 1; ; requests++) {
     const limit = Math.min(wanted - changes.length, REQUEST_CHANGES_MAX);
     const options = { prefix, authors, limit: Math.max(limit, 10), cursor, signal };
     const page = await session.client.listChanges(namespace.id, options);
     changes.push(...changesIn(page));
     cursor = page.cursor;
-    const isSearching = cursor !== null && changes.length < wanted;
+    const lacksSome = cursor !== null && changes.length < wanted;
+    const isSearching = lacksSome && requests < REQUESTS_MAX;
     const found = {
       changes: changes.slice(0, wanted),
-      hasMore: !isSearching && (cursor !== null || changes.length > wanted),
+      hasMore: !lacksSome && (cursor !== null || changes.length > wanted),
       isSearching,
+      hasGivenUp: lacksSome && !isSearching,
       completeSinceMs: page.completeSinceMs,
     };
     if (!isSearching) return found;

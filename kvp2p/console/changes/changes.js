@@ -5,7 +5,7 @@ import { count, dateTime, fromNow, shown } from "../format.js";
 import { author } from "../keys/history.js";
 import { withNamespace } from "../keys/keys.js";
 import { undoKeys } from "../keys/undo.js";
-import { partOf, poll, watch } from "../live.js";
+import { pacedPoll, partOf, watch } from "../live.js";
 import { problemArea } from "../problems.js";
 import { allowedPrefixes, rightsIn, session } from "../session.js";
 import {
@@ -19,6 +19,9 @@ const CHANGES_MAX = 1_000; // each refresh loads all that are shown
 const KEYS_SHOWN_MAX = 3;
 const POLL_MS = 10_000; // for the ages and the authors; a watch reports the changes
 const TYPING_PAUSE_MS = 250;
+const GIVEN_UP =
+  "Too many other keys were written lately, so earlier changes may be missing. Each key has its " +
+  "own history.";
 const NO_AUTHOR =
   "The audit log names those who have signed in. For other tokens, set `keys = \"writes\"` under " +
   "`[audit]`.";
@@ -73,7 +76,7 @@ function changeList(namespace, prefix, signal) {
   const authors = new Authors(namespace, prefix, signal, draw);
   let wanted = PAGE_CHANGES;
   let found = null;
-  const refresh = poll(load, POLL_MS, problem, signal);
+  const refresh = pacedPoll(load, POLL_MS, problem, signal);
   watch(namespace.id, prefix, signal, refresh);
   return [problem.element, element];
 
@@ -90,7 +93,7 @@ function changeList(namespace, prefix, signal) {
   }
 
   function draw() {
-    const { changes, hasMore, isSearching, completeSinceMs } = found;
+    const { changes, hasMore, isSearching, hasGivenUp, completeSinceMs } = found;
     const open = (change) => showChange(namespace, change, authors.of(change)).then(refresh);
     const columns = {
       Keys: (change) => keysCell(namespace, change),
@@ -113,11 +116,12 @@ function changeList(namespace, prefix, signal) {
     patch(
       element,
       changes.length > 0 && table("Recent changes", changes, columns),
-      changes.length === 0 && !isSearching && empty("No recent changes"),
+      changes.length === 0 && !isSearching && !hasGivenUp && empty("No recent changes"),
+      hasGivenUp && note(GIVEN_UP),
       isSearching && note("Loading …"),
       hasMore && wanted < CHANGES_MAX && button("Show older changes", more),
       hasMore && wanted === CHANGES_MAX && note("To see older changes, choose a prefix."),
-      isCut && !isSearching && note(`${reach} Earlier changes may be missing.`),
+      isCut && !isSearching && !hasGivenUp && note(`${reach} Earlier changes may be missing.`),
       changes.some((change) => authors.of(change).silentMembers?.length === 0) && note(NO_AUTHOR),
     );
   }
