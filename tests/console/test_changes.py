@@ -222,7 +222,7 @@ def test_search_for_a_rare_prefix_ends_and_does_not_claim_that_nothing_has_chang
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     kv.put(namespace, "rare", "")
-    kv.put_many(namespace, {f"key/{number}": "" for number in range(20_000)})
+    kv.put_many(namespace, {f"key/{number}": "" for number in range(40_000)})  # 312 a page
     sign_in(page, node.url, node.token, f"changes/{namespace}")
     page.get_by_label("Only keys that begin with").fill("rare")
     expect(page.get_by_text("Too many other keys were written lately")).to_be_visible()
