@@ -133,6 +133,12 @@ def test_site_counts_only_for_its_stage_and_only_while_it_holds_that(fleet: Flee
     assert running.ends_with(0).count("has passed on 1 machine") == 2
 
 
+def test_refusal_names_the_option_that_leaves_out_machines_at_members(fleet: Fleet) -> None:
+    fleet.machine("without-site", stage := fleet.namespace(OLD))
+    output = fleet.run(*fleet.rollout(NEW, stage), "--require-sites", "--timeout", 1, status=3)
+    assert "as --require-sites demands; leave that out for machines at members" in output
+
+
 def test_continued_rollout_still_demands_sites(fleet: Fleet) -> None:
     fleet.kv.set_site("bern", read=[stage := fleet.namespace(OLD)])
     fleet.machine("bern/till", stage)

@@ -260,12 +260,22 @@ class StageHealth:
         if excess := self._excess(stage, known | answers, silent, edges):
             raise StageFailed(stage, excess, lines)
         if self._needs_machine(stage) and not answers:
-            message = (
-                "no machine reports on this namespace; start `kvp2p sync` with --reports, or see "
-                "`kvp2p rollout --status --reports NAMESPACE` for reports that do not count"
-            )
-            raise StageFailed(stage, message, lines)
+            raise StageFailed(stage, self._why_no_machine(stage), lines)
         return RollCall(sorted(answers), sorted(edge.name for edge in edges), sorted(silent)), lines
+
+    def _why_no_machine(self, stage: Stage) -> str:
+        if self._scopes.get(stage, _NO_SCOPE).requires_sites:
+            return (
+                "no machine reports on this namespace from a site that holds it, as "
+                "--require-sites demands; leave that out for machines at members, or give each a "
+                "site with `kvp2p site grant` and --name SITE/NAME. `kvp2p rollout --status "
+                "--reports NAMESPACE --require-sites` lists the reports that do not count"
+            )
+        return (
+            "no machine reports on this namespace; start `kvp2p sync` or `kvp2p worker serve` with "
+            "--reports, or see `kvp2p rollout --status --reports NAMESPACE` for reports that do "
+            "not count"
+        )
 
     # --- after the change
 
