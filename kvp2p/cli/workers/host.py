@@ -8,6 +8,7 @@ Decides:
 Keeps true:
 * A release that does not start changes nothing. A switch closes no visitor's connection.
 * Each process has its own links to the files, so a switch changes nothing for one that drains.
+* Each release that is loaded starts with an empty cache, so no response outlives its code.
 In and out: the folders of releases in; processes, lines on stderr and `problem` out.
 """
 
@@ -47,6 +48,7 @@ FIRST_RELEASE_S: Final = 10.0  # until then, visitors wait for a release. Later,
 RESTART_PAUSE_S_MAX: Final = 5.0
 CACHE_BYTES_MAX: Final = 2**30
 FIRST_TOKEN_S: Final = 2.0  # the start waits this long for a sign-in, and then goes on without
+_CACHE: Final = "cache"
 _TOKEN_EVERY_S: Final = 0.2
 _TRIM_EVERY_S: Final = 10.0
 _ASK_EVERY_S: Final = 1.0
@@ -55,7 +57,7 @@ _SETTLE_S: Final = 0.2  # for requests that are on their way from the front to t
 
 
 class _Loaded(NamedTuple):
-    """What a process needs to start again. `folder` has the release."""
+    """What a process needs to start again. `folder` has the release and its cache."""
 
     identity: object
     release: WorkerRelease
@@ -86,7 +88,6 @@ class WorkerHost:
         self._has_asked_for_token = threading.Event()
         self._is_behind_proxy = is_behind_proxy
         self._running = state.absolute() / "running"
-        self._cache = state.absolute() / "cache"
         self._password = secrets.token_hex()  # each user of the machine can reach the control port
         self._lock = threading.Lock()  # guards the fields below
         self._front: WorkerdProcess | None = None
@@ -109,7 +110,6 @@ class WorkerHost:
             shutil.rmtree(self._running, ignore_errors=True)
             (self._running / "front").mkdir(parents=True)
             self._running.chmod(0o700)
-            self._cache.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
             raise Failure(
                 REFUSED, "bad_directory", f"cannot use {self._running}: {error}"
@@ -177,6 +177,7 @@ class WorkerHost:
         release = read_release(folder / RELEASE)
         for name in (ASSETS, SITE):  # an empty folder has no key
             (folder / RELEASE / name).mkdir(exist_ok=True)
+        (folder / _CACHE).mkdir()
         if release.assets and not self._workerd.has_assets_and_cache:
             raise StateRefused(self._workerd.why_too_old)
         flags = [flag for flag in release.compatibility_flags if flag not in machine.allowed_flags]
@@ -201,7 +202,7 @@ class WorkerHost:
             loaded.machine,
             folder=loaded.folder,
             slot=slot,
-            cache=self._cache if self._workerd.has_assets_and_cache else None,
+            cache=loaded.folder / _CACHE if self._workerd.has_assets_and_cache else None,
             versions=self._versions,
             tokens=self._tokens,
         )
@@ -318,7 +319,8 @@ class WorkerHost:
 
     def _trim_cache(self) -> None:
         while not self._is_ending.wait(_TRIM_EVERY_S):
-            trim_folder(self._cache, CACHE_BYTES_MAX)
+            if (loaded := self._loaded) is not None:
+                trim_folder(loaded.folder / _CACHE, CACHE_BYTES_MAX)
 
 
 def _failure_of(process: WorkerdProcess, ask: Callable[[WorkerdProcess], object]) -> str:

@@ -30,6 +30,15 @@ const actions = {
     while ((await KV.get("go")) === null) await scheduler.wait(20);
     return (await ASSETS.fetch(`http://assets/${path}`)).text();
   },
+  // Returns the name of the release that has filled the cache.
+  async cached() {
+    const url = "http://example.com/page";
+    if (!(await caches.default.match(url))) {
+      const headers = { "Cache-Control": "max-age=86400" };
+      await caches.default.put(url, new Response(NAME, { headers }));
+    }
+    return (await caches.default.match(url)).text();
+  },
   fetch: async (_env, url) => (await fetch(url)).status,
   async surroundings(env) {
     const texts = Object.entries(env).map(([name, value]) => [name, JSON.stringify(value)]);

@@ -94,6 +94,16 @@ def test_broken_release_stops_at_the_canary(site: Site) -> None:
 
 
 @pytest.mark.long
+def test_cached_responses_end_with_their_release(site: Site) -> None:
+    machine = site.serve()
+    for name in ("bad", "first"):
+        site.deploy(release(name))
+        machine.wait_for(name)
+        assert machine.call("cached") == name
+    wait_until(lambda: len(list(machine.state.glob("**/cache"))) == 1)
+
+
+@pytest.mark.long
 def test_last_good_release_starts_without_a_node(site: Site) -> None:
     machine = site.serve()
     site.deploy(broken_release())
