@@ -1,6 +1,8 @@
 """`kvp2p worker serve` switches between releases, and keeps one running."""
 
 import os
+import re
+import shlex
 import signal
 import subprocess
 import threading
@@ -14,6 +16,7 @@ import pytest
 from kvp2p.cli.failures import UNDONE
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
+from tests.documents.test_documents import DOCS, code_blocks
 from tests.programs import is_listening
 from tests.system.workers.rig import Machine, Site, broken_release, path_of, release
 from tests.tiers import sample
@@ -91,6 +94,29 @@ def test_broken_release_stops_at_the_canary(site: Site) -> None:
     assert canary.workerd_ids() == [process]
     site.run(*site.rollout(release("second"), site.app, rest))
     other.wait_for("second")
+
+
+@pytest.mark.long
+def test_guide_deploys_in_stages_and_undoes_code_that_only_throws(site: Site) -> None:
+    set_up, rollout = code_blocks(DOCS / "guides/use/workers.md", "Deploy in stages")
+    for title in ("my-app", "sessions", "my-app-canary", "health"):
+        site.kv.create_namespace(title)
+    site.app, site.data, site.health = "my-app", "sessions", "health"
+    site.deploy(release("first"))
+    first = str(site.source(release("first")))
+    lines = set_up.replace("./release", first).splitlines()[1:]
+    printed = "".join(site.run(*shlex.split(line)[1:]) for line in lines)
+    of_canary, of_rest = re.findall(r"kv_[\w-]+", printed)
+    canary = site.serve("--token", of_canary, name="canary", app="my-app-canary")
+    rest = site.serve("--token", of_rest, name="rest")
+    url = f"http://127.0.0.1:{canary.port}{path_of('get', 'key')}"
+    command = shlex.split(re.sub(r"https://[^']+", url, rollout.replace("\\\n", "")))
+
+    throwing = release("bad", {"modules/main.js": b"export default { fetch() { throw 1; } };"})
+    output = site.run("rollout", site.source(throwing), *command[3:], "--bake", 0, status=UNDONE)
+    assert "my-app-canary: the check exited with 22" in output
+    site.run("rollout", site.source(release("second")), *command[3:], "--bake", 0)
+    rest.wait_for("second")
 
 
 @pytest.mark.long
