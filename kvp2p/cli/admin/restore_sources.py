@@ -87,7 +87,7 @@ def restore_from_archive(
     say(
         f"Restored {directory.absolute()}: {counted(state.keys, 'key')}, with the writes up to "
         f"{shown_time(last_ms)}. The node leads a new epoch, "
-        + ("with its own folder in the bucket." if archives else "and has no archive.")
+        + ("with its own folder in the archive." if archives else "and has no archive.")
     )
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
     say(
