@@ -27,6 +27,7 @@ from kvp2p.client.outbox_documents import (
     OutboxImportResult,
     QueuedWrite,
 )
+from kvp2p.client.status.lost_edges import KEEP_EXPORT_NOTE
 from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
 
@@ -203,7 +204,7 @@ def _report(
     if missing:
         summary += f"; the file lacks {counted(missing, 'earlier write')}"
     if not (failed or counts["waiting"] or missing):
-        report(session, document, f"{summary}.")
+        report(session, document, f"{summary}. {KEEP_EXPORT_NOTE}" if writes else f"{summary}.")
         return
     if failed and not session.as_json:
         rows = [(end.id, _RESULTS[end.result], f"{end.code}: {end.message}") for end in failed]

@@ -14,6 +14,11 @@ RESEND_NOTE: Final = (
     "values. To switch that off, add --no-resend to `kvp2p edge rewind` or `kvp2p edge adopt`."
 )
 NO_RESEND_NOTE: Final = "The queued writes that the new epoch has lost stay lost."
+KEEP_EXPORT_NOTE: Final = (
+    "Keep the file. After a restore to an earlier time, import it again: an edge that was replaced "
+    "or removed cannot send the lost writes itself."
+)
+_IMPORT_AGAIN: Final = "import the export of its old outbox, even if you have done that before"
 
 
 def rescue_steps(edge: str = "NAME", site: str = "") -> str:
@@ -33,7 +38,8 @@ def describe_unseen(summary: EdgeTotals) -> Iterator[str]:
     yield (
         f"Edges that may queue writes, but have not been seen in this epoch: {names}. One that has "
         "got a later signing key, by `rotate-ca` or the removal of a member, still answers 202, "
-        f"and nothing arrives. If `kvp2p status` at such an edge says so, {rescue_steps()}."
+        f"and nothing arrives. If `kvp2p status` at such an edge says so, {rescue_steps()}. "
+        f"If one was replaced or removed in the old epoch, {_IMPORT_AGAIN}."
     )
 
 
@@ -53,4 +59,5 @@ def notes_after_restore(names: Sequence[str]) -> list[str]:
             f"To save the writes of such an edge, {rescue_steps()}. Do the same for each edge that "
             "has joined after the restored time, and add --site SITE to its import."
         ),
+        f"If an edge was replaced or removed after the restored time, {_IMPORT_AGAIN}.",
     ]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.status.lost_edges import RESEND_NOTE
+from kvp2p.client.status.lost_edges import KEEP_EXPORT_NOTE, RESEND_NOTE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
 from kvp2p.server.offline.data_directory import create_edge
 from kvp2p.store.tables import meta
@@ -78,6 +78,15 @@ def export(till: Node, file: Path) -> Path:
 
 def imported(member: Node, *arguments: object, status: int = 0) -> str:
     return kvp2p_at(member, "outbox", "import", *arguments, status=status).stderr
+
+
+def replace_till(cluster: EdgeCluster, old: Node, folder: str) -> Node:
+    """Start a new edge with the name `till`."""
+    join_token = cluster.member.administer("POST", "join-tokens", site="shop")["join_token"]
+    create_edge(cluster.directory / folder, "till", join_token, free_ports(), replaces=True)
+    new = cluster.adopt(folder, is_edge=True).with_token(old.token)
+    new.start()
+    return new
 
 
 def test_till_sends_again_what_a_restore_has_lost_unless_that_is_switched_off(
@@ -298,14 +307,40 @@ def test_tills_that_cannot_follow_a_restore_are_named_and_imported(
     assert "2 applied now." in imported(member, "late", file, "--site", "shop")
     assert "2 already applied." in imported(member, "late", file, "--site", "shop")
 
-    join_token = member.administer("POST", "join-tokens", site="shop")["join_token"]
-    create_edge(cluster.directory / "new", "till", join_token, free_ports(), replaces=True)
-    new = cluster.adopt("new", is_edge=True).with_token(till.token)
-    new.start()
+    new = replace_till(cluster, till, "new")
     assert "12 already applied." in imported(member, "till", tmp_path / "till.json")
     sell(new, 1)
     drain(new, 15)
     assert "not been seen" not in member.command("status").stderr
+
+
+def test_restore_asks_for_the_export_of_a_till_that_was_replaced_since(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    """No edge has the sales of the broken till, so only a second import brings them back."""
+    member, broken = cluster.member, cluster.join_edge("till", site="shop")
+    kvp2p_at(member, "backup", member.directory, tmp_path / "night")
+    sell(broken, 3)
+    drain(broken, 3)
+    assert member.stop() == 0
+    sell(broken, 4)
+    assert broken.stop() == 0
+    start_leader(member)
+    old_file = export(broken, tmp_path / "broken.json")
+    assert KEEP_EXPORT_NOTE in imported(member, "till", old_file)
+    new = replace_till(cluster, broken, "new")
+    sell(new, 2)
+    drain(new, 9)
+    assert new.stop() == 0
+
+    said = restore(member, tmp_path / "night")
+    for text in (said, member.command("status").stderr):
+        assert re.search(r"replaced or removed .*, import the export of its old outbox", text)
+    new_file = export(new, tmp_path / "new.json")
+    assert "2 applied now." in imported(member, "till", new_file, "--site", "shop")
+    newest = replace_till(cluster, broken, "newest")
+    assert "7 applied now." in imported(member, "till", old_file)
+    drain(newest, 9)
 
 
 def test_import_checks_the_whole_file_before_it_uses_any_id(
