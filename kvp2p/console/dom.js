@@ -21,21 +21,30 @@ export function fill(node, ...children) {
 }
 
 // Like `fill`, but keep the nodes that are there. So focus and selected text survive a refresh.
-// Of the event handlers, only `onclick` is renewed.
+// Of the event handlers, only `onclick` is renewed. An element with `data-id` is kept only for that
+// id. So a focused button never comes to act on another row.
 export function patch(node, ...children) {
   patchChildren(node, el("div", {}, children));
 }
 
 function patchChildren(node, model) {
   const wanted = [...model.childNodes];
-  while (node.childNodes.length > wanted.length) node.lastChild.remove();
+  const wantedIds = new Set(wanted.map(idOf));
+  // Remove these first: to move the others past them would take their focus.
+  for (const old of [...node.children]) if (!wantedIds.has(idOf(old))) old.remove();
   wanted.forEach((child, index) => {
     const old = node.childNodes[index];
     if (!old) node.append(child);
+    else if (idOf(old) !== idOf(child)) old.before(child);
     else if (old.nodeName !== child.nodeName) old.replaceWith(child);
     else if (old instanceof Element) patchElement(old, child);
     else if (old.data !== child.data) old.data = child.data;
   });
+  while (node.childNodes.length > wanted.length) node.lastChild.remove();
+}
+
+function idOf(node) {
+  return node.dataset?.id;
 }
 
 function patchElement(node, model) {

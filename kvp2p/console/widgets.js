@@ -3,6 +3,7 @@
 import { el } from "./dom.js";
 
 const TOAST_MS = 5_000;
+const ROW_IDS = ["id", "node_id", "name", "version"];
 let lastId = 0;
 let toastTimer;
 
@@ -39,11 +40,15 @@ export function withCode(text) {
 }
 
 // `columns` maps titles to functions that return a cell. The column "" holds buttons.
+// When rows come or go, `patch` recognizes each one by the field that `ROW_IDS` names first.
 export function table(label, rows, columns) {
   const entries = Object.entries(columns).filter(([, cellOf]) => cellOf);
   const title = ([text]) => el("th", { scope: "col" }, text || el("span.unseen", {}, "Actions"));
   const cell = (row, [text, cellOf]) =>
     el(text ? "td" : "td.buttons", { "data-title": text || null }, el("div", {}, cellOf(row)));
+  const idOf = (row) => ROW_IDS.map((name) => row[name]).find(Boolean);
+  const line = (row) =>
+    el("tr", { "data-id": idOf(row) }, entries.map((column) => cell(row, column)));
   return el(
     "div.table",
     { role: "group", "aria-label": label, tabindex: 0 },
@@ -51,7 +56,7 @@ export function table(label, rows, columns) {
       "table",
       { "aria-label": label },
       el("thead", {}, el("tr", {}, entries.map(title))),
-      el("tbody", {}, rows.map((row) => el("tr", {}, entries.map((column) => cell(row, column))))),
+      el("tbody", {}, rows.map(line)),
     ),
   );
 }

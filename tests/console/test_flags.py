@@ -261,6 +261,27 @@ def test_switch_and_delete_refuse_a_flag_that_has_changed_unseen(
     assert kv.get(features, "page-size") is None
 
 
+def test_focus_stays_with_its_flag_while_other_flags_come_and_go(
+    page: Page, node: Node, kv: Client, features: str
+) -> None:
+    sign_in(page, node.url, node.token, f"flags/{features}")
+    switch = page.get_by_role("switch", name="dark-mode")
+    switch.focus()
+    kv.put(features, "a-new-flag", "true")
+    expect(row_with(page, "a-new-flag")).to_be_visible()
+    expect(switch).to_be_focused()
+    page.keyboard.press("Space")
+    expect(rules_of(page, "dark-mode")).to_have_text(["false for everyone"])
+    assert stored(node, features, "a-new-flag") is True
+
+    kv.delete(features, "a-new-flag")
+    expect(row_with(page, "a-new-flag")).to_have_count(0)
+    expect(switch).to_be_focused()
+    kv.delete(features, "dark-mode")
+    expect(switch).to_have_count(0)
+    expect(page.locator("tr :focus")).to_have_count(0)
+
+
 def test_tokens_get_only_the_parts_of_the_page_that_work(
     page: Page, node: Node, features: str
 ) -> None:
