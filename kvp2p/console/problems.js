@@ -24,5 +24,9 @@ function explain(error) {
     return el("p", {}, `The node at ${location.host} does not answer.`);
   }
   const warning = error.applied === "unknown" && "The change may or may not have been applied. ";
+  // The client's own message has advice for programs.
+  if (error.code === "outcome_unknown" && error.cause) {
+    return el("p", {}, warning, `The node at ${location.host} has not answered.`);
+  }
   return el("p", {}, warning, withCode(sentence(error.message)));
 }

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from playwright.sync_api import Locator, Page, expect
+from playwright.sync_api import Locator, Page, Route, expect
 
 from kvp2p import Client
 from scripts.programs.cluster.node import Node
@@ -236,6 +236,26 @@ def test_editor_that_saves_second_keeps_its_draft_and_sees_the_other_change(
     control(page, "Name").fill("other-size")
     confirm(page, "Save")
     assert stored(node, features, "page-size") == 25
+
+
+def test_second_try_after_a_lost_answer_finds_the_flag_saved(
+    page: Page, node: Node, features: str
+) -> None:
+    def lose_answer(route: Route) -> None:
+        route.fetch()
+        route.abort()
+
+    sign_in(page, node.url, node.token, f"flags/{features}")
+    button(page, "Edit page-size").click()
+    control(page, "Value").fill("50")
+    page.route(f"**/v1/{features}/page-size", lose_answer)
+    button(page, "Save").click()
+    expect(dialog(page)).to_contain_text("may or may not have been applied. The node at")
+    page.unroute_all(behavior="wait")
+    version = fetch(node, features, "page-size").headers["ETag"]
+    confirm(page, "Save")
+    expect(rules_of(page, "page-size")).to_have_text(["50 for everyone"])
+    assert fetch(node, features, "page-size").headers["ETag"] == version
 
 
 def test_switch_and_delete_refuse_a_flag_that_has_changed_unseen(

@@ -63,12 +63,14 @@ export async function editFlag(namespace, { key, prefix = "", present = null }) 
       return name;
     } catch (error) {
       if (!["precondition_failed", "bad_expiry"].includes(error.code)) throw error;
-      throw new Error(`${await showConflict(name)}. Nothing was written, and your draft is kept`);
+      stored = await client.get(namespace, name);
+      // The answer to an earlier try may have been lost. Then this is no change of another person.
+      if (stored?.text() === text) return name;
+      throw new Error(`${showConflict()}. Nothing was written, and your draft is kept`);
     }
   }
 
-  async function showConflict(name) {
-    stored = await client.get(namespace, name);
+  function showConflict() {
     const wish = stored ? "Replace it with my draft" : "Create it again";
     const overwrite = choice({ name: "overwrite" }, wish);
     const theirs = stored && [
