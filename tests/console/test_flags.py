@@ -186,6 +186,21 @@ def test_json_that_is_no_flag_stays_in_the_editor_with_the_message_of_the_node(
     assert stored(node, features, "page-size") == 25
 
 
+def test_form_says_that_a_number_does_not_match_a_text(
+    page: Page, node: Node, features: str
+) -> None:
+    sign_in(page, node.url, node.token, f"flags/{features}")
+    button(page, "Edit new-checkout").click()
+    hint = dialog(page).get_by_text('If programs send a number, choose "equals"')
+    control(page, "Values of condition 1 of rule 1").fill("42, 43")
+    expect(hint).to_be_visible()
+    control(page, "Values of condition 1 of rule 1").fill("42, Berlin")
+    expect(hint).to_be_hidden()
+    control(page, "Values of condition 1 of rule 1").fill("42")
+    control(page, "Operator of condition 1 of rule 1").select_option("equals")
+    expect(hint).to_be_hidden()
+
+
 def test_plain_value_stays_plain_until_it_gets_rules(page: Page, node: Node, features: str) -> None:
     sign_in(page, node.url, node.token, f"flags/{features}")
     button(page, "Edit page-size").click()

@@ -161,6 +161,14 @@ export function valuesOf({ operator, values }) {
   return kind === "number" ? texts.map(parseNumber) : texts;
 }
 
+// Return the operator for numbers that a condition may mean, or null. A program that sends the
+// number 42 does not match "is 42", but the trial does, because it sends a text.
+export function operatorForNumbers(condition) {
+  const other = { is: "equals", is_not: "differs" }[condition.operator];
+  const isValid = other && jsonOfCondition({ ...condition, operator: other }) !== null;
+  return isValid && condition.attribute.trim() !== "targetingKey" ? OPERATORS[other] : null;
+}
+
 // Put a value into quotes if it would not be read back as it is.
 export function quoted(text) {
   return /^$|^\s|\s$|[,"\p{C}]/u.test(text) ? JSON.stringify(text) : text;

@@ -5,7 +5,9 @@
 
 import { el, fill } from "../dom.js";
 import { button, input, note, select } from "../widgets.js";
-import { AS_JSON, OPERATORS, jsonOfCondition, newCondition, spaced } from "./conditions.js";
+import {
+  AS_JSON, OPERATORS, jsonOfCondition, newCondition, operatorForNumbers, spaced,
+} from "./conditions.js";
 import { newResult, writeResult } from "./rules.js";
 import { percentOf, setPercent } from "./shares.js";
 import { CODE_DEFAULT } from "./words.js";
@@ -100,34 +102,42 @@ function conditionLine(form, { conditions }, index, ruleName) {
   const values = textBox(`Values of ${name}`);
   const json = textBox(`JSON of ${name}`, "mono");
   const operator = operatorSelect(`Operator of ${name}`, condition.operator);
+  const hint = note("");
   operator.onchange = () => {
     const written = operator.value === AS_JSON && jsonOfCondition(condition);
     if (written) json.value = condition.json = spaced(written);
     Object.assign(condition, { operator: operator.value, spelling: 0 });
+    edited();
+  };
+  function edited() {
     showFields();
     form.edited();
-  };
+  }
   function showFields() {
     const example = EXAMPLES[OPERATORS[condition.operator]?.kind];
     attribute.hidden = condition.operator === AS_JSON;
     json.hidden = !attribute.hidden;
     values.hidden = !example;
     values.placeholder = `such as ${example}`;
+    const other = operatorForNumbers(condition);
+    hint.hidden = !other;
+    fill(hint, other && `This compares texts. If programs send a number, choose "${other.words}".`);
   }
   function remove() {
     conditions.splice(index, 1);
     form.redraw(`Add condition to ${ruleName}`);
   }
   showFields();
-  return el(
+  const line = el(
     "div.line.condition",
     {},
-    bound(attribute, condition, "attribute", form.edited),
+    bound(attribute, condition, "attribute", edited),
     operator,
-    bound(values, condition, "values", form.edited),
+    bound(values, condition, "values", edited),
     bound(json, condition, "json", form.edited),
     conditions.length > 1 && smallButton("×", `Remove ${name}`, remove),
   );
+  return [line, hint];
 }
 
 function operatorSelect(label, chosen) {
