@@ -117,6 +117,7 @@ COMMANDS_BY_TASK: Final[dict[str, dict[str, ListedCommand | ListedGroup]]] = {
                 "add": ListedCommand("trust.add"),
                 "list": ListedCommand("trust.list_rules", only_reads=True),
                 "set-keys": ListedCommand("trust.set_keys"),
+                "sign-out": ListedCommand("trust.sign_out"),
                 "remove": ListedCommand("trust.remove"),
             },
         ),

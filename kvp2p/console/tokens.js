@@ -231,6 +231,9 @@ async function revoke(token, tokens) {
   const children = tokens.filter(({ ancestors }) => ancestors?.includes(token.id));
   const names = children.slice(0, NAMED_MAX).map(({ name }) => name);
   if (children.length > NAMED_MAX) names.push("and others");
+  const { subject } = token;
+  const isKept = (other) => other !== token && !children.includes(other);
+  const others = subject ? tokens.filter((other) => other.subject === subject).filter(isKept) : [];
   const isRevoked = await ask({
     title: `Revoke ${token.name}?`,
     body: [
@@ -241,6 +244,10 @@ async function revoke(token, tokens) {
           names.join(", ")),
       session.token.ancestors?.includes(token.id) &&
         note("Your own token stays, with its descendants."),
+      others.length > 0 && [
+        el("p.warning", {}, `${shown(subject)} keeps ${count(others.length, "other token")}.`),
+        note("`kvp2p trust sign-out` revokes all tokens of a person or a job."),
+      ],
     ],
     action: "Revoke",
     isDangerous: true,

@@ -7,8 +7,10 @@ import pytest
 from playwright.sync_api import Error, Page, expect
 
 from kvp2p import Client
+from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.server.offline.data_directory import create_edge
 from scripts.programs.cluster.node import Node
+from scripts.programs.jwt_signer import JwtSigner
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import USUAL
 from tests.console.person import (
@@ -19,6 +21,7 @@ from tests.console.person import (
     shown_value,
     tab_to,
 )
+from tests.system.cluster.rig import exchange
 
 pytestmark = pytest.mark.long
 
@@ -173,6 +176,18 @@ def test_revocation_names_the_children_and_takes_them_along(page: Page, node: No
     dialog(page).get_by_label("Also revoke 1 descendant: offspring").check()
     confirm(page, "Revoke")
     expect(row_with(page, "offspring")).to_have_count(0)
+
+
+def test_revocation_says_that_a_person_keeps_other_tokens(page: Page, node: Node) -> None:
+    signer = JwtSigner()
+    trusted = {"issuer": signer.issuer, "keys": signer.key_set, "claims": {"sub": "job"}}
+    node.administer("POST", "trust", name="ci", audience="kvp2p", permissions=["read"], **trusted)
+    for _ in range(2):
+        exchange(node, "POST", "/sign-in/ci", data=jwt_form(signer.sign("kvp2p")))
+    sign_in(page, node.url, node.token, "tokens")
+    button(page, "Revoke ci: job").first.click()
+    expect(dialog(page)).to_contain_text("job keeps 1 other token.")
+    node.administer("DELETE", "trust/ci")
 
 
 def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path: Path) -> None:

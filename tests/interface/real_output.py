@@ -218,6 +218,8 @@ def _sign_in(recorder: Recorder, folder: Path) -> None:
     run("login", f"job --jwt-file {folder}/jwt", status=0, XDG_STATE_HOME=state)
     run("token print", status=0, XDG_STATE_HOME=state, KVP2P_TOKEN="")
     run("logout", status=0, XDG_STATE_HOME=state)
+    run("login", f"job --jwt-file {folder}/jwt", status=0, XDG_STATE_HOME=state)
+    run("trust sign-out", "job")
     run("trust list")
     run("trust set-keys", f"job {folder}/keys.jwks")
     run("trust remove", "job")

@@ -24,7 +24,7 @@ from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, us
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.local_node import Directory, require_socket_version
-from kvp2p.cli.output import columns_shown, moment, print_table, say, undone_if_not_printed
+from kvp2p.cli.output import columns_shown, moment, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, print_json, report, with_session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
@@ -306,6 +306,7 @@ def revoke(
     tokens = session.ask(TokenList, "GET", "/tokens").tokens
     _refuse_last_admin(token_id, tokens)
     before = [token for token in tokens if token_id in token.ancestors]
+    remarks = _other_sign_ins(token_id, tokens)
     query = "?with_children=true" if with_children else ""
     session.api("DELETE", f"/tokens/{quote(token_id, safe='')}{query}")
     with_children |= any(token.rule for token in tokens if token.id == token_id)
@@ -321,7 +322,7 @@ def revoke(
     if left and not with_children:
         lines.append(f"To revoke them too: kvp2p token revoke {token_id} --with-children")
     grants = grants_left_by(session, token_id)
-    lines += describe_left(grants, token_id)
+    lines += describe_left(grants, token_id) + remarks
     document = {
         "revoked": token_id,
         "descendants_revoked": [token.id for token in taken],
@@ -333,6 +334,19 @@ def revoke(
         return
     for line in lines:
         say(line)
+
+
+def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
+    """Return a warning if the subject of a signed-in token has further tokens."""
+    subject = next((token.subject for token in tokens if token.id == token_id), "")
+    kept = (token for token in tokens if token_id not in (token.id, *token.ancestors))
+    others = sum(token.subject == subject for token in kept)
+    if not (subject and others):
+        return []
+    return [
+        shown(f"{subject} still has {counted(others, 'other token')}."),
+        shown(f"To revoke all: kvp2p trust sign-out {shlex.quote(subject)}"),
+    ]
 
 
 def _named(descendants: list[TokenInfo]) -> str:

@@ -1,4 +1,4 @@
-"""`kvp2p trust`: add, list and remove the rules for signing in, and replace their keys.
+"""`kvp2p trust`: manage the rules for signing in, and end the sign-ins of a person or a job.
 
 Decides: the secret of a client comes from a file, so that it is not in the list of processes.
 """
@@ -11,17 +11,17 @@ from urllib.parse import quote
 
 from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
-from kvp2p.cli.failures import Failure, usage
+from kvp2p.cli.failures import NOT_FOUND, Failure, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.output import moment, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, print_json, report, with_session
-from kvp2p.client.admin_documents import TrustInfo, TrustList
+from kvp2p.client.admin_documents import TokenList, TrustInfo, TrustList
 from kvp2p.client.admin_requests import TrustKeysRequest, TrustRequest
 from kvp2p.client.status.trust import shown_claims, shown_rule_rights
-from kvp2p.client.status.wording import listed, shown_duration
+from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core import limits
 
 _Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]
@@ -202,6 +202,49 @@ def set_keys(
     """
     session.api("PUT", f"/trust/{quote(name, safe='')}/keys", TrustKeysRequest(_text_of(file)))
     report(session, {"rule": name}, f"The rule {name} now accepts only these keys.")
+
+
+@with_session
+def sign_out(
+    session: Session,
+    subject: Annotated[str, Argument(help="The person or job, such as ben@example.com.")],
+) -> None:
+    """Revoke all tokens of a person or a job, with all tokens and rules that they have created.
+
+    Each sign-in makes a token, so one person often has several. First remove the person at your
+    provider. Otherwise they can sign in again.
+
+    Machines and object stores that these tokens have added go on. This command lists them.
+
+    Example:
+      kvp2p trust sign-out ben@example.com
+    """
+    tokens = session.ask(TokenList, "GET", "/tokens").tokens
+    ids = [token.id for token in tokens if token.rule and token.subject == subject]
+    if not ids:
+        advice = "`kvp2p token list --signed-in` shows who has one, after the name of the rule."
+        raise Failure(NOT_FOUND, "token_not_found", f"{subject[:80]!r} has no token", advice)
+    own = session.api("GET", "/self")["token"]
+    # If this command's own token ends too, revoke it last.
+    ids.sort(key=lambda token_id: token_id in (own["id"], *own.get("ancestors", ())))
+    for token_id in ids:
+        _revoke_unless_gone(session, token_id)
+    left = {token_id: grants_left_by(session, token_id) for token_id in ids}
+    if session.as_json:
+        print_json({"revoked": [{"id": each, "access_left": left[each]} for each in ids]})
+        return
+    say(shown(f"Revoked {counted(len(ids), 'token')} of {subject}."))
+    for token_id, grants in left.items():
+        for line in describe_left(grants, token_id):
+            say(line)
+
+
+def _revoke_unless_gone(session: Session, token_id: str) -> None:
+    try:
+        session.api("DELETE", f"/tokens/{token_id}")
+    except Failure as failure:
+        if failure.code != "token_not_found":  # it may have expired since the list
+            raise
 
 
 @with_session
