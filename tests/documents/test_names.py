@@ -26,7 +26,7 @@ NAME: Final = re.compile(r"[a-z]+(_[a-z0-9]+)+|KVP2P_[A-Z_]+|KV(-[A-Z][a-z]+)+")
 NOT_OURS: Final = {
     *("--env-file", "--pid"),  # Docker
     *("--experimental", "--remote"),  # workerd and wrangler
-    *("error_page", "proxy_next_upstream"),  # nginx
+    *("error_page", "proxy_next_upstream", "proxy_pass"),  # nginx
     *("api_email", "api_key", "bulk_delete", "bulk_update"),  # Cloudflare's SDK
     "get_value",  # the client that openapi-generator makes
     "idle_timeout",  # an example of a typing error

@@ -23,7 +23,7 @@ from kvp2p.cli.delivery.directory.records import (
     SyncedFile,
     WayBack,
 )
-from kvp2p.cli.delivery.reports import SyncReport
+from kvp2p.cli.delivery.reports import LastRefusal, SyncReport
 from kvp2p.cli.delivery.rollout.records import (
     BakeTimes,
     KeyContent,
@@ -459,7 +459,9 @@ def _json_example(record: object) -> Example:
 OF_COMMANDS = {
     name: _json_example(record)
     for name, record in {
-        "sync_report_0_3": replace(_REPORT, ended={"eu": "v3"}, process="p1"),
+        "sync_report_0_3": replace(
+            _REPORT, ended={"eu": "v3"}, process="p1", last_refusal=LastRefusal("no", {"eu": "v4"})
+        ),
         "sync_directory": DirectoryRecord(
             manifest=_MANIFEST_0_3,
             way_back=WayBack(

@@ -17,6 +17,7 @@ KINDS = dict.fromkeys(
 REQUIRED: dict[str, object] = {
     "sites": [{"name": "shop"}],
     "name": "a",
+    "title": "a",
     "permissions": ["read"],
     "node_id": "a" * 32,
     "epoch": "a" * 8,
