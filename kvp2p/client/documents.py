@@ -214,15 +214,16 @@ class Change:
 class Author:
     """The name and the id of the token that made a write.
 
-    `subject` is the person or the job that had signed in, by the trust rule `rule`. `is_claim`: the
-    write was queued, so only an edge says who made it. `token` and `token_id` are then empty.
+    `subject` is the person or the job that had signed in, by the trust rule `rule`.
+    `is_unverified`: the write was queued, so only an edge says who made it. `token` and `token_id`
+    are then empty.
     """
 
     token: str
     token_id: str
     subject: str = ""
     rule: str = ""
-    is_claim: bool = False
+    is_unverified: bool = False
 
 
 @dataclass(frozen=True, slots=True)

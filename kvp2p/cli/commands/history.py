@@ -103,7 +103,7 @@ def _author(past: PastVersion) -> str:
         return "" if past.silent_members is None else "?" if past.silent_members else "unknown"
     if not by.subject:
         return by.token
-    return f"{by.subject} ({by.rule}{', claimed by an edge' if by.is_claim else ''})"
+    return f"{by.subject} ({by.rule}{', claimed by an edge' if by.is_unverified else ''})"
 
 
 def _print_versions(versions: list[PastVersion]) -> None:

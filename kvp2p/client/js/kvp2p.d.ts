@@ -174,11 +174,11 @@ export interface KeyChange extends Pick<PastVersion, "by" | "silentMembers"> {
   after?: ValueInfo & { hasValue: boolean };
   now?: ValueInfo & { hasValue: boolean };
   /** The history does not say what the key had before. */
-  lacksBefore?: boolean;
+  isBeforeUnknown?: boolean;
   /** The write has stored what the key had already. */
   isSame?: boolean;
   /** The atomic write also has keys outside the prefix. */
-  isPartial?: boolean;
+  hasOtherKeys?: boolean;
 }
 
 export interface PastVersion {
@@ -193,8 +193,8 @@ export interface PastVersion {
   expiresAt?: number;
   /** `get` with this version returns the value. */
   hasValue?: boolean;
-  /** The writer, if an audit file has the write. `isClaim`: only an edge says so. */
-  by?: { token: string; tokenId: string; subject?: string; rule?: string; isClaim?: boolean };
+  /** The writer, if an audit file has the write. `isUnverified`: only an edge says so. */
+  by?: { token: string; tokenId: string; subject?: string; rule?: string; isUnverified?: boolean };
   /** With `authors`, instead of `by`: the members that have not answered. */
   silentMembers?: string[];
 }

@@ -23,10 +23,10 @@ const CHANGED_AGAIN = "a key has changed again, so nothing was undone. Cancel, a
 const IN_ROLLOUT = "A rollout holds this namespace. It may fail if you change a key now.";
 
 // Return a word for what a write has done to a key, and the kind of its badge.
-export function eventOf({ before, after, lacksBefore, isSame }) {
+export function eventOf({ before, after, isBeforeUnknown, isSame }) {
   if (isSame) return ["same"];
   if (!after) return ["deleted", "bad"];
-  if (lacksBefore) return ["written"];
+  if (isBeforeUnknown) return ["written"];
   return before ? ["changed", "accent"] : ["created", "good"];
 }
 
@@ -83,7 +83,9 @@ function isOvertaken({ after, now }) {
 }
 
 function obstacleTo(allKeys, keys) {
-  if (allKeys[0].lacksBefore) return "This cannot be undone: the history does not reach so far.";
+  if (allKeys[0].isBeforeUnknown) {
+    return "This cannot be undone: the history does not reach so far.";
+  }
   if (keys.length === 0) return "There is nothing to undo.";
   const lacking = keys.find((key) => targetOf(key)?.hasValue === false);
   return lacking && `This cannot be undone: ${lacksValue(lacking)}.`;
@@ -96,7 +98,7 @@ function lacksValue({ name }) {
 function warningsOf(keys, isAtomic) {
   const expired = keys.filter((key) => key.before && !targetOf(key));
   return [
-    keys[0].isPartial && "The write also has keys outside the prefix. They stay as they are.",
+    keys[0].hasOtherKeys && "The write also has keys outside the prefix. They stay as they are.",
     !isAtomic && "The earlier values are too large for one atomic write. They return one by one.",
     ...expired.map(({ name }) => `The undo deletes ${shown(name)}: its earlier value has expired.`),
   ].filter(Boolean);
@@ -129,8 +131,8 @@ function keySection(namespace, key, { isOpen, showsUndo }) {
     const compare = (from, to) => difference(namespace, key.name, from, to);
     fill(
       content,
-      key.lacksBefore && note("The history does not say what the key had before."),
-      !(key.lacksBefore && !key.after) && (await compare(key.before, key.after)),
+      key.isBeforeUnknown && note("The history does not say what the key had before."),
+      !(key.isBeforeUnknown && !key.after) && (await compare(key.before, key.after)),
       showsUndo && el("h3", {}, "What the undo changes now"),
       showsUndo && (await compare(key.now, targetOf(key))),
     );

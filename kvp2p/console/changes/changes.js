@@ -137,8 +137,8 @@ function keysCell(namespace, { keys, isRollout }) {
   const rest = keys.length - KEYS_SHOWN_MAX;
   const remarks = [
     rest > 0 && `and ${count(rest, "more key")}`,
-    keys[0].isPartial && "with keys outside the prefix",
-    isRollout ? "by a rollout" : (keys.length > 1 || keys[0].isPartial) && "in one atomic write",
+    keys[0].hasOtherKeys && "with keys outside the prefix",
+    isRollout ? "by a rollout" : (keys.length > 1 || keys[0].hasOtherKeys) && "in one atomic write",
   ].filter(Boolean);
   return [keys.slice(0, KEYS_SHOWN_MAX).map(line), remarks.length > 0 && note(remarks.join(", "))];
 }

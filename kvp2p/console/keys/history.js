@@ -126,7 +126,8 @@ export function historyView(namespace, key, refresh, signal) {
 }
 
 export function author({ by, silentMembers }) {
-  if (by?.subject) return `${by.subject} (${by.rule}${by.isClaim ? ", claimed by an edge" : ""})`;
+  const doubt = by?.isUnverified ? ", claimed by an edge" : "";
+  if (by?.subject) return `${by.subject} (${by.rule}${doubt})`;
   if (by) return by.token;
   if (!silentMembers) return "-";
   const text = silentMembers.length ? `no answer from ${silentMembers.join(", ")}` : "unknown";

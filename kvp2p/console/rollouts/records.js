@@ -3,10 +3,9 @@
 // Keeps true: each writer of a stage can forge these keys. So each field is checked before it is
 // used, and no large value is fetched in place of a record.
 
-import { ROLLOUT_KEY, SAVED_PREFIX } from "../keys/reserved_keys.js";
+import { HEARTBEAT_KEY, ROLLOUT_KEY, SAVED_PREFIX } from "../keys/reserved_keys.js";
 import { session } from "../session.js";
 
-const HEARTBEAT_KEY = `${SAVED_PREFIX}heartbeat`;
 const RECORD_BYTES_MAX = 32 * 1024; // a list has no larger value
 const STAGES_MAX = 64;
 const PHASES = ["waiting", "writing", "baking", "passed", "done", "undoing", "undone"];

@@ -126,7 +126,7 @@ function summaryOf(rollout, nowMs) {
     silent: () =>
       `The last sign of life from its command was ${ago(heartbeat.timeMs)}. It was killed, or ` +
       `cannot reach the cluster. ${byHand}`,
-    unfinished: () => "It is unknown whether its command still runs.",
+    unknown: () => "It is unknown whether its command still runs.",
     complete: () => "All stages have passed.",
     undone: () => "The stages have got their old keys back. The output of its command says why.",
     unchanged: () => "It has ended before it changed a stage.",

@@ -17,7 +17,7 @@ export const STATES = {
   undoing: ["undoing", "warn"],
   stopped: ["stopped", "bad"],
   silent: ["silent", "bad"],
-  unfinished: ["unfinished", "warn"],
+  unknown: ["unknown", "warn"],
   complete: ["complete", "good"],
   undone: ["undone", "warn"],
   unchanged: ["changed nothing"],
@@ -64,7 +64,7 @@ function outcomeOf(phases, stages) {
 }
 
 function stateOf(heartbeat, isUndoing, nowMs) {
-  if (!heartbeat) return "unfinished";
+  if (!heartbeat) return "unknown";
   if (!heartbeat.isRunning) return "stopped";
   if (nowMs - heartbeat.timeMs > SILENT_AFTER_MS) return "silent";
   return isUndoing ? "undoing" : "running";

@@ -62,7 +62,7 @@ function bakeView({ bake, bake_s: seconds }, state, nowMs) {
   if (["stopped", "silent"].includes(state)) {
     return el("p.warning", {}, "The bake is interrupted. It begins again if you continue.");
   }
-  if (state === "unfinished") return note(`The progress of its bake of ${seconds} s is unknown.`);
+  if (state === "unknown") return note(`The progress of its bake of ${seconds} s is unknown.`);
   if (!bake) return note("The bake begins when all machines and edges have the change.");
   const total = Math.max(0, Math.round((bake.until_ms - bake.from_ms) / 1_000));
   const elapsed = Math.floor((nowMs - bake.from_ms) / 1_000);

@@ -150,7 +150,7 @@ class AuditLog:
         status: int = 0,
         version: Version | None = None,
         reason: str = "",
-        is_claim: bool = False,
+        is_unverified: bool = False,
     ) -> None:
         """Log an operation that has ended. This never waits, and never raises.
 
@@ -158,7 +158,7 @@ class AuditLog:
         is an id, or the name that the client used. `subject` is what was changed, such as the id of
         a token or the name of a member. `status` is the HTTP status, or 0 if there was no request.
         `version` is that of a key that was written. `reason` says why a sign-in was refused.
-        With `is_claim`, only an edge says that `token` has made the write.
+        With `is_unverified`, only an edge says that `token` has made the write.
         """
         is_refusal = _is_refusal(operation, outcome)
         omitted = 0
@@ -170,8 +170,8 @@ class AuditLog:
                 omitted, self._omitted = self._omitted, 0
         now = self._time()
         signed_in = "" if token is None else shorten(token.subject, SUBJECT_CHARS_MAX)
-        who = "claimed_as" if is_claim else "signed_in_as"
-        proven = None if is_claim else token
+        who = "claimed_as" if is_unverified else "signed_in_as"
+        proven = None if is_unverified else token
         fields: dict[str, object] = {
             "time": now,
             "node": self._node,

@@ -27,7 +27,7 @@ class LoggedAuthor(Struct, frozen=True, omit_defaults=True):
     token_id: str
     subject: str = ""
     rule: str = ""
-    is_claim: bool = False
+    is_unverified: bool = False
 
 
 def find_authors(paths: Iterable[Path], versions: Iterable[str]) -> dict[str, LoggedAuthor]:
@@ -70,7 +70,7 @@ def _author(block: bytes, at: int) -> LoggedAuthor | None:
         fields = json.loads(line)
         rule = fields.get("rule", "")
         if "claimed_as" in fields:
-            return LoggedAuthor("", "", fields["claimed_as"], rule, is_claim=True)
+            return LoggedAuthor("", "", fields["claimed_as"], rule, is_unverified=True)
         subject = fields.get("signed_in_as", "")
         return LoggedAuthor(fields.get("token_name", ""), fields["token_id"], subject, rule)
     except ValueError, KeyError:

@@ -34,7 +34,7 @@ class GuardedRequest:
     version: Version | None = None
     outcome: str = ""  # replaces the one that the status implies
     reason: str = ""
-    is_claim: bool = False  # only an edge says that `token` has made the write
+    is_unverified: bool = False  # only an edge says that `token` has made the write
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,5 +90,5 @@ class RequestPolicy:
                 status=status,
                 version=version,
                 reason=request.reason,
-                is_claim=request.is_claim,
+                is_unverified=request.is_unverified,
             )

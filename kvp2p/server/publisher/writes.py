@@ -181,7 +181,7 @@ class PassedWrites:
     # --- queued writes
 
     def _submit_queued(self, submit: Submit) -> None:
-        request = GuardedRequest(submit.address, is_claim=True)
+        request = GuardedRequest(submit.address, is_unverified=True)
         end = partial(self._end_queued, submit, request)
         self._unanswered += 1
         try:

@@ -45,11 +45,11 @@ class KeyChange(NamedTuple):
 
 
 class PastWrite(NamedTuple):
-    """One write. With `lacks_before`, the history does not say what its keys had before."""
+    """One write. With `is_before_unknown`, the history does not say what its keys had before."""
 
     version: Version
     keys: list[KeyChange]
-    lacks_before: bool
+    is_before_unknown: bool
 
 
 class ChangePage(NamedTuple):
@@ -181,14 +181,16 @@ def _is_written_at(
 def _change(
     txn: StoreReadTransaction, namespace: NamespaceId, version: Version, rows: dict[bytes, bytes]
 ) -> PastWrite:
-    lacks_before = version_stamp(version) <= txn.history_totals.start
+    is_before_unknown = version_stamp(version) <= txn.history_totals.start
     keys = [
         KeyChange(
             key=key,
             after=row,
-            before=None if lacks_before else history.replaced_by(txn.tables, namespace + key, row),
+            before=None
+            if is_before_unknown
+            else history.replaced_by(txn.tables, namespace + key, row),
             now=txn.row(namespace, key),
         )
         for key, row in sorted(rows.items())
     ]
-    return PastWrite(version, keys, lacks_before)
+    return PastWrite(version, keys, is_before_unknown)

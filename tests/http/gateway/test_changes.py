@@ -75,7 +75,7 @@ async def test_change_beyond_the_history_does_not_look_like_a_new_key(short_tmp_
         with r.writer.store.write() as txn:
             txn.trim_history(Stamp(STAMP_MAX))
         page = (await r.ask("GET", "/v1/words?changes")).json
-    assert [key["lacks_before"] for key in page["keys"]] == [True]
+    assert [key["is_before_unknown"] for key in page["keys"]] == [True]
     assert page["complete_since_ms"] == 1
 
 
@@ -86,7 +86,7 @@ async def test_token_with_a_prefix_learns_no_other_key(short_tmp_path: Path) -> 
         r.writer.put(b"secret", b"")
         reply = await r.ask("GET", "/v1/words?changes&prefix=own/", token=OWN)
         assert (await r.ask("GET", "/v1/words?changes", token=OWN)).code == "forbidden"
-    assert [(key["name"], key["is_partial"]) for key in reply.json["keys"]] == [("own/k", True)]
+    assert [(key["name"], key["has_other_keys"]) for key in reply.json["keys"]] == [("own/k", True)]
     assert b"secret" not in reply.body
 
 

@@ -48,10 +48,10 @@ def version(number: int) -> str:
 
 
 def write(
-    log: AuditLog, token: Token, number: int, key: bytes = b"k", *, is_claim: bool = False
+    log: AuditLog, token: Token, number: int, key: bytes = b"k", *, is_unverified: bool = False
 ) -> None:
     policy = RequestPolicy(TokenRules(SharedRates()), log)
-    request = GuardedRequest("", token=token, is_claim=is_claim)
+    request = GuardedRequest("", token=token, is_unverified=is_unverified)
     policy.admit(request, PUT_KEY)
     policy.record(request, key, 200, Version(bytes.fromhex(version(number))))
 
@@ -82,14 +82,14 @@ def test_node_that_logs_to_stdout_also_keeps_the_file(
     with opened(tmp_path, to="stdout") as log:
         write(log, LASTING, 1)
         write(log, SIGNED_IN, 2)
-        write(log, SIGNED_IN, 3, is_claim=True)
+        write(log, SIGNED_IN, 3, is_unverified=True)
         wait_until(lambda: log.samples()["kvp2p_audit_lines_total"] == 4)
     proven, claimed = map(json.loads, capfd.readouterr().out.splitlines())
     assert (proven["signed_in_as"], claimed["claimed_as"]) == ("job", "job")
     assert not {"signed_in_as", "token_id"} & claimed.keys()
     assert find_authors([tmp_path / SIGNED_IN_FILE], map(version, (1, 2, 3))) == {
         version(2): JOB,
-        version(3): LoggedAuthor("", "", "job", "ci", is_claim=True),
+        version(3): LoggedAuthor("", "", "job", "ci", is_unverified=True),
     }
 
 

@@ -79,10 +79,10 @@ def test_each_write_is_listed_once_and_whole_or_is_marked_as_beyond_the_history(
         assert versions == sorted(set(versions), reverse=True)
         assert {version for version in writes if version_stamp(version) > since} <= {*versions}
         for change in changes:
-            counts[change.lacks_before] += 1
-            assert change.lacks_before == (version_stamp(change.version) <= start)
+            counts[change.is_before_unknown] += 1
+            assert change.is_before_unknown == (version_stamp(change.version) <= start)
             made = writes[change.version]
-            if change.lacks_before:
+            if change.is_before_unknown:
                 made = {key: (None, made[key][1]) for key in written_by(change)}
             assert written_by(change) == made
     assert min(counts[True], counts[False]) > 5

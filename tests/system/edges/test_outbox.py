@@ -266,7 +266,7 @@ def test_history_names_who_had_signed_in_at_an_edge_and_marks_a_queued_write(
 
     def authors() -> list[tuple[str, bool]]:
         versions = admin.history("menu", "signed", authors=True)
-        return [(past.by.subject, past.by.is_claim) for past in versions if past.by]
+        return [(past.by.subject, past.by.is_unverified) for past in versions if past.by]
 
     wait_until(lambda: authors()[:2] == [("job", True), ("job", False)])
 

@@ -193,11 +193,11 @@ _STATE: Final = record(
     "KeyState", {"version": VERSION}, _OLD_ROW | {"content": record("Content", {}, _VALUE)}
 )
 _AUTHOR: Final = record(
-    "Author", {"token": str, "token_id": str}, {"subject": str, "rule": str, "is_claim": bool}
+    "Author", {"token": str, "token_id": str}, {"subject": str, "rule": str, "is_unverified": bool}
 )
 _AUTHORED: Final[Fields] = {"by": _AUTHOR, "silent_members": list[str]}
 _CHANGE: Final[Fields] = {"time_ms": int, "before": _STATE, "after": _STATE} | dict.fromkeys(
-    ("lacks_before", "is_same", "is_partial"), bool
+    ("is_before_unknown", "is_same", "has_other_keys"), bool
 )
 _LISTED: Final = record(
     "ListedKey",

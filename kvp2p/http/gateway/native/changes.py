@@ -70,8 +70,10 @@ def changes_page(view: CurrentView, exchange: Exchange) -> AuthoredPage:
         if token.allows(Permission.WRITE, namespace, found.account, [each.key for each in keys]):
             writable.add(version)
         for changed in keys:
-            members = _key_members(txn, namespace, changed, now_s, lacks_before=change.lacks_before)
-            members += b',"is_partial":true' if len(keys) < len(change.keys) else b""
+            members = _key_members(
+                txn, namespace, changed, now_s, is_before_unknown=change.is_before_unknown
+            )
+            members += b',"has_other_keys":true' if len(keys) < len(change.keys) else b""
             items.append((version, members))
             bytes_left -= len(members)
     end = b'"complete_since_ms":%d,%b' % (stamp_wall_ms(page.complete_since), page_end(cursor))
@@ -84,7 +86,7 @@ def _key_members(
     changed: KeyChange,
     now_s: float,
     *,
-    lacks_before: bool,
+    is_before_unknown: bool,
 ) -> bytes:
     def if_live(row: bytes | None, at_s: float) -> bytes | None:
         return None if row is None or is_hidden(row, lambda: at_s) else row
@@ -100,7 +102,7 @@ def _key_members(
             is_readable = if_live(row, now_s) is not None and has_value(txn, namespace, row)
             state = b'%b,"has_value":%b' % (state_members(row), ascii_json(is_readable))
             members += b',"%b":{%b}' % (field, state)
-    if lacks_before:
-        return members + b',"lacks_before":true'
+    if is_before_unknown:
+        return members + b',"is_before_unknown":true'
     is_changed = PastKey(changed.key, before, after).is_changed
     return members if is_changed else members + b',"is_same":true'
