@@ -57,7 +57,8 @@ LIST_ROWS_SCANNED_MAX: Final = 5_000
 # `?deleted` looks for the last value of a key past at most this many consecutive deletes. Guess.
 DELETES_SEARCHED_MAX: Final = 16
 # `?changes` merges the versions of up to so many keys, deleted ones too. Beyond, it reads the log.
-CHANGES_MERGED_KEYS_MAX: Final = LIST_ROWS_SCANNED_MAX
+# A later page looks into the history of each key, which takes up to 40 µs (measured).
+CHANGES_MERGED_KEYS_MAX: Final = 1_000
 # A page with values, or a GET of many keys, takes no more rows once it has this many bytes. Guess:
 # as much as the metadata of a full page.
 LIST_VALUES_BYTES_MAX: Final = 1024 * 1024
