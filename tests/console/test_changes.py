@@ -7,6 +7,7 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from kvp2p import Client
+from kvp2p.cli.reserved_keys import HEARTBEAT_KEY
 from kvp2p.client import KeyDelete, KeyPut
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
@@ -216,6 +217,16 @@ def test_large_namespace_shows_more_on_request_and_hides_reserved_keys(
     expect(show(page, 0)).to_contain_text("A rollout holds this namespace")
     confirm(page, UNDO)
     assert (kv.get(namespace, "file"), kv.get(namespace, ".kvp2p/rollout")) == (None, b"{ }")
+
+
+def test_change_is_found_behind_the_heartbeats_of_a_long_bake(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    kv.put(namespace, "till.json", "{}")
+    for number in range(3_000):  # those of eight hours
+        kv.put(namespace, HEARTBEAT_KEY, str(number))
+    sign_in(page, node.url, node.token, f"changes/{namespace}")
+    expect(page.get_by_role("main")).to_contain_text("till.json")
 
 
 def test_search_for_a_rare_prefix_ends_and_does_not_claim_that_nothing_has_changed(

@@ -16,8 +16,9 @@ export async function readChanges(namespace, { prefix, wanted, authors, signal, 
   const changes = [];
   let cursor = null;
   for (let requests = 1; ; requests++) {
-    const limit = Math.min(wanted - changes.length, REQUEST_CHANGES_MAX);
-    const options = { prefix, authors, limit: Math.max(limit, 10), cursor, signal };
+    // A second request is needed amid writes that are not shown, such as a rollout's heartbeats.
+    const limit = requests === 1 ? Math.min(wanted, REQUEST_CHANGES_MAX) : REQUEST_CHANGES_MAX;
+    const options = { prefix, authors, limit, cursor, signal };
     const page = await session.client.listChanges(namespace.id, options);
     changes.push(...changesIn(page));
     cursor = page.cursor;
