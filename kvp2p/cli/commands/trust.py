@@ -220,7 +220,12 @@ def sign_out(
       kvp2p trust sign-out ben@example.com
     """
     tokens = session.ask(TokenList, "GET", "/tokens").tokens
-    ids = [token.id for token in tokens if token.rule and token.subject == subject]
+    # If ana had signed in when she added a rule, its subjects begin with "ana as".
+    ids = [
+        token.id
+        for token in tokens
+        if token.rule and (token.subject == subject or token.subject.endswith(f" as {subject}"))
+    ]
     if not ids:
         advice = "`kvp2p token list --signed-in` shows who has one, after the name of the rule."
         raise Failure(NOT_FOUND, "token_not_found", f"{subject[:80]!r} has no token", advice)

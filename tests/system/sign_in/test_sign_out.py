@@ -17,9 +17,10 @@ def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) 
     (tmp_path / "keys").write_text(signer.key_set)
     with running_cluster(1) as cluster:
         node = cluster.node("n1")
-        for rule, permission in (("ops", "admin"), ("staff", "read")):
+
+        def add_rule(admin: Node, rule: str, permission: str) -> None:
             kvp2p_at(
-                node,
+                admin,
                 *("trust", "add", rule, "--issuer", signer.issuer, "--claim", "team=shop"),
                 *("--audience", "kvp2p", "-p", permission, "--jwks-file", tmp_path / "keys"),
             )
@@ -29,14 +30,18 @@ def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) 
             answer = exchange(node, "POST", f"/sign-in/{rule}", data=form)
             return node.with_token(answer.json()["access_token"])
 
+        add_rule(node, "ops", "admin")
+        add_rule(node, "staff", "read")
+        add_rule(signed_in("ana", "ops"), "guests", "read")
         bens = [signed_in("ben", rule) for rule in ("ops", "ops", "staff", "ops")]
         children = [ben.with_token(ben.new_token("read")) for ben in (bens[1], bens[-1])]
         benno = signed_in("benno", "staff")
 
         last_id = bens[-1].ask("GET", "/admin/v1/self").document["token"]["id"]
         assert "ben still has 4 other tokens" in kvp2p_at(node, "token", "revoke", last_id).stderr
+        bens.append(signed_in("ben", "guests"))
         # The command's own token is among them, and is the oldest.
-        assert "Revoked 4 tokens of ben." in kvp2p_at(bens[0], "trust", "sign-out", "ben").stderr
+        assert "Revoked 5 tokens of ben." in kvp2p_at(bens[0], "trust", "sign-out", "ben").stderr
         callers = [*bens, *children, benno]
-        assert [caller.ask("GET", "/v1").status for caller in callers] == [401] * 6 + [200]
+        assert [caller.ask("GET", "/v1").status for caller in callers] == [401] * 7 + [200]
         assert "'ben' has no token" in kvp2p_at(node, "trust", "sign-out", "ben", status=1).stderr
