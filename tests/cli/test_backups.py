@@ -81,7 +81,9 @@ def test_dry_run_of_a_restore_checks_the_backup_and_leaves_no_node(
     (temporary := tmp_path / "temporary").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(temporary))
     kvp2p("backup", str(directory), file := str(tmp_path / "b"))
-    result = kvp2p("restore", file, str(tmp_path / "again"), "--dry-run")
+    for unchecked in (str(tmp_path / "again"), "--lead-alone"):
+        assert "checks only the backup" in kvp2p("restore", file, unchecked, "--dry-run").err
+    result = kvp2p("restore", file, "--dry-run")
     assert (result.status, "can be restored: node n1" in result.err) == (0, True)
     assert kvp2p("restore", file, "--dry-run", "--json").document["name"] == "n1"
     whole = Path(file).read_bytes()

@@ -231,6 +231,8 @@ def restore(
             flag = "--" + option.replace("_", "-")
             usage(f"{flag} is only for an archive, whose URL begins like s3:// or file://")
     if is_dry_run:
+        if directory is not None or lead_alone:
+            usage("--dry-run checks only the backup; leave out DIR and --lead-alone")
         _check_backup(file_or_dash(source), master_key, as_json)
     elif directory is None:
         usage("DIR is missing; name a new or empty directory, or add --dry-run")
