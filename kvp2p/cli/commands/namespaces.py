@@ -514,14 +514,15 @@ def create_account(
     An account has its own namespaces and tokens. Tokens of other accounts cannot see them.
     Example, with a first token for the account:
       kvp2p account create shop
-      kvp2p token create ops -p admin --account ID
+      kvp2p token create ops -p admin --account ID --requests-per-second 500
     """
     created = session.ask(AccountInfo, "POST", "/accounts", AccountRequest(name))
     if session.as_json:
         print_json(created)
         return
     sys.stdout.write(created.id + "\n")
-    say("The account has no token yet. Create one: kvp2p token create NAME -p admin --account ID")
+    say("The account has no token yet. Create one, with a rate that suits it:")
+    say(f"kvp2p token create NAME -p admin --account {created.id} --requests-per-second 500")
 
 
 @with_session
