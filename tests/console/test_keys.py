@@ -159,6 +159,26 @@ def test_edit_does_not_overwrite_a_newer_write_unless_the_person_says_so(
     expect(dialog(page).get_by_role("alert")).to_contain_text("exists already")
 
 
+def test_second_try_after_a_lost_answer_does_not_say_that_nothing_was_written(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    def lose_answer(route: Route) -> None:
+        route.fetch()
+        route.abort()
+
+    kv.put(namespace, "theme", "dark")
+    open_keys(page, node, namespace, "theme")
+    button(page, "Edit").click()
+    dialog(page).get_by_role("textbox", name="Value", exact=True).fill("mine")
+    page.route("**/theme", lose_answer)
+    button(page, "Save").click()
+    expect(dialog(page)).to_contain_text("may or may not have been applied")
+    page.unroute_all(behavior="wait")
+    button(page, "Save").click()
+    expect(dialog(page).get_by_role("alert")).to_contain_text("perhaps by your earlier try")
+    expect(dialog(page).get_by_role("group", name="Value")).to_have_text("mine")
+
+
 def test_leaving_the_page_asks_before_it_discards_an_edit(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:

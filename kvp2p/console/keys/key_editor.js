@@ -50,6 +50,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
       if (error.code === "bad_expiry" && options.expiresAt) {
         throw new Error("the time of the expiry has passed; choose a later time");
       }
+      mayHaveWritten ||= error.applied === "unknown";
       if (error.code !== "precondition_failed") throw error;
       throw new Error(await showConflict(where, name));
     }
@@ -66,6 +67,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
     throw new Error(`the key has valid JSON, but your value is invalid: ${problem}. Not saved`);
   }
 
+  let mayHaveWritten = false; // the answer to an earlier try was lost
   let newer;
   let overwriting; // the condition that replaces the value that `conflict` shows
   async function showConflict(where, name) {
@@ -76,6 +78,7 @@ export async function editKey(namespace, { key, prefix = "", present = null }) {
     const theirs = newer && [el("h3", {}, "The key now has this value"), valueView(newer)];
     fill(conflict, theirs, overwrite);
     overwrite.firstChild.focus();
+    if (mayHaveWritten) return "the key has changed, perhaps by your earlier try. Check its value";
     if (!present) return "this key exists already. Nothing was written";
     return `the key was ${newer ? "changed" : "deleted"} while you edited it. Nothing was written`;
   }
