@@ -409,7 +409,6 @@ class SiteInfo(Struct, kw_only=True):
     stays_behind: bool = False  # one of its edges does
     transfer: Transfer | None = None  # likewise
     silent_ms: int | None = None  # the age of the newest report of its edges
-    unknown_outboxes: int = 0
 
 
 class EdgeTotals(Struct, kw_only=True):

@@ -379,7 +379,6 @@ def _site(name: str, edges: Sequence[EdgeInfo], members: set[str]) -> SiteInfo:
         silent_ms=min(
             (edge.silent_ms for edge in edges if edge.silent_ms is not None), default=None
         ),
-        unknown_outboxes=sum(edge.is_outbox_unknown for edge in edges),
     )
 
 
