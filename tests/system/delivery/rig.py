@@ -52,6 +52,12 @@ class Running:
     def output(self) -> str:
         return self._log.read_text()
 
+    @property
+    def warnings(self) -> list[str]:
+        """Return the printed warnings, except one that depends on who runs the tests."""
+        lines = self.output.splitlines()
+        return [line for line in lines if "Warning" in line and "check runs as root" not in line]
+
     def wait_for(self, text: str, count: int = 1) -> None:
         wait_until(lambda: self.process.poll() is not None or self.output.count(text) >= count)
         assert self.output.count(text) >= count, self.output

@@ -31,8 +31,8 @@ def tills(fleet: Fleet, stage: str, *names: str) -> list[Running]:
 
 def shut_down(till: Running, signal_number: int = signal.SIGTERM) -> None:
     till.process.send_signal(signal_number)
-    printed = till.ends_with(128 + signal_number)
-    assert "Warning" not in printed.replace("Warning: the check runs as root", "")
+    till.ends_with(128 + signal_number)
+    assert till.warnings == []
 
 
 def document_in(output: str) -> Any:

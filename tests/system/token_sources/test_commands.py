@@ -30,4 +30,4 @@ def test_sync_watch_and_run_go_on_after_a_rotation(tenant: Tenant, tmp_path: Pat
         run.wait_for("has rotated")
         wait_until(lambda: fleet.report("till").running == {tenant.name: version})
         assert fleet.files("till") == {"key": b"rotated"}
-        assert "Warning" not in sync.output + watch.output + run.output
+        assert sync.warnings + watch.warnings + run.warnings == []
