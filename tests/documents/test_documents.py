@@ -22,6 +22,7 @@ import pytest
 
 from kvp2p.client.status.wording import shown_time
 from kvp2p.testing.ports import choose_ports
+from kvp2p.version import __version__
 from scripts.programs.cluster.cluster import Cluster
 from tests.programs import output_of, running_program
 from tests.shared_cluster import SharedCluster
@@ -86,6 +87,14 @@ def test_named_tests_exist(document: Path) -> None:
         assert (ROOT / path).is_file(), f"{path} does not exist"
         source = (ROOT / path).read_text(encoding="utf-8")
         assert re.search(rf"def test_\w*{words}", source) or not words, f"{path} has no {words}"
+
+
+def test_results_of_the_checks_are_from_this_minor_version() -> None:
+    major, minor, *_ = __version__.split(".")
+    text = (DOCS / "explanation/testing.md").read_text(encoding="utf-8")
+    (measured,) = re.findall(r"These results are from (\S+),", text)
+    # Until its release, a version may show the results of the one before.
+    assert ".dev" in __version__ or re.fullmatch(rf"{major}\.{minor}\.\d+", measured)
 
 
 def test_index_links_to_every_page() -> None:
