@@ -159,8 +159,8 @@ def test_slider_moves_only_the_users_between_the_old_border_and_the_new(
         assert old == new or NAMES[index] == (new if has_grown else old)
 
 
-# What a person enters, the words of the list, and the values that match and that do not.
-# None stands for a missing attribute.
+# The operator, the typed values, the rule in words, matching values, and values that do not match.
+# With the value None, the context does not have the attribute.
 MEANINGS: list[tuple[str, str, str, list[Any], list[Any]]] = [
     ("is", 'a b, "c, d"', 'is a b or "c, d"', ["a b", "c, d"], ["a", "c", 5, None]),
     ("is_not", "a\nb", "is not a nor b", ["c", None], ["a", "b"]),

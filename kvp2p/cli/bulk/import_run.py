@@ -143,7 +143,7 @@ def _end_dry_run(
 def writes_of_directory(
     directory: Path, prefix: str, spool: Spool, skipped: SkippedKeys
 ) -> WriteList:
-    """Return a write for each file whose path has the prefix. Raises Failure if there is none."""
+    """Return a write for each file whose path has the prefix. Raises Failure if no path does."""
     items = sorted_writes(read_directory(directory, spool, skipped), spool)
     writes = writes_with_prefix(items, prefix, spool)
     if not writes:

@@ -144,7 +144,7 @@ function keySection(namespace, key, { isOpen, showsUndo }) {
   }
 }
 
-// `from` and `to` describe values, as in a list. One that is missing means no value.
+// `from` and `to` describe values, as in a list. Each is missing if the key had no value.
 async function difference(namespace, name, from, to) {
   if (!from && !to) return note("The key had no value.");
   const read = async (state) => {

@@ -84,7 +84,7 @@ export function removeVariant(draft, variant) {
 }
 
 // Return whether the switch of a flag is on, or null if it has none. The switch of a plain boolean
-// is its value, and that of a definition is its state.
+// is its value. The switch of a definition is its field `state`.
 export function isSwitchedOn(draft) {
   if (!draft.isPlain) return draft.isEnabled;
   return draft.type === "boolean" ? draft.variants[0].typed.boolean === "true" : null;
@@ -107,7 +107,7 @@ export function jsonOfVariant(variant, type) {
   return jsonTokens(typed).join("");
 }
 
-// Return the JSON of each field that the form edits. It is undefined for one that is left out.
+// Return the JSON of each field that the form edits, or undefined if the field is omitted.
 function writtenFields(draft) {
   const variants = new Map();
   for (const [index, variant] of draft.variants.entries()) {

@@ -1,7 +1,7 @@
 // The `targeting` of a flag as ordered rules, and back.
 //
-// A rule is {match, conditions, result}; `match` is "and" or "or". `otherwise` is the result for
-// users whom no rule matches. The `kind` of a result is "default", "variant", "split" or "json".
+// A rule is {match, conditions, result}; `match` is "and" or "or". `otherwise` is the result if
+// no rule matches. The `kind` of a result is "default", "variant", "split" or "json".
 // A result refers to the object of a variant, so it follows when the variant gets another name.
 // Keeps true: a condition or a result that was not edited is written as it was read.
 

@@ -54,7 +54,7 @@ function linesOf(text) {
   return { settings: settings.filter(Boolean), rules };
 }
 
-// Return each rule as three texts, of which the second is its result.
+// Return each rule as three texts: the words before its result, the result, and the words after.
 function sentences(draft) {
   const { isPlain, variants, type, rules, otherwise } = draft;
   if (isPlain) return [["", jsonOfVariant(variants[0], type), " for everyone"]];

@@ -86,7 +86,8 @@ function disagreementOf(held) {
   return null;
 }
 
-// Return the commands that continue and undo an unfinished rollout. One that would fail is null.
+// Return the commands that continue and undo an unfinished rollout.
+// A command is null if `kvp2p rollout` would refuse it.
 // `namespaces` are those that the token can read, by id.
 export function commandsOf({ record, stages, phases, isUndoing, disagreement }, namespaces) {
   if (disagreement) return { toContinue: null, toUndo: null };

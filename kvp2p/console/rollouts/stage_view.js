@@ -7,7 +7,7 @@ import { timeOf } from "./records.js";
 
 const NAMES_SHOWN_MAX = 5;
 const PHASE_KINDS = { writing: "accent", baking: "accent", passed: "good", undoing: "warn" };
-// Those that need attention come first.
+// The states of a machine, the most urgent first.
 const STATE_KINDS = { refused: "bad", silent: "bad", waiting: "warn", ended: "", running: "good" };
 const FILES = {
   last_good: "the last good files",

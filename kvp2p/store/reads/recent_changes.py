@@ -148,7 +148,7 @@ def _rest_of_write(
 ) -> Iterator[tuple[Version, bytes, bytes | None]]:
     """Yield the positions before `position` that may belong to the write with this version.
 
-    Each comes with its key and its row. The row is None if the store lacks it.
+    Each item is (position, key, row). The row is None if the store has no row of this write there.
     """
     for earlier, row_key in islice(txn.positions_backwards(position), 1, None):
         if row_key[0] != namespace or moved_version(earlier, ATOMIC_ROWS_MAX) <= version:

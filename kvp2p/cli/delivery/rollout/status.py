@@ -94,9 +94,10 @@ class StageStatus(Struct, kw_only=True):
 
 
 class UnfinishedRollout(Struct, kw_only=True):
-    """A rollout, with the titles of its stages. A command is None if it would be refused.
+    """A rollout, with the titles of its stages.
 
     `command_state` is running, stopped, silent or unknown, by the heartbeat of its process.
+    `continue_command` and `undo_command` are None if `kvp2p rollout` would refuse that option.
     """
 
     id: str

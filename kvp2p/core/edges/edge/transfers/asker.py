@@ -1,7 +1,7 @@
-"""Whom an edge asks for a part of a snapshot, or for a chunk that its store lacks.
+"""Chooses the node from which an edge fetches a part of a snapshot, or a missing chunk.
 
-The upstream comes first, because the edges of a site then fetch each thing over the uplink once.
-But the upstream may be a relay that lacks the thing, or withholds it. So the patience has an end:
+The upstream comes first, because the edges of a site then fetch the data over the uplink once.
+But the upstream may be a relay that lacks the data, or withholds it. So the wait has a timeout:
 
                        no progress for _PATIENCE_NS
     ask the upstream ------------------------------> ask a member

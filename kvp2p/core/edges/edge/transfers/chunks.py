@@ -84,7 +84,7 @@ class ChunkFetcher:
             asker.ask(source, self._request)
 
     def _next_request(self, wanted: list[tuple[RowKey, ChunkId]]) -> SliceRequest:
-        """Return the request for the next chunk. One that has partly arrived comes first."""
+        """Return the request for the next chunk. A partly received chunk comes first."""
         order = sorted(wanted, key=lambda listed: listed[1] != self._partial.chunk)
         row_key, chunk = order[self._skips % len(order)]
         return SliceRequest(row_key, chunk, len(self._arrived_of(chunk).content))

@@ -171,7 +171,8 @@ class OwnSnapshot:
         self._unstored += 1
         self._parts += 1
         state.counters.parts += 1
-        if part.patch is None:  # a patch counts only when the store has checked it
+        # The store may reject a patch. So a part with a patch is progress only once it is stored.
+        if part.patch is None:
             self._count_progress(part, runs)
 
         def on_stored(result: EdgeResult) -> None:

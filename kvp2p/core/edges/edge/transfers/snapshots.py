@@ -98,7 +98,7 @@ class Snapshots:
         return [
             kept
             for kept in self._kept.answering(request)
-            # One that is ahead of the head may have a holding that this edge does not know yet.
+            # A part that is ahead of the head may have a holding that this edge does not know yet.
             if kept.holding == state.holding or kept.position > state.head
             # After a first part, the neighbour needs the deltas from its position on.
             if kept.after is not None or deltas.can_continue(kept.position)
