@@ -233,7 +233,9 @@ async function revoke(token, tokens) {
   if (children.length > NAMED_MAX) names.push("and others");
   const { subject } = token;
   const isKept = (other) => other !== token && !children.includes(other);
-  const others = subject ? tokens.filter((other) => other.subject === subject).filter(isKept) : [];
+  // As `belongs_to` in cli/admin/grants.py: "ana as ben" is a token of ben.
+  const isTheirs = (other) => ` as ${other.subject}`.endsWith(` as ${subject}`);
+  const others = subject ? tokens.filter(isTheirs).filter(isKept) : [];
   const isRevoked = await ask({
     title: `Revoke ${token.name}?`,
     body: [

@@ -7,7 +7,7 @@ from urllib.parse import quote
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import shown
 from kvp2p.cli.session import Session
-from kvp2p.client.admin_documents import AccessList, Grant
+from kvp2p.client.admin_documents import AccessList, Grant, TokenInfo
 
 NAMED_MAX: Final = 20  # grants that a revocation names without --json
 
@@ -16,6 +16,14 @@ def ask_for_grants(session: Session, granted_by: str | None) -> AccessList:
     """Return all grants, or those that one token has made. Raises Failure."""
     query = "" if granted_by is None else f"?granted_by={quote(granted_by, safe='')}"
     return session.ask(AccessList, "GET", f"/access{query}")
+
+
+def belongs_to(token: TokenInfo, subject: str) -> bool:
+    """Return whether a token comes from a sign-in of this person or job.
+
+    If ana had signed in when she added a rule, the subjects of that rule begin with "ana as".
+    """
+    return bool(token.rule) and f" as {token.subject}".endswith(f" as {subject}")
 
 
 def described_grant(grant: Grant) -> str:

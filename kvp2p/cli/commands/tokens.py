@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
-from kvp2p.cli.admin.grants import NAMED_MAX, describe_left, grants_left_by
+from kvp2p.cli.admin.grants import NAMED_MAX, belongs_to, describe_left, grants_left_by
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
@@ -340,7 +340,7 @@ def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
     """Return a warning if the subject of a signed-in token has further tokens."""
     subject = next((token.subject for token in tokens if token.id == token_id), "")
     kept = (token for token in tokens if token_id not in (token.id, *token.ancestors))
-    others = sum(token.subject == subject for token in kept)
+    others = sum(belongs_to(token, subject) for token in kept)
     if not (subject and others):
         return []
     return [

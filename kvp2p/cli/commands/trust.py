@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated
 from urllib.parse import quote
 
-from kvp2p.cli.admin.grants import describe_left, grants_left_by
+from kvp2p.cli.admin.grants import belongs_to, describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
 from kvp2p.cli.failures import NOT_FOUND, Failure, usage
 from kvp2p.cli.options import rights as options
@@ -220,12 +220,7 @@ def sign_out(
       kvp2p trust sign-out ben@example.com
     """
     tokens = session.ask(TokenList, "GET", "/tokens").tokens
-    # If ana had signed in when she added a rule, its subjects begin with "ana as".
-    ids = [
-        token.id
-        for token in tokens
-        if token.rule and (token.subject == subject or token.subject.endswith(f" as {subject}"))
-    ]
+    ids = [token.id for token in tokens if belongs_to(token, subject)]
     if not ids:
         advice = "`kvp2p token list --signed-in` shows who has one, after the name of the rule."
         raise Failure(NOT_FOUND, "token_not_found", f"{subject[:80]!r} has no token", advice)

@@ -33,13 +33,12 @@ def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) 
         add_rule(node, "ops", "admin")
         add_rule(node, "staff", "read")
         add_rule(signed_in("ana", "ops"), "guests", "read")
-        bens = [signed_in("ben", rule) for rule in ("ops", "ops", "staff", "ops")]
+        bens = [signed_in("ben", rule) for rule in ("ops", "ops", "staff", "guests", "ops")]
         children = [ben.with_token(ben.new_token("read")) for ben in (bens[1], bens[-1])]
         benno = signed_in("benno", "staff")
 
         last_id = bens[-1].ask("GET", "/admin/v1/self").document["token"]["id"]
-        assert "ben still has 4 other tokens" in kvp2p_at(node, "token", "revoke", last_id).stderr
-        bens.append(signed_in("ben", "guests"))
+        assert "ben still has 5 other tokens" in kvp2p_at(node, "token", "revoke", last_id).stderr
         # The command's own token is among them, and is the oldest.
         assert "Revoked 5 tokens of ben." in kvp2p_at(bens[0], "trust", "sign-out", "ben").stderr
         callers = [*bens, *children, benno]
