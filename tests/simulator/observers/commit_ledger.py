@@ -206,8 +206,13 @@ class CommitLedger:
             added[position] = _Position(after, (namespace, key), voters, is_tombstone(row))
             after = position
         for position, new_entry in added.items():
-            if self._positions.setdefault(position, new_entry).after != new_entry.after:
+            known = self._positions.setdefault(position, new_entry)
+            if known.after != new_entry.after:
                 yield Problem("C11", f"has {position.hex()} behind another position than before")
+            # The first disk that got this entry may have skipped it, because it lacked the one
+            # before. The voters were unknown then.
+            if not known.voters.voter_ids():
+                known.voters = new_entry.voters
 
     def _begin_epoch(self, txn: ReadTransaction, fork: Version) -> None:
         after = fork

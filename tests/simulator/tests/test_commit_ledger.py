@@ -1,5 +1,7 @@
 """The ledger notices a store that applies an entry too early, or one of another log."""
 
+import pytest
+
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import DiskId, EpochId, version_term
@@ -35,6 +37,24 @@ def test_entry_on_one_voter_and_a_non_voter_must_not_be_applied() -> None:
     sim.node(4).disk.apply(AppendBatch(entries, may_use_reserve=False))
     sim.node(1).disk.apply(ApplyBatch(entries, may_use_reserve=False))
     assert "before a majority had it" in alarms(sim)
+
+
+@pytest.mark.parametrize("has_majority", [True, False])
+def test_entry_that_a_disk_has_skipped_for_a_gap_needs_just_a_majority(has_majority: bool) -> None:
+    """In seed 84506684186, a full disk refused a put, and so skipped the Purge after it."""
+    sim = SimulatedCluster(voters=3)
+    first = next_entries(sim.node(1))
+    with sim.node(1).disk.store.read() as txn:
+        write, tail = (Put(NAMESPACE, b"k", b"w"),), txn.tail._replace(entries=first)
+        second = judge(
+            txn, WriteGroup(version_term(txn.position), tail, (write,), EPOCH_MS)
+        ).entries
+    sim.node(3).disk.apply(AppendBatch(second, may_use_reserve=False))
+    on_second_voter = first + second if has_majority else first
+    sim.node(2).disk.apply(AppendBatch(on_second_voter, may_use_reserve=False))
+    for entries in (first, second):
+        sim.node(1).disk.apply(ApplyBatch(entries, may_use_reserve=False))
+    assert ("before a majority had it" in alarms(sim)) != has_majority
 
 
 def test_two_stores_of_an_epoch_must_not_apply_different_entries() -> None:
