@@ -231,11 +231,11 @@ async function revoke(token, tokens) {
   const children = tokens.filter(({ ancestors }) => ancestors?.includes(token.id));
   const names = children.slice(0, NAMED_MAX).map(({ name }) => name);
   if (children.length > NAMED_MAX) names.push("and others");
-  const { subject } = token;
+  // A token of "ana as ben" belongs to ben. See `belongs_to` in cli/admin/grants.py.
+  const ownerOf = (each) => each.subject?.split(" as ").at(-1);
+  const subject = ownerOf(token);
   const isKept = (other) => other !== token && !children.includes(other);
-  // As `belongs_to` in cli/admin/grants.py: "ana as ben" is a token of ben.
-  const isTheirs = (other) => ` as ${other.subject}`.endsWith(` as ${subject}`);
-  const others = subject ? tokens.filter(isTheirs).filter(isKept) : [];
+  const others = subject ? tokens.filter((other) => ownerOf(other) === subject).filter(isKept) : [];
   const isRevoked = await ask({
     title: `Revoke ${token.name}?`,
     body: [

@@ -190,6 +190,31 @@ def test_revocation_says_that_a_person_keeps_other_tokens(page: Page, node: Node
     node.administer("DELETE", "trust/ci")
 
 
+def test_revocation_also_counts_tokens_from_a_rule_that_another_person_has_added(
+    page: Page, node: Node
+) -> None:
+    signer = JwtSigner()
+    trusted = {"issuer": signer.issuer, "keys": signer.key_set, "claims": {"team": "shop"}}
+    trusted |= {"audience": "kvp2p"}
+
+    def signed_in(subject: str, rule: str) -> Node:
+        form = jwt_form(signer.sign("kvp2p", sub=subject, team="shop"))
+        answer = exchange(node, "POST", f"/sign-in/{rule}", data=form)
+        return node.with_token(answer.json()["access_token"])
+
+    node.administer("POST", "trust", name="ops", permissions=["admin"], **trusted)
+    ana = signed_in("ana", "ops")
+    ana.administer("POST", "trust", name="guests", permissions=["read"], **trusted)
+    for rule in ("ops", "guests"):
+        signed_in("ben", rule)
+    sign_in(page, node.url, node.token, "tokens")
+    for name in ("ops: ben", "guests: ana as ben"):
+        button(page, f"Revoke {name}").click()
+        expect(dialog(page)).to_contain_text("ben keeps 1 other token.")
+        button(page, "Cancel").click()
+    node.administer("DELETE", "trust/ops")
+
+
 def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path: Path) -> None:
     installer = node.with_token(node.new_token("admin", name="installer"))
     node.administer("PUT", "sites/shop", read=["*"])

@@ -21,7 +21,7 @@ def ask_for_grants(session: Session, granted_by: str | None) -> AccessList:
 def belongs_to(token: TokenInfo, subject: str) -> bool:
     """Return whether a token comes from a sign-in of this person or job.
 
-    If ana had signed in when she added a rule, the subjects of that rule begin with "ana as".
+    If ana signs in and adds a rule, and ben signs in by that rule, his subject is "ana as ben".
     """
     return bool(token.rule) and f" as {token.subject}".endswith(f" as {subject}")
 

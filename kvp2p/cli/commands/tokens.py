@@ -339,6 +339,7 @@ def revoke(
 def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
     """Return a warning if the subject of a signed-in token has further tokens."""
     subject = next((token.subject for token in tokens if token.id == token_id), "")
+    subject = subject.rpartition(" as ")[2]  # a token of "ana as ben" belongs to ben
     kept = (token for token in tokens if token_id not in (token.id, *token.ancestors))
     others = sum(belongs_to(token, subject) for token in kept)
     if not (subject and others):

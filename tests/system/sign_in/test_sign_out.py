@@ -37,8 +37,15 @@ def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) 
         children = [ben.with_token(ben.new_token("read")) for ben in (bens[1], bens[-1])]
         benno = signed_in("benno", "staff")
 
-        last_id = bens[-1].ask("GET", "/admin/v1/self").document["token"]["id"]
-        assert "ben still has 5 other tokens" in kvp2p_at(node, "token", "revoke", last_id).stderr
+        def revoke(caller: Node) -> str:
+            token_id = caller.ask("GET", "/admin/v1/self").document["token"]["id"]
+            return kvp2p_at(node, "token", "revoke", token_id).stderr
+
+        assert "ben still has 5 other tokens" in revoke(bens[-1])
+        # The subject of this token is "ana as ben".
+        printed = revoke(signed_in("ben", "guests"))
+        assert "ben still has 5 other tokens" in printed
+        assert "kvp2p trust sign-out ben\n" in printed
         # The command's own token is among them, and is the oldest.
         assert "Revoked 5 tokens of ben." in kvp2p_at(bens[0], "trust", "sign-out", "ben").stderr
         callers = [*bens, *children, benno]
