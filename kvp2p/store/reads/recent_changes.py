@@ -146,9 +146,10 @@ def _from_log(
 def _rest_of_write(
     txn: StoreReadTransaction, namespace: NamespaceId, position: Version, version: Version
 ) -> Iterator[tuple[Version, bytes, bytes | None]]:
-    """Yield the positions before `position` that may belong to the write with this version.
+    """Walk back from `position` to find the other keys of the atomic write with this version.
 
-    Each item is (position, key, row). The row is None if the store has no row of this write there.
+    Yields (position, key, row) for each step, so that the caller can count the work. `row` is None
+    if it was purged, or belongs to a later write.
     """
     for earlier, row_key in islice(txn.positions_backwards(position), 1, None):
         if row_key[0] != namespace or moved_version(earlier, ATOMIC_ROWS_MAX) <= version:

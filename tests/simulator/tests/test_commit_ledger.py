@@ -40,7 +40,7 @@ def test_entry_on_one_voter_and_a_non_voter_must_not_be_applied() -> None:
 
 
 @pytest.mark.parametrize("has_majority", [True, False])
-def test_entry_that_a_disk_has_skipped_for_a_gap_needs_just_a_majority(has_majority: bool) -> None:
+def test_entry_that_one_disk_has_skipped_is_judged_by_the_majority(has_majority: bool) -> None:
     """In seed 84506684186, a full disk refused a put, and so skipped the Purge after it."""
     sim = SimulatedCluster(voters=3)
     first = next_entries(sim.node(1))
