@@ -114,6 +114,14 @@ def start_archive(caller: Node, place: Path) -> None:
     kvp2p_at(caller, "archive", "start", f"file://{place}/archive", f"--key=file:{place}/key")
 
 
+def add_rule(cluster: EdgeCluster, name: str, claim: str, place: Path) -> str:
+    """Let each JWT with this claim read the menu. Return the URL at which it signs in."""
+    (place / "keys").write_text(signer().key_set)
+    issuer = f"--issuer {signer().issuer} --audience kv --jwks-file {place}/keys"
+    run(cluster, f"trust add {name} {issuer} --claim {claim} --read menu")
+    return f"{cluster.member.url}/sign-in/{name}"
+
+
 def test_each_row_of_the_table_is_played() -> None:
     source = Path(__file__).read_text()
     assert [leaked for leaked in STEPS if f'"{leaked}"' not in source] == []
@@ -132,15 +140,29 @@ def test_thief_of_a_token_loses_it_and_its_url_tokens(cluster: EdgeCluster) -> N
 def test_thief_of_a_jwt_loses_its_tokens_and_gets_no_more(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
-    (tmp_path / "keys").write_text(signer().key_set)
-    issuer = f"--issuer {signer().issuer} --audience kv --jwks-file {tmp_path}/keys"
-    run(cluster, f"trust add ci {issuer} --claim sub=job --read menu")
-    url, form = f"{cluster.member.url}/sign-in/ci", jwt_form(signer().sign("kv"))
+    url, form = add_rule(cluster, "ci", "sub=job", tmp_path), jwt_form(signer().sign("kv"))
     stolen = httpx.post(url, data=form, trust_env=False).json()["access_token"]
     assert not is_refused(cluster, stolen)
     follow(cluster, "a JWT, or the key of an issuer", RULE="ci")
     assert is_refused(cluster, stolen)
     assert httpx.post(url, data=form, trust_env=False).status_code == 404
+
+
+def test_thief_of_an_account_loses_its_tokens_and_others_keep_theirs(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    url = add_rule(cluster, "staff", "team=web", tmp_path)
+
+    def sign_in(person: str) -> str:
+        form = jwt_form(signer().sign("kv", sub=person, team="web"))
+        return str(httpx.post(url, data=form, trust_env=False).json()["access_token"])
+
+    stolen, of_colleague = [sign_in("ben"), sign_in("ben")], sign_in("ana")
+    assert not any(is_refused(cluster, token) for token in stolen)
+    follow(cluster, "the account of a person", SUBJECT="ben")
+    assert all(is_refused(cluster, token) for token in stolen)
+    assert not is_refused(cluster, of_colleague)
+    run(cluster, "trust remove staff")
 
 
 def test_thief_of_an_admin_token_loses_all_that_it_has_added(
