@@ -3,7 +3,7 @@
 Decides: without `--restart`, the program replaces this process. So it gets signals and the terminal
 as if it had been started directly.
 Keeps true: a running program is stopped only for a state that is whole, safe and different.
-The last state in `--state` passes the same checks as one from a node.
+The last state in `--state-file` passes the same checks as one from a node.
 """
 
 import os
@@ -60,7 +60,7 @@ def run(
             help="Accept only these variables; * matches any text. Can be repeated.",
         ),
     ] = None,
-    state: Annotated[
+    state_file: Annotated[
         Path | None,
         Option(
             parser=path_only,
@@ -94,15 +94,15 @@ def run(
     code, such as LD_PRELOAD or NODE_OPTIONS, unless --allow has exactly that name. Without
     --allow, only the list of these names protects you, and no such list is complete.
 
-    With --state, the program starts with its last variables if no node answers, the node is
+    With --state-file, the program starts with its last variables if no node answers, the node is
     catching up, a large change is incomplete, or the keys are refused or all missing.
 
     Exit codes before the start: 1 the keys were refused; 3 there is no whole state; 127 the program
     cannot be started.
 
     Examples:
-      kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' --state env.json -- ./server
-      kvp2p run settings --prefix env/ --allow 'APP_*' --state env.json --restart -- ./server
+      kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' --state-file env.json -- ./server
+      kvp2p run settings --prefix env/ --allow 'APP_*' --state-file env.json --restart -- ./server
     """
     require_unix("kvp2p run")
     program: list[str] = click.get_current_context().meta[PROGRAM]
@@ -110,7 +110,7 @@ def run(
         usage("name the program after --, as in: kvp2p run settings -- ./server")
     with session_of(url, token, as_json=False).client(min(timeout, READ_RETRY_S)) as client:
         keys = FollowedKeys(client, namespaces, prefix, quiet_ms / 1_000, timeout)
-        saved = None if state is None else SavedVariables(state, namespaces, prefix)
+        saved = None if state_file is None else SavedVariables(state_file, namespaces, prefix)
         environment = _Environment(keys, allow or (), saved, allows_empty=allows_empty)
         with exiting_on_signals():  # PID 1 would ignore a signal without a handler
             environment.wait_for_first(timeout)
@@ -152,7 +152,7 @@ class _Environment:
         if why is None:
             return
         if last is None:
-            advice = "" if self._saved else "With --state FILE, it starts with its last variables."
+            advice = "" if self._saved else "With --state-file, it starts with its last variables."
             message = f"gave up after {timeout_s} s: {why}"
             raise Failure(REFUSED, "keys_unavailable", message, advice)
         say(f"kvp2p: the variables are the last whole state, and may be out of date: {shown(why)}")
@@ -175,7 +175,7 @@ class _Environment:
                 self._update()
             except StateRefused as error:
                 say(f"kvp2p: refused, and the program goes on: {error}")
-            except RequestFailed as error:  # of the first watch, after a start from --state
+            except RequestFailed as error:  # of the first watch, after a start from --state-file
                 self._note_waiting(str(error))
                 time.sleep(_STEP_S)
 

@@ -80,7 +80,7 @@ def sync(
             "--in-place", help="Write ordinary files, one by one. The directory may have files."
         ),
     ] = False,
-    state: Annotated[
+    state_dir: Annotated[
         Path | None,
         Option(
             parser=path_only,
@@ -142,8 +142,8 @@ def sync(
         usage("--name is only for --reports")
     if reports in namespaces:
         usage("each report would change the files; use another namespace for --reports")
-    if state is not None and not is_in_place:
-        usage("--state is only for --in-place")
+    if state_dir is not None and not is_in_place:
+        usage("--state-dir is only for --in-place")
     if has_only_templates and not template:
         usage("--templates-only needs a --template")
     templates = []
@@ -166,7 +166,9 @@ def sync(
     modes = FileModes(
         mode=int(mode, 8), executable=executable or (), keeps_present=is_in_place and not has_mode
     )
-    layout = FilesInPlace(state or default_state_folder("sync")) if is_in_place else LinkedFiles()
+    layout = (
+        FilesInPlace(state_dir or default_state_folder("sync")) if is_in_place else LinkedFiles()
+    )
     directory = SyncedDirectory(to, layout, modes, prefix)
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())

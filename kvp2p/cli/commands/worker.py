@@ -131,7 +131,7 @@ def serve(
     networks: options.Networks = None,
     allowed_flags: options.AllowedFlags = None,
     workerd: options.WorkerdPath = None,
-    state: Annotated[
+    state_dir: Annotated[
         Path | None,
         Option(
             parser=path_only,
@@ -182,16 +182,17 @@ def serve(
     program = find_workerd(Path(), workerd)
     if not program.has_assets_and_cache:
         raise Failure(REFUSED, "no_workerd", program.why_too_old)
-    state = state or default_state_folder("worker") / quote(namespace, safe="").replace(".", "%2E")
+    if state_dir is None:
+        state_dir = default_state_folder("worker") / quote(namespace, safe="").replace(".", "%2E")
     with suppress(OSError):  # `locked` reports it
-        state.mkdir(mode=0o700, parents=True)
-    directory = SyncedDirectory(state / "release", LinkedFiles(), FileModes(mode=0o600))
+        state_dir.mkdir(mode=0o700, parents=True)
+    directory = SyncedDirectory(state_dir / "release", LinkedFiles(), FileModes(mode=0o600))
     with ExitStack() as stack:
         stack.enter_context(exiting_on_signals())
         stack.enter_context(stderr_without_waiting())
         has_lock = stack.enter_context(locked(directory))
         listener = stack.enter_context(options.listen("--listen", *host_and_port))
-        host = WorkerHost(program, listener, state, session, is_behind_proxy=is_behind_proxy)
+        host = WorkerHost(program, listener, state_dir, session, is_behind_proxy=is_behind_proxy)
         stack.enter_context(host.running())
         reporter = reporter_for(stack, session, directory, reports, name, report_lifetime)
         client = stack.enter_context(session.client(READ_RETRY_S))

@@ -1,4 +1,4 @@
-"""The file of `kvp2p run --state`: the last variables that were accepted.
+"""The file of `kvp2p run --state-file`: the last variables that were accepted.
 
 Keeps true
 * The file is replaced in one step, and only its owner can read it.

@@ -37,7 +37,9 @@ Networks = Annotated[
 AllowedFlags = Annotated[
     list[str] | None,
     Option(
-        "--allow-flag", metavar="FLAG", help="Allow an experimental compatibility flag. Repeatable."
+        "--allow-compatibility-flag",
+        metavar="FLAG",
+        help="Allow an experimental compatibility flag. Repeatable.",
     ),
 ]
 BehindProxy = Annotated[

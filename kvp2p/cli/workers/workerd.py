@@ -72,7 +72,7 @@ class Workerd(NamedTuple):
         (folder / "flags.capnp").write_text(flags_config(date, flags), encoding="utf-8")
         done = _run([self.path, "test", str(folder / "flags.capnp")])
         if done.returncode:
-            advice = "; the machine can allow it with --allow-flag" * (
+            advice = "; the machine can allow it with --allow-compatibility-flag" * (
                 "experimental" in done.stdout
             )
             why = re.sub(r" To use this flag.*", "", _one_line(done.stdout.splitlines()))

@@ -27,7 +27,7 @@ def test_wrong_option_is_refused(
     kvp2p: Callable[..., Result], tmp_path: Path, options: str, error: str
 ) -> None:
     state, workerd = tmp_path / "state", tmp_path / "no-workerd"
-    paths = ("--state", str(state), "--workerd", str(workerd))
+    paths = ("--state-dir", str(state), "--workerd", str(workerd))
     result = kvp2p("worker", "serve", "app", *paths, *options.split())
     assert (result.status, error in result.err) == (USAGE, True), result.err
     assert "hush" not in result.err

@@ -78,7 +78,7 @@ class Project:
         variables = {"PATH": programs, "KVP2P_TOKEN": token, **secrets}
         command = self._fleet.start(
             *("worker", "serve", self.release, "--bind", f"{self._binding}={self.data}"),
-            *("--listen", f"127.0.0.1:{port}", "--state", f"state-{port}", *options),
+            *("--listen", f"127.0.0.1:{port}", "--state-dir", f"state-{port}", *options),
             program=["env", *(f"{name}={value}" for name, value in variables.items()), *KVP2P],
         )
         command.wait_for("The release runs.")

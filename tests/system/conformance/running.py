@@ -120,7 +120,7 @@ def running_worker_serve(
     )
     files = {f"{MODULES}/{name}": (folder / name).read_bytes() for name in sources}
     options = ["--url", url, "--token", first.token, "--workerd", workerd_program(modules)]
-    options += ["--listen", f"127.0.0.1:{port}", "--state", str(folder / "state")]
+    options += ["--listen", f"127.0.0.1:{port}", "--state-dir", str(folder / "state")]
     options += [f"--bind={name}={place.namespace}" for name, place in places.items()]
     with Client(url, first.token) as kv:
         kv.create_namespace("probe")

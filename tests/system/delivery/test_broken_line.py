@@ -1,7 +1,7 @@
 """The line of a till breaks at many points of each kind of transfer, and the till restarts.
 
-Its program must start with a whole state: through `sync --once`, `run --state`, and a mirror with a
-file. A `sync` that runs all the time must load no other state either.
+Its program must start with a whole state: through `sync --once`, `run --state-file`, and a mirror
+with a file. A `sync` that runs all the time must load no other state either.
 """
 
 import base64
@@ -167,7 +167,7 @@ class Shop:
     def start_programs(self) -> set[str]:
         """Start the program in all three ways, and return its states."""
         once = self.fleet.start("sync", *KEYS, "--to", "once", "--once", *self._at_edge)
-        run = self.run("--state", "variables.json")
+        run = self.run("--state-file", "variables.json")
         with (
             self.edge.client() as client,
             client.mirror("menu", "env/", file=self.fleet.folder / "mirror.json") as mirror,

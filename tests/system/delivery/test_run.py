@@ -38,7 +38,7 @@ def test_state_file_is_private_and_counts_only_for_the_same_keys_and_rules(fleet
     space, file = fleet.namespace({"env/A": b"\xc3\xa9 1"}), fleet.folder / "state"
 
     def run(*options: object, prefix: str = "env/", status: int = 0) -> str:
-        command = ("run", space, "--prefix", prefix, "--state", file, *options)
+        command = ("run", space, "--prefix", prefix, "--state-file", file, *options)
         return fleet.run(*command, "--", "sh", "-c", 'echo "has $A"', status=status)
 
     assert run() == "has é 1\n"
@@ -63,10 +63,10 @@ def test_program_starts_from_its_state_during_a_large_change_and_restarts_after_
     fleet: Fleet,
 ) -> None:
     space = fleet.namespace({"PORT": b"1"})
-    fleet.run("run", space, "--state", "env.json", "--", "true")
+    fleet.run("run", space, "--state-file", "env.json", "--", "true")
     fleet.kv.put(space, ".kvp2p/import/x", "", metadata={"incomplete": True})
     fleet.kv.put(space, "PORT", "2")
-    options = ("--state", "env.json", "--restart")
+    options = ("--state-file", "env.json", "--restart")
     server = fleet.start("run", space, *options, "--", sys.executable, "-c", SERVER)
     server.wait_for("serves 1")
     fleet.kv.delete(space, ".kvp2p/import/x")
@@ -121,12 +121,12 @@ def test_start_without_keys_keeps_the_last_variables_or_warns(fleet: Fleet) -> N
         return fleet.run("run", space, *options, "--", "sh", "-c", 'echo "has $A."')
 
     assert "the program gets no variables" in run("--prefix", "wrong/")
-    assert run("--state", "env.json") == "has 1.\n"
+    assert run("--state-file", "env.json") == "has 1.\n"
     fleet.kv.delete(space, "A")
-    printed = run("--state", "env.json")
+    printed = run("--state-file", "env.json")
     assert "all variables would be dropped" in printed
     assert printed.endswith("has 1.\n")
-    assert run("--state", "env.json", "--allow-empty") == "has .\n"
+    assert run("--state-file", "env.json", "--allow-empty") == "has .\n"
 
 
 @pytest.mark.long

@@ -127,7 +127,7 @@ class Site(Fleet):
         (port,) = choose_ports(1)
         command = self.start(
             *("worker", "serve", app or self.app, "--bind", f"KV={self.data}"),
-            *("--listen", f"127.0.0.1:{port}", "--state", name, "--workerd", self.workerd),
+            *("--listen", f"127.0.0.1:{port}", "--state-dir", name, "--workerd", self.workerd),
             *("--reports", self.health, "--name", name, "--url", ",".join(urls or self.urls)),
             *options,
         )

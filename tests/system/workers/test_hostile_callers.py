@@ -21,8 +21,11 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"bindings": {"KVP2P_TOKEN": {"type": "secret"}}}, "on this machine: --secret KVP2P_TOKEN"),
     ({"bindings": {"OTHER": {"type": "kv", "value": "x"}}}, "on this machine: --bind OTHER="),
     ({"assets": {"path": "/etc"}}, "unknown field `path`"),
-    ({"compatibility_flags": ["unsafe_module"]}, "can allow it with --allow-flag"),
-    ({"compatibility_flags": ["nodejs_compat", "experimental"]}, "can allow it with --allow-flag"),
+    ({"compatibility_flags": ["unsafe_module"]}, "can allow it with --allow-compatibility-flag"),
+    (
+        {"compatibility_flags": ["nodejs_compat", "experimental"]},
+        "can allow it with --allow-compatibility-flag",
+    ),
     ({"format": 2}, "needs a later release of kvp2p"),
     ({"modules": [{"name": "gone.js", "type": "esModule"}]}, "the key modules/gone.js is missing"),
 ]
@@ -62,7 +65,7 @@ def test_private_addresses_and_experimental_flags_need_an_option(site: Site) -> 
     for host in ("127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]"):
         with pytest.raises(WorkerError, match=r"blocked|restrict|not allowed"):
             closed.call("fetch", f"http://{host}:{port}/healthz")
-    allowing = ("--allow-network", "127.0.0.1", "--allow-flag", "unsafe_module")
+    allowing = ("--allow-network", "127.0.0.1", "--allow-compatibility-flag", "unsafe_module")
     opened = site.serve(*allowing, name="opened")
     assert opened.call("fetch", f"http://127.0.0.1:{port}/healthz") == 200
     site.deploy(release("second", compatibility_flags=["unsafe_module"]))

@@ -49,7 +49,7 @@ class FilesInPlace:
         self._top = top
         path = top.path.resolve()
         if self._state_folder.resolve().is_relative_to(path):
-            raise StateRefused(f"it contains {self._state_folder}; name another one with --state")
+            raise StateRefused(f"it contains {self._state_folder}; name another with --state-dir")
         if top.status(DATA_LINK) or top.status(f"{CURRENT_FOLDER}/current"):
             raise StateRefused(
                 "its files are links into a hidden folder. For --in-place, replace it with a "
@@ -62,14 +62,15 @@ class FilesInPlace:
         except OSError as error:
             raise StateRefused(
                 f"its state cannot be kept in {self._state_folder} ({error.strerror}); name a "
-                "lasting folder with --state"
+                "lasting folder with --state-dir"
             ) from error
         lock(stack.enter_context(self.own.open_file("lock", "ab")).fileno())
         try:
             lock(top.descriptor)
         except StateRefused:  # each reader can take this lock, so it must not stop the command
             say(
-                f"Warning: {top.path} is locked. If a `sync` with another --state uses it, end one."
+                f"Warning: {top.path} is locked. If a `sync` with another --state-dir uses it, "
+                "end one."
             )
 
     def present(self) -> OpenFolder:

@@ -115,7 +115,12 @@ def _wait_for_release(port: int, name: str) -> None:
 @contextmanager
 def _serving(node: Node, workerd: str, urls: list[str]) -> Iterator[int]:
     (port,) = choose_ports(1)
-    place = ("--listen", f"127.0.0.1:{port}", "--state", node.directory.parent / f"serve-{port}")
+    place = (
+        "--listen",
+        f"127.0.0.1:{port}",
+        "--state-dir",
+        node.directory.parent / f"serve-{port}",
+    )
     options = ("--bind", "KV=data", "--workerd", workerd, "--url", ",".join(urls))
     with node.running("worker", "serve", "app", *place, *options):
         _wait_for_release(port, "0")
