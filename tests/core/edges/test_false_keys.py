@@ -49,17 +49,20 @@ class Deception:
         self.thief.stop()
         self.world.put(b"later")
 
+    def end_at_a_real_position(self) -> None:
+        """End after the thief has sent a position that the log of the cluster has, too."""
+        with self.thief.store.write() as stolen, self.world.store.read() as real:
+            assert stolen.position < real.position
+            stolen.set_tail(real.tail)
+        self.world.run(5)
+        self.end()
+
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_edge_that_learns_the_new_key_drops_what_the_old_key_has_forged(is_restarted: bool) -> None:
     deception = Deception(with_false_key=False)
     world, till = deception.world, deception.till
-    # The thief's last position is one that the log of the cluster has, too.
-    with deception.thief.store.write() as stolen, world.store.read() as real:
-        assert stolen.position < real.position
-        stolen.set_tail(real.tail)
-    world.run(5)
-    deception.end()
+    deception.end_at_a_real_position()
     if is_restarted:
         world.uplink_ms = 200
         world.run_until(lambda: till.noticed("signing_key_changed"))
@@ -69,6 +72,24 @@ def test_edge_that_learns_the_new_key_drops_what_the_old_key_has_forged(is_resta
     world.run_until(lambda: till.value(b"later") and till.lag_ms() == 0)
     assert till.value(b"price") == b"10"
     assert till.value(deception.token_key, SYSTEM_NAMESPACE) is None
+
+
+@pytest.mark.parametrize("full_s", [0.5, 10])
+def test_edge_whose_full_disk_refuses_the_new_key_still_drops_the_forgery(full_s: float) -> None:
+    deception = Deception(with_false_key=False)
+    world, till = deception.world, deception.till
+    deception.end_at_a_real_position()
+    till.is_full, till.has_reserve = True, False
+    world.run_until(lambda: till.noticed("signing_key_changed"))
+    world.run(full_s)
+    till.is_full = False
+    world.run_until(lambda: till.noticed("caught_up_after_full_disk"))
+    assert till.value(b"price") == b"10"
+    assert till.value(deception.token_key, SYSTEM_NAMESPACE) is None
+    world.put(b"last")
+    world.run_until(lambda: till.value(b"last") and till.lag_ms() == 0)
+    world.run(60)
+    assert till.lag_ms() == 0
 
 
 def test_edge_with_a_forged_position_ahead_of_the_cluster_reports_a_problem() -> None:

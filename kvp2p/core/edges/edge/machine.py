@@ -249,7 +249,8 @@ class EdgeMachine:
             self._is_resetting = False
             state.paused_until_ns = state.now_ns + (_FULL_RETRY_NS if state.disk_full_reason else 0)
             state.epoch, state.holding = store.epoch, store.progress.holding
-            state.is_following = self.tree.has_all_revocations = store.progress.is_complete
+            is_compared = store.progress.is_complete and state.has_stored_key  # [E10]
+            state.is_following = self.tree.has_all_revocations = is_compared
             self.tree.restart_at(store.head)
             self._full_ms = state.clock_ms()
         elif state.is_following and store.progress.is_complete:

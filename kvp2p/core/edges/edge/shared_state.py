@@ -231,6 +231,11 @@ class EdgeState:
         """Whether the store is on its way to another epoch."""
         return any(waiting.is_rewind for waiting in self.storing)
 
+    @property
+    def has_stored_key(self) -> bool:
+        """Whether the store has the newest signing key. A full disk may have refused it."""
+        return self.store.key == self.enrolment.key
+
     def store_enrolment(self) -> None:
         self.stored_offset_ms = self.clock_ms() - self.now.wall_ms
         self.enrolment = structs.replace(self.enrolment, spread_ms=self.clock.spread_ms() or UNSET)

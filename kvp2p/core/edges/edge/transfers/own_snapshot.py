@@ -86,6 +86,9 @@ class OwnSnapshot:
         is_slow = state.is_slow(state.upstream)
         self._asker.begin_waiting(self.tree.heard_ns if is_slow else state.now_ns)
         self._after = None
+        if not state.has_stored_key:
+            # A new key marks the store as incomplete, so it must not arrive after the snapshot.
+            state.store_enrolment()
         self._hash_next_rows()
 
     def give_up(self) -> None:
