@@ -8,6 +8,7 @@ from msgspec import structs
 from kvp2p.core.data.edges import edge_put, stream_of
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.edges import events
+from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.shared_state import EdgeState
 from kvp2p.core.edges.messages import (
     Announce,
@@ -26,6 +27,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from kvp2p.core.ids import VERSION_ZERO, ClusterId, Version
+from tests.core.edges.test_transfers import trim_log
 from tests.core.edges.world import (
     CLUSTER,
     MENU,
@@ -285,6 +287,23 @@ def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
     assert edge.machine.tree.is_member_behind
     world.run_until(lambda: edge.lag_ms() == 0, 6)
     assert not behind.machine.sessions
+
+
+def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one() -> None:
+    world = World(2)
+    root, second = world.add_site(2)
+    world.run(150)
+    current, behind = sorted(world.members, key=lambda member: bool(member.machine.sessions))
+    behind.store = world.store.copy()
+    behind.handle(events.MemberClock(START_MS, behind_since_ms=world.now().mono_ns // MS))
+    root.machine.tree.advance = lambda: None  # type: ignore[method-assign]  # it never leaves
+    world.cut([second], [behind])
+    world.put(b"missed")
+    world.put(b"later")
+    trim_log(world)
+    world.run_until(lambda: second.noticed("snapshot_needed"), 120)
+    world.run_until(lambda: second.value(b"missed"), 1)
+    assert current.got(PartRequest)
 
 
 @pytest.mark.parametrize("message", [Graft(None), Announce(FAR, None, 0), More(), Lacks()])

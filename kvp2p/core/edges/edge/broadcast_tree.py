@@ -2,7 +2,7 @@
 
 Decides
 1. An edge has one *upstream*: the last link that was the first to bring a new delta after a Graft.
-   It prunes all others.
+   It prunes all others. A member whose log begins after the head also replaces an upstream.
 2. Without news or arriving bytes for STALE_NS, it grafts all neighbours, and in its turn also a
    member. It waits longer while a message is arriving slowly.
 3. It tries another neighbour that has announced a position which the upstream does not bring, or a
@@ -327,6 +327,8 @@ class Tree:
             link.needs_graft = True
             if link.grafted_at == state.head:
                 self.stop_following("the member's log does not continue from this position")
+                if state.upstream is not None:  # it is behind too, so its snapshot would not help
+                    self._promote(link)
             return
         link.is_grafted = False
         link.lacks = link.grafted_at
