@@ -140,12 +140,12 @@ async def test_cluster_is_upgraded_under_load_from_each_release(
     if old == "0.1.0":
         expected |= {
             "from cluster version": 1,
-            "early finalize refused": 1,
             "early queue refused by members": 1,
             "early queue refused by edges": 1,
-            "old member refused to start": 1,
         }
     steps = document["upgrade"]
+    if steps["from cluster version"] < CLUSTER_VERSIONS.newest:
+        expected |= {"early finalize refused": 1, "old member refused to start": 1}
     assert {step: steps.get(step) for step in expected} == expected
     assert steps["reads with several addresses"] > 10
     assert steps["rows restored from the old archive"] > 10
