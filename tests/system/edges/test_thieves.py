@@ -218,7 +218,7 @@ def test_thief_of_a_member_and_the_key_of_the_archive_gets_no_more_data(
 ) -> None:
     start_archive(cluster.member, tmp_path)
     member = cluster.add_member()
-    follow(cluster, "the disk or a backup of a member, not encrypted", NODE="n2")
+    follow(cluster, "the disk or a backup of a member, not encrypted", NODE=member.name)
     follow(cluster, "the key of the archive")
     assert_not_trusted(cluster, member)
     assert_cut_off(cluster, member)
