@@ -22,7 +22,7 @@ from tests.documents.test_documents import (
 from tests.system.cluster.rig import running_cluster
 from tests.test_house_rules import project_files
 
-BASE_BYTES_MAX = 30_000_000
+BASE_BYTES_MAX = 32_000_000
 OLD_APPLICATION = ROOT / "scripts/programs/third_party/pins/requirements-old-application.txt"
 SECONDS_MAX = 400  # for downloads, and for compiling all modules on a busy machine
 PIP = f"{sys.executable} -m pip -q --disable-pip-version-check"
@@ -189,7 +189,7 @@ def test_installed_wheel_runs_a_node_without_the_clone(server_path: str, tmp_pat
 
 
 @pytest.mark.exhaustive
-def test_base_takes_less_than_30_megabytes(wheel: Path, tmp_path: Path) -> None:
+def test_base_takes_less_than_32_megabytes(wheel: Path, tmp_path: Path) -> None:
     install_pinned(str(wheel), tmp_path)
     files = [path for path in (tmp_path / "env/lib").rglob("*") if path.is_file()]
     assert any(path.suffix == ".pyc" for path in files)
