@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvp2p.core.errors import KvError
 from kvp2p.runtime.config import STORE_DIRECTORY
 from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from kvp2p.store.reads.replica import Replica
@@ -81,22 +82,29 @@ class Samples:
         for folder in self._object_stores:
             self.add("cluster", folder.name, DISK, 0, at_s, disk_bytes(folder) / 1e6)
         for node in cluster.nodes:
-            if not (node.is_alive() and (pids := node.pids())):
-                continue
-            for name, pid in _processes(pids):
-                self._take_process(node.name, name, pid, at_s)
-            for what, size in _disk_use(node).items():
-                self.add(node.name, what, DISK, 0, at_s, size / 1e6)
-            with Replica(node.directory) as replica, replica.store.read() as txn:
-                values = sum(totals.live for _, totals in txn.all_totals())
-                history_mb = txn.history_totals.kept / 1e6
-            self.add(node.name, "values", ROWS, 0, at_s, values)
-            self.add(node.name, "history", DISK, 0, at_s, history_mb)
-            with suppress(OSError):  # it has just stopped, or is starting
-                metrics = node.ask("GET", "/metrics", timeout_s=ANSWER_SECONDS).body.decode()
-                for metric, value in METRIC.findall(metrics):
-                    if metric in GAUGES:
-                        self.add(node.name, *GAUGES[metric], pids["node"], at_s, float(value))
+            try:
+                self._take_node(node, at_s)
+            except KvError:
+                if node in cluster.nodes:  # otherwise it was removed during this sample
+                    raise
+
+    def _take_node(self, node: Node, at_s: float) -> None:
+        if not (node.is_alive() and (pids := node.pids())):
+            return
+        for name, pid in _processes(pids):
+            self._take_process(node.name, name, pid, at_s)
+        for what, size in _disk_use(node).items():
+            self.add(node.name, what, DISK, 0, at_s, size / 1e6)
+        with Replica(node.directory) as replica, replica.store.read() as txn:
+            values = sum(totals.live for _, totals in txn.all_totals())
+            history_mb = txn.history_totals.kept / 1e6
+        self.add(node.name, "values", ROWS, 0, at_s, values)
+        self.add(node.name, "history", DISK, 0, at_s, history_mb)
+        with suppress(OSError):  # it has just stopped, or is starting
+            metrics = node.ask("GET", "/metrics", timeout_s=ANSWER_SECONDS).body.decode()
+            for metric, value in METRIC.findall(metrics):
+                if metric in GAUGES:
+                    self.add(node.name, *GAUGES[metric], pids["node"], at_s, float(value))
 
     def add(
         self, node: str, what: str, quantity: Quantity, pid: int, at_s: float, value: float

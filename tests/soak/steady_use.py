@@ -142,11 +142,13 @@ class SteadyUse:
         ask = partial(ask_api, edge)
         body = json.dumps([{"op": "increment", "key": key}]).encode()
         queued = possible = 0
-        while trio.current_time() < until:
+        ends = until + DRAIN_SECONDS_MAX  # a short run may be over before the first one is queued
+        while trio.current_time() < ends:
             answer = await ask(b"POST", path, body, headers=RESPOND_ASYNC)
             queued += isinstance(answer, Response) and answer.status == 202
             possible += not isinstance(written(answer), Refused)
-            await trio.sleep_until(min(until, trio.current_time() + QUEUE_EVERY / self.rate))
+            ends = until if queued else ends
+            await trio.sleep_until(min(ends, trio.current_time() + QUEUE_EVERY / self.rate))
         self.counts["queued"] += queued
         with trio.move_on_after(DRAIN_SECONDS_MAX):
             while (total := await self._count_if_drained(edge, key)) is None:  # noqa: ASYNC110  it polls another process

@@ -76,8 +76,9 @@ class Node(LocalNode):
     # --- its processes
 
     def is_alive(self) -> bool:
-        """Return whether its supervisor exists. It may be paused."""
-        return self.record.supervisor.is_alive()
+        """Return whether its supervisor exists. It may be paused. A removed node has none."""
+        record = read_state(self.directory.parent).nodes.get(self.name)
+        return record is not None and record.supervisor.is_alive()
 
     def pids(self) -> dict[str, Any]:
         """Return the ids of "supervisor", "node", "api", "gateways" and so on, or {}."""
