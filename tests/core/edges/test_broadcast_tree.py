@@ -330,6 +330,22 @@ def test_slow_disk_limits_the_deltas_that_wait_for_it() -> None:
     world.run_until(edge.has_same_rows, 30)
 
 
+def test_removed_edge_stores_its_refusal_when_its_disk_has_room_again() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(5)
+    edge.is_full, edge.has_reserve = True, False
+    world.change_edge("till")
+    world.run(30)
+    edge.is_full = False
+    world.run(300)
+    edge.stop()
+    world.cut([edge], world.members)
+    edge.start()
+    world.run(30)
+    assert "removed" in edge.machine.unready_reason()
+
+
 def test_edge_with_a_full_disk_is_not_ready_and_catches_up_when_it_has_room() -> None:
     world = World()
     full, other = world.add_site(2)

@@ -482,6 +482,8 @@ class Links:
             state.use(structs.replace(state.enrolment, refusal=reason))
             state.store_enrolment()
             self._attempts = 0
+        elif state.store.enrolment.refusal != reason:  # the disk was full
+            state.store_enrolment()
         self._renew_at_ns = 0
         if self._attempts >= len(state.enrolment.members):
             self._dial_at_ns = state.now_ns + state.jitter(_REFUSED_NS)

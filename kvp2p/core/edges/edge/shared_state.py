@@ -234,7 +234,7 @@ class EdgeState:
     @property
     def has_stored_key(self) -> bool:
         """Whether the store has the newest signing key. A full disk may have refused it."""
-        return self.store.key == self.enrolment.key
+        return self.store.enrolment.key == self.enrolment.key
 
     def store_enrolment(self) -> None:
         self.stored_offset_ms = self.clock_ms() - self.now.wall_ms

@@ -19,7 +19,7 @@ from typing import NamedTuple, assert_never
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment, Succession
+from kvp2p.core.data.edges import REVOKED_PREFIX, EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, KeyedRow, Purge, RowKey, Tail
 from kvp2p.core.data.messages import Run
@@ -164,7 +164,7 @@ EdgeBatch = (
 class EdgeStoreState(NamedTuple):
     """What the machine knows of its store.
 
-    `key` is the stored signing key. It is behind that of the machine if the disk was full.
+    `enrolment` is behind that of the machine if the disk was too full for the last one.
     `head` is the position of the last delta. It is beyond `position` only during a snapshot.
     `wanted` has some missing chunks, each with a row that lists it. `digest` is as in a `Delta`.
     With `awaits_chunks`, the conversion of a namespace waits for some of them.
@@ -172,7 +172,7 @@ class EdgeStoreState(NamedTuple):
     """
 
     epoch: Epoch
-    key: Succession
+    enrolment: Enrolment
     position: Version
     head: Version
     progress: EdgeProgress
@@ -340,7 +340,7 @@ def _state(txn: ReadTransaction) -> EdgeStoreState:
     digest = (txn.state_hash - state_digest(txn, [SYSTEM_NAMESPACE])) % 2**63  # of all others
     return EdgeStoreState(
         epoch=txn.epoch,
-        key=txn.enrolment.key,
+        enrolment=txn.enrolment,
         position=txn.position,
         head=_head(txn),
         progress=txn.edge_progress,
