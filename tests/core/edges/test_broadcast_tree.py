@@ -18,6 +18,7 @@ from kvp2p.core.edges.messages import (
     Graft,
     Lacks,
     More,
+    Part,
     PartRequest,
     PassReport,
     Push,
@@ -289,7 +290,8 @@ def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
     assert not behind.machine.sessions
 
 
-def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one() -> None:
+@pytest.mark.parametrize("uplink_ms", [20, 600])
+def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one(uplink_ms: int) -> None:
     world = World(2)
     root, second = world.add_site(2)
     world.run(150)
@@ -301,8 +303,10 @@ def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one() -> N
     world.put(b"missed")
     world.put(b"later")
     trim_log(world)
-    world.run_until(lambda: second.noticed("snapshot_needed"), 120)
-    world.run_until(lambda: second.value(b"missed"), 1)
+    world.uplink_ms, parts = uplink_ms, len(second.got(Part))
+    world.run_until(lambda: second.value(b"missed"), 150)
+    assert len(second.noticed("snapshot_needed")) == 1
+    assert len([part for part in second.got(Part)[parts:] if part.signed]) == 1
     assert current.got(PartRequest)
 
 

@@ -2,7 +2,7 @@
 
 Decides
 1. An edge has one *upstream*: the last link that was the first to bring a new delta after a Graft.
-   It prunes all others. A member whose log begins after the head also replaces an upstream.
+   It prunes all others.
 2. Without news or arriving bytes for STALE_NS, it grafts all neighbours, and in its turn also a
    member. It waits longer while a message is arriving slowly.
 3. It tries another neighbour that has announced a position which the upstream does not bring, or a
@@ -44,7 +44,7 @@ from kvp2p.core.edges.messages import (
     decoded_bytes,
 )
 from kvp2p.core.edges.signatures import require_signed
-from kvp2p.core.ids import VERSION_ZERO, Version, version_ms
+from kvp2p.core.ids import VERSION_ZERO, Version, moved_version, version_ms
 from kvp2p.core.limits import (
     CATCH_UP_AGE_MS,
     DELTA_BYTES,
@@ -77,7 +77,7 @@ class Tree:
         # False while the edge may lack a revocation. It then takes and passes on no values [E3].
         self.has_all_revocations = state.is_following
         self.head_current_ms = state.current_ms  # what `current_ms` is when the head is stored
-        self.changed_at = VERSION_ZERO  # the position of a delta with another holding
+        self.snapshot_least = VERSION_ZERO  # a snapshot from before this position is useless
         self.call: ReportCall | None = None  # of the newest delta
         self._heartbeat = b""  # the newest delta, if it has no writes
         self._clock_ms = 0  # of the newest delta
@@ -327,8 +327,8 @@ class Tree:
             link.needs_graft = True
             if link.grafted_at == state.head:
                 self.stop_following("the member's log does not continue from this position")
-                if state.upstream is not None:  # it is behind too, so its snapshot would not help
-                    self._promote(link)
+                # The upstream may be just as far behind, and its snapshot would not help.
+                self.snapshot_least = max(self.snapshot_least, moved_version(state.head, 1))
             return
         link.is_grafted = False
         link.lacks = link.grafted_at
@@ -373,7 +373,7 @@ class Tree:
             self._promote(link)
             return None
         if state.is_following and delta.holding != state.holding:
-            self.changed_at = delta.upto
+            self.snapshot_least = delta.upto
             self.stop_following("the set of namespaces has changed")
         if state.is_following and not self._continues(link, delta):
             return None
@@ -504,7 +504,7 @@ class Tree:
         self._clock_ms = self._trial_clock_ms = 0
         self._heartbeat = b""
         self._last_write = self._known = VERSION_ZERO
-        self.changed_at = VERSION_ZERO
+        self.snapshot_least = VERSION_ZERO
 
     # --- passing deltas on
 

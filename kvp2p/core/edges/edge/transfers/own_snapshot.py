@@ -148,7 +148,7 @@ class OwnSnapshot:
         least = self._least
         if self._after is None:
             # A relay could restart the snapshot for ever with a first part of the old holding.
-            least = max(self.state.head, self.tree.changed_at)
+            least = max(self.state.head, self.tree.snapshot_least)
         return PartRequest(self._after, least, self._runs, known=self._known)
 
     def _applicable_part(self, request: PartRequest) -> KeptPart | None:
