@@ -236,19 +236,30 @@ class Cluster:
             attach(host)
 
     def commit(self, *operations: Operation) -> Outcome:
-        """Write through the leader of a healthy cluster, and wait. Raises NotReached."""
-        outcomes: list[Outcome | None] = []
+        """Write through the leader of a healthy cluster, and wait. Raises NotReached.
 
-        def is_acked() -> bool:
+        An election can leave an attempt without an outcome. If the condition of the next one fails,
+        that attempt was applied. The refusal is returned, and has the version of the key.
+        """
+        outcomes: list[Outcome | None] = []
+        may_be_applied = False
+
+        def is_applied() -> bool:
+            nonlocal may_be_applied
             outcomes.clear()
             leader = self.running_leader() or self.alive()[0]
             self.write(leader, *operations, on_outcome=outcomes.append)
             self.run_for(10.0, lambda: bool(outcomes))
-            return any(outcome and outcome.ending is Ending.ACKED for outcome in outcomes)
+            outcome = outcomes[0] if outcomes else None
+            if outcome is None or outcome.ending is Ending.UNKNOWN:
+                may_be_applied = True
+                return False
+            is_repetition = may_be_applied and outcome.code == "precondition_failed"
+            return outcome.ending is Ending.ACKED or is_repetition
 
-        if not self.wait("the leader takes a write", COMMIT_S, is_acked, every_s=0.5):
+        if not self.wait("the leader takes a write", COMMIT_S, is_applied, every_s=0.5):
             raise NotReached(f"a cluster without faults has not taken a write: {outcomes}")
-        assert outcomes[0] is not None, "it is acknowledged"
+        assert outcomes[0] is not None, "it is applied"
         return outcomes[0]
 
     def write(
