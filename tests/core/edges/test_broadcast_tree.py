@@ -310,6 +310,20 @@ def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one(uplink
     assert current.got(PartRequest)
 
 
+def test_late_answer_to_an_earlier_graft_does_not_stop_an_edge_of_an_idle_cluster() -> None:
+    world = World()
+    world.put(b"k")
+    edge = world.add_edge("till")
+    world.run(5)
+    link = edge.link_to(world.member)
+    edge.machine.state.links[link].needs_graft = True  # so its last Graft names its head
+    world.run(5)
+    edge.handle(events.Arrived(link, Lacks()))
+    assert edge.noticed("snapshot_needed")
+    world.run(20)
+    assert (edge.lag_ms(), len(edge.noticed("snapshot_finished"))) == (0, 2)
+
+
 @pytest.mark.parametrize("message", [Graft(None), Announce(FAR, None, 0), More(), Lacks()])
 def test_neighbour_that_floods_loses_its_link(message: EdgeMessage) -> None:
     world = World()

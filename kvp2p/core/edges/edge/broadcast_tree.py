@@ -372,6 +372,8 @@ class Tree:
         if not is_news:
             self._promote(link)
             return None
+        if delta.lag_ms <= STALE_NS // MS:  # no member is further: a Lacks may have been outdated
+            self.snapshot_least = min(self.snapshot_least, delta.upto)
         if state.is_following and delta.holding != state.holding:
             self.snapshot_least = delta.upto
             self.stop_following("the set of namespaces has changed")
