@@ -147,6 +147,14 @@ class CommitLedger:
         """Return whether a store of any epoch has applied a position."""
         return any(version in log.positions for log in self._logs.values())
 
+    def awaits_apply(self, version: Version, epoch: EpochId) -> bool:
+        """Return whether a majority has a position on disk that no store has applied yet.
+
+        Its leader can then announce it as committed, while its own disk is still applying it.
+        """
+        new = _until(self.branch(version), self._logs[epoch].positions)
+        return bool(new) and self._has_majority(self._positions[version], new[-1])
+
     def last_committed(self) -> Version:
         """Return the greatest position that any store has applied."""
         return max(log.last for log in self._logs.values())

@@ -57,6 +57,18 @@ def test_entry_that_one_disk_has_skipped_is_judged_by_the_majority(has_majority:
     assert ("before a majority had it" in alarms(sim)) != has_majority
 
 
+def test_entry_awaits_its_apply_only_when_a_majority_has_it() -> None:
+    """In seed 1799477776580, an edge heard of a commit before the leader's disk had applied it."""
+    sim = SimulatedCluster(voters=3)
+    entries = next_entries(sim.node(1))
+    with sim.node(1).disk.store.read() as txn:
+        epoch = txn.epoch.id
+    for number in (1, 2):
+        assert not sim.cluster.recorder.ledger.awaits_apply(entries[-1].position, epoch)
+        sim.node(number).disk.apply(AppendBatch(entries, may_use_reserve=False))
+    assert sim.cluster.recorder.ledger.awaits_apply(entries[-1].position, epoch)
+
+
 def test_two_stores_of_an_epoch_must_not_apply_different_entries() -> None:
     sim = SimulatedCluster()
     for number in (1, 2):

@@ -206,10 +206,12 @@ class Inspector:
             ]
             told = delta.ahead or delta.upto
         is_snapshot = isinstance(batch, PartBatch | RewindBatch | SnapshotEnd)
-        catch_ups = self.mesh.cluster.recorder.catch_ups
-        yield from catch_ups.on_stored(edge.store, txn, written, told, is_snapshot=is_snapshot)
-        if txn.catch_up_target not in self.log.states:
-            yield f"catches up to {show_version(txn.catch_up_target)}, which is not committed"
+        recorder, target = self.mesh.cluster.recorder, txn.catch_up_target
+        yield from recorder.catch_ups.on_stored(
+            edge.store, txn, written, told, is_snapshot=is_snapshot
+        )
+        if target not in self.log.states and not recorder.ledger.awaits_apply(target, txn.epoch.id):
+            yield f"catches up to {show_version(target)}, which is not committed"
 
     def _check_store(self, edge: EdgeHost, txn: ReadTransaction) -> Iterator[Problem]:
         stored = list(txn.all_rows())
