@@ -88,7 +88,7 @@ class Importer:
 
         with host.disk.store.read() as txn:
             work.settle(txn)
-            position = txn.position
+            position = max(txn.position, txn.uncovered)  # a snapshot brings rows beyond the log
         if not (batch := work.next_batch()):
             self._end(export, work, position)
         elif host.is_alive:
