@@ -552,7 +552,8 @@ def replace_signing_key(nemesis: EdgeNemesis, _edge: EdgeHost) -> None:
         (present.keys[-1].generation, PrivateKey(CLUSTER_KEY, present.salt))
     )
     original = mesh.publishers[nemesis.random.choice(mesh.cluster.hosts)]
-    if original.member.is_alive and mesh.network.listeners.get(original.url) is original:
+    is_serving = original.member.is_alive and original.clock().clock_ahead_ms  # it knows the time
+    if is_serving and mesh.network.listeners.get(original.url) is original:
         removed = RemovedMember(original)
 
         def end() -> None:
