@@ -25,9 +25,17 @@ NOT_CACHED: Final = "its cache does not have the value"
 
 
 def serve_slice(
-    txn: ReadTransaction, link: LinkId, request: SliceRequest, holding: Holding | None = None
+    txn: ReadTransaction,
+    link: LinkId,
+    request: SliceRequest,
+    holding: Holding | None = None,
+    *,
+    is_behind: bool = False,
 ) -> Transmit | ServeFromCache:
-    """Answer a request. An edge passes no `holding`: it may pass on what it holds."""
+    """Answer a request. An edge passes no `holding`: it may pass on what it holds.
+
+    A member that `is_behind` may have missed that a namespace has returned to the stream.
+    """
     namespace = request.row_key[0]
     version = request.version
     is_held = (
@@ -41,7 +49,8 @@ def serve_slice(
     is_large = row and (is_chunked(row) or is_object(row))
     ids = listed_chunks(row).ids if row and is_large else ()
     if row is None or request.chunk not in ids or version not in (None, row_version(row)):
-        is_on_its_way = version is not None and version > txn.position
+        may_return = is_behind and not is_held
+        is_on_its_way = version is not None and (version > txn.position or may_return)
     elif is_chunked(row) and (content := txn.chunk(request.chunk)):
         return Transmit((link,), slice_of(request, content))
     else:

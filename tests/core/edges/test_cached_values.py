@@ -31,6 +31,7 @@ from tests.core.edges.world import (
     START_MS,
     EdgeNode,
     Filter,
+    MemberNode,
     Node,
     World,
     large_put,
@@ -256,6 +257,29 @@ def test_edge_that_has_missed_a_rename_and_its_reversal_asks_the_member_again() 
     world.run(0.5)
     world.member.filter = lambda _, message: message
     world.put(b"other")
+    world.run_until(lambda: bool(fetch.failure) or fetch.content == LARGE)
+    assert fetch.failure == ""
+
+
+def test_member_that_is_behind_the_reversal_of_a_rename_does_not_fail_a_read() -> None:
+    world = bucket_world()
+    edge = world.add_edge("till")
+    put_object(world, b"k", LARGE)
+    world.write(RenameNamespace(MENU, "other"))
+    renamed = world.store.copy()
+    world.write(RenameNamespace(MENU, "menu"))
+    world.run(5)
+    world.member.stop()
+    behind = MemberNode(world, world.member.name)
+    world.members, behind.store, behind.cache = [behind], renamed, world.member.cache
+    behind.machine.directory.forget()
+    behind.handle(events.MemberClock(START_MS, behind_since_ms=1))
+    world.run(3)
+    fetch = edge.fetch(b"k")
+    world.run(1)
+    assert behind.got(SliceRequest)
+    behind.store = world.store
+    behind.handle(events.MemberClock(START_MS))
     world.run_until(lambda: bool(fetch.failure) or fetch.content == LARGE)
     assert fetch.failure == ""
 

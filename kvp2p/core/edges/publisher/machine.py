@@ -547,7 +547,10 @@ class PublisherMachine:
                 allowance.count_part(message, now_ns)
                 self._queued[session.number, PartRequest] = message
             case messages.SliceRequest():
-                self._emit(serve_slice(self._txn, session.number, message, stream.holding))
+                link, is_behind = session.number, self._lag_ms() > 0
+                self._emit(
+                    serve_slice(self._txn, link, message, stream.holding, is_behind=is_behind)
+                )
             case messages.Renew():
                 allowance.spend(REPEATED_REQUEST, now_ns)
                 self._renew(session, known)
