@@ -27,7 +27,9 @@ _FAILING_STATUS: Final = (1, 6)  # 6: other faults stop all writes meanwhile
 
 def status_names(target: TargetCluster, node: Node, words: str) -> bool:
     """Return whether `status` fails, and has a fault of the node with these words."""
-    done = node.command("status") if node.is_edge else target.cluster.command("status")
+    # A member of an earlier release does not pass such faults on.
+    asks_itself = node.is_edge or any(member.checkout for member in target.cluster.members)
+    done = node.command("status") if asks_itself else target.cluster.command("status")
     faults = [line for line in done.stderr.splitlines() if f"Fault: {node.name}:" in line]
     return done.returncode in _FAILING_STATUS and any(words in line for line in faults)
 
