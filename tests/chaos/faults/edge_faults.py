@@ -48,7 +48,9 @@ async def lie(target: TargetCluster, strike: Strike) -> Effect:
         )
         if has_lied:
             await trio.sleep(strike.hold_s)
-            await _check_that_edges_go_on(target, strike)
+            # An upgrade cuts an edge off from all honest nodes, also for a minute.
+            async with target.locks["cut_site"]:
+                await _check_that_edges_go_on(target, strike)
         has_ended = not liar.is_alive()
     finally:
         with trio.CancelScope(shield=True):
