@@ -31,7 +31,7 @@ _IMPORT_ALL: Final = """
 import importlib, pathlib, sys, kvp2p
 folder = pathlib.Path(kvp2p.__file__).parent
 assert folder.is_relative_to(sys.prefix), folder
-for file in folder.rglob("*.py"):
+for file in set(folder.rglob("*.py")) - {folder / "testing/pytest_plugin.py"}:  # pytest loads it
     importlib.import_module(".".join(file.relative_to(folder.parent).with_suffix("").parts))
 print(kvp2p.__version__, kvp2p.Replica("n1").get("settings", "theme"))
 """
