@@ -5,7 +5,7 @@
 
 from typing import Final, NamedTuple
 
-__version__ = "0.3.0"
+__version__ = "0.4.0.dev0"
 
 
 class VersionRange(NamedTuple):

@@ -122,7 +122,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: kvp2p}
       initContainers:
         - name: prepare
-          image: kvp2p:0.3.0  # set your image
+          image: kvp2p:0.4.0.dev0  # set your image
           imagePullPolicy: IfNotPresent
           command:
             - python
@@ -151,7 +151,7 @@ spec:
             - {name: service-account, mountPath: /var/run/kubernetes, readOnly: true}
       containers:
         - name: kvp2p
-          image: kvp2p:0.3.0  # set your image
+          image: kvp2p:0.4.0.dev0  # set your image
           imagePullPolicy: IfNotPresent
           command: [kvp2p, serve, --dir=/var/lib/kvp2p/node]
           ports:
