@@ -16,7 +16,7 @@ from tests.chaos.clients.old_clients import OLD_CLIENTS
 from tests.chaos.clients.queuing_clients import OUTBOX
 from tests.chaos.clients.steady_load import load_lines
 from tests.chaos.faults.fault_injection import NO_EFFECT, RECOVERED
-from tests.chaos.faults.fault_plan import ALL_KINDS, SILENT_KINDS
+from tests.chaos.faults.fault_plan import ALL_KINDS
 from tests.chaos.faults.impossible_faults import NEVER_MADE
 from tests.chaos.faults.lost_machines import ARCHIVE_FIGURES
 from tests.chaos.final_state import EDGE_ROWS, EQUAL_AFTER
@@ -105,15 +105,10 @@ def describe(history: Sequence[Record], violations: Sequence[Violation]) -> dict
 
 
 def find_useless_faults(documents: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return a violation for each kind that is idle in the last round, and had no effect before.
-
-    Nodes of an earlier release get no silent faults, so in an upgrade all strikes may miss.
-    """
-    may_miss = (*SILENT_KINDS, "hang_edge") if documents[-1].get("upgrade") else ()
+    """Return a violation for each kind that is idle in the last round, and had no effect before."""
     return [
         f"idle harness: {kind} never had an effect"
         for kind in documents[-1]["idle"]
-        if kind not in may_miss
         if not any((document["faults"] | document["clients"]).get(kind) for document in documents)
     ]
 

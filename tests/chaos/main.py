@@ -25,8 +25,7 @@ With --upgrade-from, each cluster is created by that commit. Amid the faults, it
 upgraded to the working tree one by one, go back, and are upgraded again. Edges change their release
 while they are cut off, and follow an edge of the other release. One stays old. Then the cluster is
 finalized. The client, the command and the `Replica` of that commit work all the time. The run fails
-unless the upgrade is completed, and a backup and the archive of that commit can be restored. Only
-upgraded nodes fall silent, so those faults may have no effect.
+unless the upgrade is completed, and a backup and the archive of that commit can be restored.
 
 features:
     edges             a site of writable edges. A till at each queues sales, of which none may be

@@ -7,6 +7,7 @@ effect.
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from functools import partial
+from itertools import cycle
 from typing import Final, Protocol
 
 import trio
@@ -26,12 +27,13 @@ from tests.chaos.faults import (
     store_commands,
 )
 from tests.chaos.faults.fault_plan import LEADER, LIE_KINDS, Strike
-from tests.chaos.target_cluster import Effect, TargetCluster
+from tests.chaos.target_cluster import POLL_SECONDS, Effect, TargetCluster
 from tests.simulator.history import Measured
 
 # The journal leaves out longer recoveries, because other faults may have delayed them.
 RECOVERY_SECONDS_MAX = 60.0
 # The names of `Measured` records begin with one of these texts. The kind of the fault follows.
+_UPGRADE_SECONDS_MAX: Final = 300.0  # other faults delay the steps of an upgrade
 NO_EFFECT, RECOVERED = "without an effect: ", "recovered after ms: "
 
 
@@ -43,7 +45,7 @@ class Writer(Protocol):
 
 Fault = Callable[[TargetCluster, Strike], Awaitable[Effect]]
 # The function that makes each kind of fault, and the lock that `_inject` takes for it: "node" is
-# the lock of the affected node, and "" means no lock.
+# the lock of the affected node, "upgraded" that of a node of the working tree, and "" is no lock.
 _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "kill": (process_faults.kill, "node"),
     "kill_node": (process_faults.kill_node, "node"),
@@ -51,13 +53,13 @@ _FAULTS: Final[dict[str, tuple[Fault, str]]] = {
     "kill_api": (process_faults.kill_api, "node"),
     "pause": (process_faults.pause, "node"),
     "pause_gateway": (process_faults.pause_gateway, "node"),
-    "hang": (silent_faults.hang, "node"),
-    "hang_edge": (silent_faults.hang, "node"),
-    "block_log": (silent_faults.block_log, "node"),
-    "block_audit": (silent_faults.block_audit, "node"),
-    "stall_disk": (silent_faults.stall_disk, "node"),
-    "slow_disk": (silent_faults.slow_disk, "node"),
-    "pause_reader": (silent_faults.pause_reader, "node"),
+    "hang": (silent_faults.hang, "upgraded"),
+    "hang_edge": (silent_faults.hang, "upgraded"),
+    "block_log": (silent_faults.block_log, "upgraded"),
+    "block_audit": (silent_faults.block_audit, "upgraded"),
+    "stall_disk": (silent_faults.stall_disk, "upgraded"),
+    "slow_disk": (silent_faults.slow_disk, "upgraded"),
+    "pause_reader": (silent_faults.pause_reader, "upgraded"),
     "rolling": (process_faults.rolling, ""),
     "lose": (member_faults.lose, "node"),
     "restore": (process_faults.restore, "node"),
@@ -121,8 +123,9 @@ async def _inject(target: TargetCluster, strike: Strike, at: float, write_throug
     async with AsyncExitStack() as stack:
         effect = None
         try:
-            if lock == "node":
-                who = await _lock_node(target, who, stack)
+            if lock in ("node", "upgraded"):
+                choose = _lock_node if lock == "node" else _lock_upgraded_node
+                who = await choose(target, who, stack)
                 strike = strike._replace(nodes=(who,))
             elif lock:
                 await stack.enter_async_context(target.locks[lock])
@@ -147,6 +150,23 @@ async def _inject(target: TargetCluster, strike: Strike, at: float, write_throug
                     nursery.start_soon(partial(write_through, name))
             recovered_ms = round(1_000 * (trio.current_time() - effect.mending_at))
             journal.add(Measured(journal.now_ns(), who, RECOVERED + strike.kind, recovered_ms, 0))
+
+
+async def _lock_upgraded_node(target: TargetCluster, name: str, stack: AsyncExitStack) -> str:
+    """Like `_lock_node`, but go on to the other nodes of its kind while it runs an old release.
+
+    If none is upgraded in time, an old one is returned, and the fault has no effect.
+    """
+    others = cycle(target.edges if name in target.edges else target.names)
+    deadline = trio.current_time() + _UPGRADE_SECONDS_MAX
+    while True:
+        async with AsyncExitStack() as locked:
+            name = await _lock_node(target, name, locked)
+            if not target.cluster.node(name).checkout or trio.current_time() > deadline:
+                await stack.enter_async_context(locked.pop_all())
+                return name
+        name = next(others)
+        await trio.sleep(POLL_SECONDS)
 
 
 async def _lock_node(target: TargetCluster, name: str, stack: AsyncExitStack) -> str:

@@ -74,10 +74,3 @@ def test_only_faults_with_an_effect_meet_and_one_without_any_fails_the_run() -> 
     assert total["pairs"][1:] == ["without any effect: undo", "archive never met cut"]
     assert total["violations"] == ["idle harness: undo never had an effect"]
     assert total["slow"] == ["C20"]
-
-
-def test_silent_fault_may_miss_only_in_an_upgrade() -> None:
-    preset = MIXED.only(["slow_disk", "undo"])
-    for upgrade, failing in (({}, 2), ({"upgrades of members": 7}, 1)):
-        document = {**GOOD, "faults": {}, "idle": ["slow_disk", "undo"], "upgrade": upgrade}
-        assert len(sum_up(preset, [document])["violations"]) == failing
