@@ -214,7 +214,12 @@ class Upgrade:
         until it has caught up from there. With `sells`, it must queue a sale before that.
         """
         target = self._target
-        async with target.locks[name], target.locks["cut_site"], target.outage(_strike(name)):
+        async with (
+            target.locks[name],
+            target.locks["cut_site"],
+            target.locks["switch_edge"],
+            target.outage(_strike(name)),
+        ):
             peers = [peer for peer in target.names + target.edges if peer != name]
             try:
                 await self._cut(name, peers, is_cut=True)

@@ -49,7 +49,7 @@ async def lie(target: TargetCluster, strike: Strike) -> Effect:
         if has_lied:
             await trio.sleep(strike.hold_s)
             # An upgrade cuts an edge off from all honest nodes, also for a minute.
-            async with target.locks["cut_site"]:
+            async with target.locks["switch_edge"]:
                 await _check_that_edges_go_on(target, strike)
         has_ended = not liar.is_alive()
     finally:
@@ -69,9 +69,10 @@ async def _check_that_edges_go_on(target: TargetCluster, strike: Strike) -> None
     behind = list(strike.nodes)
     with trio.move_on_after(_CATCH_UP_SECONDS):
         while behind:
-            if (await target.status(behind[0])).get("position", "") >= leader["position"]:
-                del behind[0]
+            for name in behind.copy():
+                if (await target.status(name)).get("position", "") >= leader["position"]:
+                    behind.remove(name)
             await trio.sleep(POLL_SECONDS)
         return
     text = f"it lacks writes of {_CATCH_UP_SECONDS:.0f} s ago, beside the liar `{strike.kind}`"
-    target.journal.add_stuck(behind[0], text)
+    target.journal.add_stuck(", ".join(behind), text)
