@@ -28,8 +28,9 @@ _FAILING_STATUS: Final = (1, 6)  # 6: other faults stop all writes meanwhile
 def status_names(target: TargetCluster, node: Node, words: str) -> bool:
     """Return whether `status` fails, and has a fault of the node with these words."""
     # A member of an earlier release does not pass such faults on.
-    asks_itself = node.is_edge or any(member.checkout for member in target.cluster.members)
-    done = node.command("status") if asks_itself else target.cluster.command("status")
+    members = [each for each in target.cluster.members if each.is_alive() and not each.checkout]
+    asked = [node] if node.is_edge else members
+    done = node.command("status", KVP2P_URL=",".join(each.url for each in asked))
     faults = [line for line in done.stderr.splitlines() if f"Fault: {node.name}:" in line]
     return done.returncode in _FAILING_STATUS and any(words in line for line in faults)
 
