@@ -69,8 +69,8 @@ COMMANDS_BY_TASK: Final[dict[str, dict[str, ListedCommand | ListedGroup]]] = {
         "put": ListedCommand("keys.put"),
         "delete": ListedCommand("keys.delete"),
         "list": ListedCommand("keys.list_keys", only_reads=True),
-        "import": ListedCommand("import_export.import_file"),
-        "export": ListedCommand("import_export.export", only_reads=True),
+        "import": ListedCommand("import_keys.import_file"),
+        "export": ListedCommand("export.export", only_reads=True),
     },
     "Changes": {
         "watch": ListedCommand("watch.watch", only_reads=True),
