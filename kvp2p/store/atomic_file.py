@@ -23,8 +23,9 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
     """Open a new file that replaces `path` when the block ends without an exception.
 
     The stream allows reading, writing and seeking. If `path` is a symbolic link, its target is
-    replaced. The new file gets the permissions of the old file. With `is_secret`, only the owner
-    can read the new file. If `path` is a pipe or a device, it is not replaced but written to.
+    replaced. Only the owner can read the new file, from its first byte on. If it replaces a file,
+    it gets the permissions of that file when it is complete, unless `is_secret` is set. If `path`
+    is a pipe or a device, it is not replaced but written to.
     """
     # Resolve nothing else: a user may swap the real path of a `private_folder`.
     target = path.resolve() if path.is_symlink() else path.absolute()
@@ -35,12 +36,11 @@ def replace_atomically(path: Path, *, is_secret: bool = False) -> Iterator[IO[by
     # The process id would not be unique: the program of each container has the id 1.
     beside = target.with_name(f".{target.name[:200]}.{secrets.token_hex(4)}.part")
     try:
-        opener = partial(os.open, mode=0o600 if is_secret else 0o666)
-        with open(beside, "x+b", opener=opener) as stream:
-            if exists(target) and not is_secret:
-                shutil.copymode(target, beside)
+        with open(beside, "x+b", opener=partial(os.open, mode=0o600)) as stream:
             yield stream
             stream.flush()
+            if exists(target) and not is_secret:
+                shutil.copymode(target, beside)
             os.fsync(stream.fileno())
         beside.replace(target)
     finally:

@@ -95,7 +95,7 @@ def dev(
       kvp2p dev ./my-app
       kvp2p dev . --env staging --bind SESSIONS=test-sessions --without IMAGES
       kvp2p dev worker.js --bind FLAGS=flags --var GREETING=hello --compatibility-flag nodejs_compat
-      kvp2p dev worker.js --print-config > config.capnp
+      (umask 077; kvp2p dev worker.js --print-config > config.capnp)
     """
     is_project = is_dir(worker)
     if not is_project and not is_file(worker):

@@ -69,9 +69,9 @@ def export(
     They use the bucket's URL as it was then. If it has changed since, pass --bucket.
 
     Examples:
-      kvp2p export settings > dump.json
+      kvp2p export settings --output dump.json
       kvp2p export logs --prefix 2026-11- --output november.json
-      kvp2p export settings --at '10 minutes ago' > before.json
+      kvp2p export settings --at '10 minutes ago' --output before.json
       kvp2p export settings --from-backup n1-monday.backup --master-key file:master.key
       kvp2p export settings --at '3 days ago' --from-archive s3://bucket/kv --key file:archive.key
     """

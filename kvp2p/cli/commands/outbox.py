@@ -6,21 +6,23 @@ their old order, and stops at the first failure. `retry` and `drop` check all id
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from kvp2p.cli.failures import Failure, refused, usage
-from kvp2p.cli.options.files import path_only
+from kvp2p.cli.failures import Failure, not_written, refused, usage
+from kvp2p.cli.options.files import DASH, Output, path_only
 from kvp2p.cli.options.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.client import OutboxPage, QueuedWrite
 from kvp2p.client.outbox_documents import OutboxExport, export_of
 from kvp2p.client.status.edges import shown_outbox
 from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.extras import require_extra
+from kvp2p.store.atomic_file import replace_atomically
 
 _RETRY_S: Final = 2  # guess. With it, a command also waits for the rate of its token
 _State = Annotated[
@@ -78,6 +80,7 @@ def export(
         Option("--dir", "-d", parser=path_only, metavar="DIR", help="Read this data directory."),
     ] = None,
     master_key: ExaminedKey = None,
+    output: Output = None,
 ) -> None:
     """Print the outbox as JSON, with the applied writes that it keeps. Nothing is removed.
 
@@ -89,8 +92,8 @@ def export(
     The directory may come from another machine: the command runs nothing that it names.
 
     Examples:
-      kvp2p outbox export > outbox.json
-      kvp2p outbox export --dir ./till-1 > outbox.json
+      kvp2p outbox export --output outbox.json
+      kvp2p outbox export --dir ./till-1 --output outbox.json
       kvp2p outbox export --dir /mnt/returned/till-2 --master-key file:till-2.key
     """
     if directory is None:
@@ -102,12 +105,24 @@ def export(
     if state is not None:
         found.applied = []
         found.writes = [write for write in found.writes if write.state == state]
-    print_json(found)
+    if output is None or output == DASH:
+        print_json(found)
+    else:
+        _save(found, output)
     if found.origin is None and found.writes:
         say("Warning: an import needs the key of the edge, which this export lacks. Try --dir.")
     if not session.as_json:
         applied = f", and {len(found.applied)} applied" if found.applied else ""
         say(f"Exported {counted(len(found.writes), 'write')} of {found.edge}{applied}.")
+
+
+def _save(found: OutboxExport, output: Path) -> None:
+    try:
+        with replace_atomically(output) as raw, redirect_stdout(utf8_text(raw)) as stream:
+            print_json(found)
+            stream.detach()
+    except OSError as error:
+        raise not_written(output, error) from error
 
 
 @with_session
