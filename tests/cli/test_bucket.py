@@ -536,7 +536,7 @@ def test_copies_stay_readable_after_the_documented_procedures(
     shutil.copytree("old", "new")
     run(f"bucket set {new}")
     shutil.rmtree("old")
-    run("cluster rotate-ca")
+    run("cluster rotate-ca --yes")
     run("namespace set-storage assets local")
     run("namespace delete assets --forever --yes")
     run("archive stop --yes")

@@ -640,11 +640,11 @@ def test_join_token_of_a_loopback_address_is_explained(kvp2p: Run) -> None:
 def test_rotation_names_the_members_that_are_away(kvp2p: Run, node: Node) -> None:
     one = {"data_url": node.url}
     node.members = [{**one, "name": "n1", "node_id": "1" * 32}]
-    printed = kvp2p("cluster", "rotate-ca").err
+    printed = kvp2p("cluster", "rotate-ca", "--yes").err
     assert "without an answer" not in printed
     assert "`kvp2p access`" in printed
     node.members.append({"name": "n2", "node_id": "2" * 32, "data_url": "http://127.0.0.1:1"})
-    assert "Still members, but without an answer: n2." in kvp2p("cluster", "rotate-ca").err
+    assert "Still members, but without an answer: n2." in kvp2p("cluster", "rotate-ca", "--yes").err
 
 
 def test_status_reports_traffic_without_encryption_and_certificates_that_end(

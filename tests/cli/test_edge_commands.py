@@ -74,11 +74,11 @@ def test_member_shows_the_reports_of_the_others_and_silent_edges_are_no_fault(cl
 def test_edges_are_changed_and_removed_only_as_a_whole_and_after_a_question(cli: Cli) -> None:
     add(cli, *(SampleEdge(f"oslo-{letter}", "oslo", "n1", "n1") for letter in "abc"))
     assert cli("site", "set", "bergen", "--read", "x*").status == 0
-    changed = cli("edge", "set", "oslo-a", "--site", "bergen", "--forget-after", "600")
-    assert (
-        changed.err == "oslo-a is in the site bergen, and is forgotten after 10 min of silence.\n"
-    )
-    edge = cli("edge", "set", "oslo-a", "--site", "oslo", "--json").document
+    changed = cli("edge", "set", "oslo-a", "--site", "bergen", "--forget-after", "600", "--yes")
+    withdrawal, _, result = changed.err.splitlines()
+    assert withdrawal == "This withdraws from the edge oslo-a: read settings, read menu-*."
+    assert result == "oslo-a is in the site bergen, and is forgotten after 10 min of silence."
+    edge = cli("edge", "set", "oslo-a", "--site", "oslo", "--yes", "--json").document
     assert edge == {"name": "oslo-a", "site": "oslo", "forget_after_s": 600}
     assert cli("edge", "set", "oslo-a").status == 2
     assert "no edge has the name '..'" in cli("edge", "set", "..", "--site", "oslo").err

@@ -111,15 +111,17 @@ def test_site_commands_grant_and_withdraw_the_right_and_otherwise_omit_its_field
     assert change["after"] == {"queue": ["orders"]}
     assert b"oslo\tnone\t-\t-\t-\torders\n" in run("site list", member).out
     assert b"(queue: orders)" in run("access", member).out
-    assert run("site set oslo --read a --json", member).document["queue"] == []
-    run("site set oslo --queue orders", member)
+    assert run("site set oslo --read a --yes --json", member).document["queue"] == []
+    run("site set oslo --queue orders --yes", member)
     file.write_text('[sites.oslo]\nread = ["a"]')
-    assert b"-queue orders" in run(f"site import {file}", member).out
+    assert b"-queue orders" in run(f"site import {file} --yes", member).out
     assert b"orders" not in run("site list", member).out
     # Behind this proxy, the field is unknown, as in 0.1.0.
     with CuttingProxy(member.url, b"never sent", rewrite=(b'"queue": ', b'"queue2":')) as old:
-        run(f"site set oslo --read b --url {old.url}", member)
-        run(f"site import {file} --url {old.url}", member)
+        run(f"site set oslo --read b --yes --url {old.url}", member)
+        run(f"site import {file} --yes --url {old.url}", member)
         file.write_text('[sites.oslo]\nqueue = ["b"]')
         for line in ("site set oslo --queue b", f"site import {file}"):
-            assert "upgrade all members" in run(f"{line} --url {old.url}", member, status=3).err
+            assert (
+                "upgrade all members" in run(f"{line} --yes --url {old.url}", member, status=3).err
+            )

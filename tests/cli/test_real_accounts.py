@@ -268,7 +268,7 @@ def test_time_for_which_deleted_namespaces_are_kept_is_a_setting(cli: Cli) -> No
     assert printed(cli("namespace", "keep-deleted")) == "7 days"
     assert "write it like '7 days'" in cli("namespace", "keep-deleted", "7").err
     assert "the limit is 365 days" in cli("namespace", "keep-deleted", "400d").err
-    assert printed(cli("namespace", "keep-deleted", "0")) == "0"
+    assert printed(cli("namespace", "keep-deleted", "0", "--yes")) == "0"
     printed(cli("namespace", "create", "brief"))
     assert cli("namespace", "delete", "brief", "--yes").err == "Deleted.\n"
     assert printed(cli("namespace", "keep-deleted", "1 week")) == "7 days"

@@ -39,7 +39,7 @@ def test_concurrent_grants_at_two_members_all_take_effect(cli: Cli) -> None:
         assert {site.name: site.read for site in admin.sites(linearizable=True)}["paris"] == titles
 
 
-def test_withdrawal_warns_without_a_terminal_and_a_wider_right_does_not(
+def test_withdrawal_is_named_and_a_wider_right_is_not_a_withdrawal(
     cli: Cli, tmp_path: Path
 ) -> None:
     assert cli("namespace", "create", "price-list").status == 0
@@ -49,14 +49,14 @@ def test_withdrawal_warns_without_a_terminal_and_a_wider_right_does_not(
         ("set --read price-* --write orders", ["write logs", "write price-*", "queue orders"]),
         ("grant --write-only *-list", ["read price-list"]),
     ):
-        result = cli("site", *command.split(), "oslo", "--json")
+        result = cli("site", *command.split(), "oslo", "--yes", "--json")
         assert result.document["withdrawn"] == withdrawn
         assert (f"site oslo: {', '.join(withdrawn)}." in result.err) == bool(withdrawn)
     (file := tmp_path / "sites.toml").write_text('[sites.oslo]\nread = ["price-*"]')
     assert "withdraws from the site oslo: write orders" in cli("site", "import", str(file)).err
 
 
-def test_only_set_and_import_remove_a_write_prefix_and_they_warn(cli: Cli, tmp_path: Path) -> None:
+def test_only_set_and_import_remove_a_write_prefix_and_name_it(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "sites.toml"
     for command, prefixes, withdrawn in (
         ("grant --write a", {}, []),
@@ -64,7 +64,7 @@ def test_only_set_and_import_remove_a_write_prefix_and_they_warn(cli: Cli, tmp_p
         ("grant --queue a", {"a": ["rome/"]}, []),
         ("set --queue a", {}, ["write-prefix a=rome/"]),
     ):
-        result = cli("site", *command.split(), "rome", "--json")
+        result = cli("site", *command.split(), "rome", "--yes", "--json")
         assert [result.document["write_prefixes"], result.document["withdrawn"]] == [
             prefixes,
             withdrawn,
@@ -78,7 +78,7 @@ def test_only_set_and_import_remove_a_write_prefix_and_they_warn(cli: Cli, tmp_p
         result = cli("site", "grant", "rome", "--write-prefix", option)
         assert (result.status, message in result.err) == (2, True)
     file.write_text('[sites.rome]\nqueue = ["a"]\nwrite_prefixes = { a = ["{site}/"] }')
-    assert b"+write-prefix a=rome/" in cli("site", "import", str(file)).out
+    assert b"+write-prefix a=rome/" in cli("site", "import", str(file), "--yes").out
     assert cli("site", "import", str(file), "--json").document["changes"] == []
     assert b"\ta=rome/\n" in cli("site", "list").out
     file.write_text('[sites.rome]\nqueue = ["a"]')

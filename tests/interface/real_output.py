@@ -206,7 +206,7 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run("cluster ca")
     run("cluster idempotency")
     run("cluster finalize", "--yes")
-    run("cluster rotate-ca")
+    run("cluster rotate-ca", "--yes")
 
 
 def _sign_in(recorder: Recorder, folder: Path) -> None:
@@ -222,7 +222,7 @@ def _sign_in(recorder: Recorder, folder: Path) -> None:
     run("trust sign-out", "job")
     run("trust list")
     run("trust set-keys", f"job {folder}/keys.jwks")
-    run("trust remove", "job")
+    run("trust remove", "job --yes")
 
 
 def _use_object_stores(recorder: Recorder, folder: Path) -> None:
@@ -275,7 +275,7 @@ def _use_edges(recorder: Recorder, cluster: EdgeCluster, folder: Path) -> None:
     recorder.add_labels(cluster.member)
     recorder.add_labels(edge)
     (folder / "sites.toml").write_text('[sites.shop]\nread = ["menu"]\n')
-    run("site import", f"{folder}/sites.toml")
+    run("site import", f"{folder}/sites.toml --yes")
     run("edge rewind", "--yes")
     run("edge adopt", "--yes")
     run("edge remove", "till --yes")

@@ -426,6 +426,7 @@ def rotate_authority(
         list[str] | None,
         Option(metavar="NAME", help="Stop vouching for this name; see `kvp2p cluster ca`."),
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Replace the cluster's certificate authority by a new one, without downtime.
 
@@ -444,6 +445,9 @@ def rotate_authority(
       kvp2p cluster rotate-ca
       kvp2p cluster rotate-ca --add-name kv.example.com --add-name '*.nodes.example.com'
     """
+    if not yes:
+        question = "Replace the authority? All join tokens and URL tokens end."
+        confirm(question, "nothing was changed")
     away = [report.name for report in ask_members(session) if report.status is None]
     changes = RotationRequest(
         add_names=tuple(add_name or ()), remove_names=tuple(remove_name or ())
@@ -477,6 +481,7 @@ def idempotency(
     queued_max: Annotated[
         int | None, Option("--queued-max", metavar="N", help="The share for queued writes.")
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Show or choose for how long the cluster remembers idempotency keys, and how many.
 
@@ -485,14 +490,20 @@ def idempotency(
     a queued one waits.
 
     If an edge is away for longer than --keep, its waiting writes with idempotency keys end as
-    unknown. A change applies to later writes.
+    unknown. A change applies to later writes. The command asks before it shortens that time.
 
     Examples:
       kvp2p cluster idempotency
       kvp2p cluster idempotency --keep '90 days' --queued-max 6000000
     """
+    keep_s = None if keep is None else parse_duration_s(keep)
+    if keep_s is not None and not yes:
+        before_s = session.ask(SettingsInfo, "GET", "/settings").idempotency_keep_s
+        if before_s is not None and keep_s < before_s:
+            question = f"Forget idempotency keys sooner than {shown_duration(1_000 * before_s)}?"
+            confirm(question, "nothing was changed")
     change = SettingsRequest(
-        idempotency_keep_s=UNSET if keep is None else parse_duration_s(keep),
+        idempotency_keep_s=UNSET if keep_s is None else keep_s,
         idempotency_direct_max=UNSET if direct_max is None else direct_max,
         idempotency_queued_max=UNSET if queued_max is None else queued_max,
     )

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import to_builtins
 
+from kvp2p.cli.admin.withdrawn_rights import confirm_withdrawal, rights_by_name, withdrawn_rights
 from kvp2p.cli.failures import usage
 from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
@@ -117,11 +118,13 @@ def change(
         int | None,
         Option(metavar="SECONDS", help="Remove it after this long without contact. 0: never."),
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Move an edge to another site, or change when it is forgotten.
 
     A moved edge gets the rights and the neighbours of its new site. It fetches the new namespaces,
-    and deletes the others. An edge that is away does this when it returns.
+    and deletes the others. An edge that is away does this when it returns. If the edge would lose a
+    right, the command asks first.
 
     An edge is never forgotten while its site may queue writes.
 
@@ -130,6 +133,8 @@ def change(
     """
     if site is None and forget_after is None:
         usage("nothing to change; use --site or --forget-after. For rights, see `kvp2p site grant`")
+    if site is not None:
+        confirm_withdrawal({name: _lost_by_move(session, name, site)}, yes=yes, kind="edge")
     with session.client() as client:
         edge = client.set_edge(name, site=site, forget_after_s=forget_after)
         if not edge.forget_after_s:
@@ -139,6 +144,16 @@ def change(
         else:
             fate = f"forgotten after {shown_duration(1_000 * edge.forget_after_s)} of silence"
     report(session, to_builtins(edge), f"{name} is in the site {edge.site}, and is {fate}.")
+
+
+def _lost_by_move(session: Session, name: str, site: str) -> list[str]:
+    """Return the rights that an edge would lose in another site."""
+    with session.client() as client:
+        rights = rights_by_name(client.sites(linearizable=True))
+        present = next((edge.site for edge in client.edges().edges if edge.name == name), None)
+        if present not in rights or site not in rights:
+            return []  # the member refuses the move, and names the unknown edge or site
+        return withdrawn_rights(rights[present], rights[site], list(client.namespaces()))
 
 
 @with_session

@@ -189,6 +189,7 @@ def set_flags(
     session: Session,
     namespace: Annotated[str, Argument(help="Title or id.")],
     state: Annotated[Literal["on", "off"], Argument(help="Whether its keys are flags.")],
+    yes: Yes = False,
 ) -> None:
     """Make a namespace one of feature flags, or an ordinary one again.
 
@@ -200,6 +201,9 @@ def set_flags(
     """
     with session.client() as client:
         found = _choose(namespace, client.namespaces(linearizable=True), "namespace")
+    if found.has_flags and state == "off" and not yes:
+        question = f"Switch off all flags of {found.title!r}? Programs then use their defaults."
+        confirm(question, "nothing was changed")
     now = _change_flags(session, found.id, has_flags=state == "on")
     report(session, now, f"Flags are {state} for {found.title!r}.")
 
@@ -449,10 +453,12 @@ def keep_deleted(
     duration: Annotated[
         str | None, Argument(metavar="DURATION", help="Such as 12h or '7 days'; 0 to a year.")
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Show or choose for how long a deleted namespace can be undeleted. Default: seven days.
 
-    This is a setting of the cluster. It applies to later deletes. With 0, they are final.
+    This is a setting of the cluster. It applies to later deletes. With 0, they are final. The
+    command asks before it shortens the time.
 
     Examples:
       kvp2p namespace keep-deleted
@@ -463,6 +469,11 @@ def keep_deleted(
         usage(
             f"{duration!r} is too long; the limit is {shown_duration(1_000 * KEEP_DELETED_S_MAX)}"
         )
+    if keep_s is not None and not yes:
+        before_s = session.ask(SettingsInfo, "GET", "/settings").keep_deleted_s
+        if keep_s < before_s:
+            question = f"Keep deleted namespaces for less than {shown_duration(1_000 * before_s)}?"
+            confirm(question, "nothing was changed")
     change = None if keep_s is None else SettingsRequest(keep_deleted_s=keep_s)
     settings = session.ask(SettingsInfo, "PUT" if change else "GET", "/settings", change)
     if session.as_json:

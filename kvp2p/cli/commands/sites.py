@@ -1,14 +1,12 @@
 """`kvp2p site`: grant rights; set, list, remove and import sites.
 
-Decides: a command that withdraws a right asks at a terminal, and otherwise warns.
 Keeps true: `import` checks its whole file before it changes anything. It writes only the sites that
 differ, so it can be repeated. If it stops early, it says which of them it has written.
 """
 
 import re
-import sys
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
@@ -16,6 +14,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from kvp2p.cli.admin.site_risks import warn_of_risks
+from kvp2p.cli.admin.withdrawn_rights import confirm_withdrawal, rights_by_name, withdrawn_rights
 from kvp2p.cli.bulk.writes import batches_of
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.files import file_or_dash, open_input
@@ -29,13 +28,12 @@ from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequ
 from kvp2p.client.status.edges import patterns_by_right, removal_warnings, shown_rights, some_of
 from kvp2p.client.status.wording import counted
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
-from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists, prefix_pairs
+from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
 
 _FILE_BYTES_MAX: Final = 1_024 * SITES_MAX  # guess
 _BATCH_BYTES_MAX: Final = API_BODY_BYTES_MAX // 2  # the rows also have their provenance
-_WARNINGS_MAX: Final = 10  # the table of an import has all sites
 _Name = Annotated[str, Argument(metavar="SITE", help="Name of the site.")]
 _Read = Annotated[
     list[str] | None, Option(metavar="PATTERN", help="Hold these namespaces. Repeatable.")
@@ -96,7 +94,7 @@ def grant(
 
     A pattern is the id of a namespace, or a title in which * matches any text. Namespaces that are
     created later match, too. One that matches --write-only is never held, whatever else it matches.
-    If the site holds such a namespace now, the command asks at a terminal, and otherwise warns.
+    If the site holds such a namespace now, the command asks first.
 
     The edges fetch their new namespaces. An edge that is away does this when it returns. A write
     through an edge also needs a token that permits it.
@@ -118,8 +116,8 @@ def grant(
         _require_valid(name, added)
     before, namespaces = _read_site(session, name)
     _require_valid(name, after := before.joined(added))
-    withdrawn = _withdrawn(before, after, namespaces)
-    _ask_or_warn({name: withdrawn}, yes=yes)
+    withdrawn = withdrawn_rights(before, after, namespaces)
+    confirm_withdrawal({name: withdrawn}, yes=yes)
     with _naming_the_upgrade(), session.client() as client:
         site = client.grant_to_site(
             name,
@@ -146,9 +144,9 @@ def change(
 ) -> None:
     """Replace all rights of a site, or create it. `kvp2p site grant` explains the rights.
 
-    Each right and each write prefix that you do not name is withdrawn. The command then asks at a
-    terminal, and otherwise warns. The edges delete the namespaces that they no longer hold.
-    Without the right to queue, the writes that still wait are rejected.
+    Each right and each write prefix that you do not name is withdrawn. The command then asks first.
+    The edges delete the namespaces that they no longer hold. Without the right to queue, the
+    writes that still wait are rejected.
 
     Example:
       kvp2p site set berlin --read common --read prices --write shop-berlin
@@ -156,7 +154,10 @@ def change(
     rights = _given_rights(name, write_prefix, read, write, write_only, queue)
     _require_valid(name, rights)
     before, namespaces = _read_site(session, name)
-    while _ask_or_warn({name: (withdrawn := _withdrawn(before, rights, namespaces))}, yes=yes):
+    while True:
+        withdrawn = withdrawn_rights(before, rights, namespaces)
+        if not confirm_withdrawal({name: withdrawn}, yes=yes):
+            break
         shown, (before, namespaces) = before, _read_site(session, name)
         if before == shown:  # otherwise the site has changed while the question was open
             break
@@ -192,7 +193,7 @@ def _rights_of(name: str, request: SiteRequest) -> Rights:
 def _read_site(session: Session, name: str) -> tuple[Rights, list[Namespace]]:
     """Return the present rights of a site, and all namespaces."""
     with session.client() as client:
-        rights = _rights_by_name(client.sites(linearizable=True)).get(name, NO_RIGHTS)
+        rights = rights_by_name(client.sites(linearizable=True)).get(name, NO_RIGHTS)
         return rights, list(client.namespaces())
 
 
@@ -202,73 +203,10 @@ def _print_site(
     if session.as_json:
         print_json({**msgspec.to_builtins(site), "unmatched": unmatched, "withdrawn": withdrawn})
         return
-    say(f"The site {site.name} has the rights {shown_rights(_rights_by_name([site])[site.name])}.")
+    say(f"The site {site.name} has the rights {shown_rights(rights_by_name([site])[site.name])}.")
     _warn_of_unmatched(unmatched)
     if not site.edges:
         say(f"To add edges: kvp2p join-token create --site {site.name}")
-
-
-def _withdrawn(before: Rights, after: Rights, namespaces: Sequence[Namespace]) -> list[str]:
-    """Return the rights that a site loses, such as "read prices". A wider right replaces one."""
-
-    def covers(patterns: Iterable[str], old: str) -> bool:
-        if LOOKS_LIKE_ID.fullmatch(old):
-            return old in patterns
-        return any(matches_title(pattern, old) for pattern in patterns)
-
-    def names(patterns: Iterable[str], namespace: Namespace) -> bool:
-        return covers(patterns, namespace.id) or covers(patterns, namespace.title)
-
-    writers = (*after.write, *after.queue)
-    wider = {
-        "read": after.held,
-        "write": [pattern for pattern in writers if pattern in after.held],
-        "write-only": (*writers, *after.write_only),
-        "queue": after.queue,
-    }
-    had, has = (patterns_by_right(rights)["write-prefix"] for rights in (before, after))
-    lost = [
-        f"{right} {pattern}"
-        for right, patterns in patterns_by_right(before).items()
-        for pattern in patterns
-        if right in wider and not covers(wider[right], pattern)
-    ]
-    lost += [f"write-prefix {pair}" for pair in had if pair not in has]
-    limited = dict(before.write_prefixes)
-    lost += [
-        f"write {pattern} outside its prefix"
-        for pattern in dict(after.write_prefixes)
-        if pattern not in limited and covers(before.written, pattern)
-    ]
-    hiding = set(after.write_only) - set(before.write_only)
-    hidden = [
-        f"read {namespace.title}"
-        for namespace in (namespaces if hiding else ())
-        if names(hiding, namespace)
-        if names(before.held, namespace) and not names(before.write_only, namespace)
-    ]
-    return list(dict.fromkeys([*lost, *hidden]))
-
-
-def _ask_or_warn(withdrawn: Mapping[str, Sequence[str]], *, yes: bool) -> bool:
-    """Name the rights that sites would lose. Return whether the user was asked, and has agreed."""
-    losers = [name for name, rights in withdrawn.items() if rights]
-    for name in losers[:_WARNINGS_MAX]:
-        say(f"Warning: this withdraws from the site {name}: {', '.join(withdrawn[name])}.")
-    if rest := losers[_WARNINGS_MAX:]:
-        say(f"Warning: this also withdraws rights from {some_of(rest, len(rest))}.")
-    if not losers:
-        return False
-    if any(right.startswith("write-prefix") for name in losers for right in withdrawn[name]):
-        say("Without a write prefix, a site may write the keys of all other sites.")
-    say(
-        "Edges delete what they may no longer read, and writes without a right are rejected, also "
-        "queued ones. `kvp2p site grant` adds a right, and keeps the others."
-    )
-    if yes or not (sys.stdin.isatty() and sys.stderr.isatty()):
-        return False
-    confirm("Withdraw these rights?", "nothing was changed")
-    return True
 
 
 @with_session
@@ -289,7 +227,7 @@ def list_sites(session: Session) -> None:
         site.name: ", ".join(f"{count} {state}" for state, count in site.states.items() if count)
         for site in session.ask(EdgeList, "GET", "/edges?limit=0").sites
     }
-    shown = {name: patterns_by_right(rights) for name, rights in _rights_by_name(sites).items()}
+    shown = {name: patterns_by_right(rights) for name, rights in rights_by_name(sites).items()}
     columns = list(patterns_by_right(NO_RIGHTS))
     if not any(site.write_prefixes for site in sites):
         columns.remove("write-prefix")
@@ -359,7 +297,7 @@ def import_sites(
 
     An invalid file changes nothing. Up to 128 sites change in one atomic write. If a later write
     fails, the command says how far it got; run it again. --prune removes only sites without edges.
-    If a site would lose a right, the command asks at a terminal, and otherwise warns.
+    If a site would lose a right, or be removed, the command asks first.
 
     Examples:
       kvp2p site import sites.toml --dry-run
@@ -370,7 +308,7 @@ def import_sites(
         sites = client.sites(linearizable=True)
         namespaces = list(client.namespaces())
     unmatched = _unmatched(namespaces, wanted.values())
-    present = _rights_by_name(sites)
+    present = rights_by_name(sites)
     absent = [site for site in sites if site.name not in wanted]
     if prune and (used := [site.name for site in absent if site.edges]):
         message = f"the file lacks {some_of(used, len(used))}, where edges are; nothing was changed"
@@ -384,11 +322,13 @@ def import_sites(
         print_table(("ACTION", "SITE", "RIGHTS"), rows, folds="RIGHTS")
     if not dry_run:
         withdrawn = {
-            step.name: _withdrawn(step.before, step.after, namespaces)
+            step.name: withdrawn_rights(step.before, step.after, namespaces)
+            if step.after
+            else ["all rights, and its join tokens"]
             for step in changes
-            if step.before and step.after
+            if step.before
         }
-        if _ask_or_warn(withdrawn, yes=yes):
+        if confirm_withdrawal(withdrawn, yes=yes):
             _require_unchanged(session, present)
         with _naming_the_upgrade():
             _apply(session, changes)
@@ -529,19 +469,6 @@ def _each_right(rights: Rights) -> list[str]:
     return [f"{right} {pattern}" for right, patterns in lists.items() for pattern in patterns]
 
 
-def _rights_by_name(sites: Iterable[SiteSettings]) -> dict[str, Rights]:
-    return {
-        site.name: Rights(
-            read=tuple(site.read),
-            write=tuple(site.write),
-            write_only=tuple(site.write_only),
-            queue=tuple(site.queue),
-            write_prefixes=prefix_pairs(site.write_prefixes),
-        )
-        for site in sites
-    }
-
-
 def _unmatched(namespaces: Iterable[Namespace], all_rights: Iterable[Rights]) -> list[str]:
     """Return the patterns that match no title now. An id may be of another account."""
     titles = {namespace.title for namespace in namespaces}
@@ -564,6 +491,6 @@ def _warn_of_unmatched(patterns: list[str]) -> None:
 
 def _require_unchanged(session: Session, shown: Mapping[str, Rights]) -> None:
     with session.client() as client:
-        if _rights_by_name(client.sites(linearizable=True)) != shown:
+        if rights_by_name(client.sites(linearizable=True)) != shown:
             message = "a site has changed while the question was open; nothing was changed"
             raise Failure(REFUSED, "bad_request", message, "Run the command again.")

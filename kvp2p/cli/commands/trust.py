@@ -15,9 +15,9 @@ from kvp2p.cli.failures import NOT_FOUND, Failure, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.times import parse_bounded_duration_s
-from kvp2p.cli.output import moment, print_table, say, shown
+from kvp2p.cli.output import confirm, moment, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, print_json, report, with_session
+from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import TokenList, TrustInfo, TrustList
 from kvp2p.client.admin_requests import TrustKeysRequest, TrustRequest
 from kvp2p.client.status.trust import shown_claims, shown_rule_rights
@@ -248,7 +248,7 @@ def _revoke_unless_gone(session: Session, token_id: str) -> None:
 
 
 @with_session
-def remove(session: Session, name: _Name) -> None:
+def remove(session: Session, name: _Name, yes: Yes = False) -> None:
     """Remove a rule. Its tokens end at once, with all tokens and rules that they have created.
 
     Machines and object stores that they have added go on. This command lists them.
@@ -257,8 +257,10 @@ def remove(session: Session, name: _Name) -> None:
       kvp2p trust remove ci
     """
     rules = session.ask(TrustList, "GET", "/trust").rules
-    session.api("DELETE", f"/trust/{quote(name, safe='')}")
     rule_id = next((rule.id for rule in rules if rule.name == name), None)
+    if not yes:
+        confirm(f"Remove the rule {name!r}, and end all its tokens?", "nothing was removed")
+    session.api("DELETE", f"/trust/{quote(name, safe='')}")
     grants = [] if rule_id is None else grants_left_by(session, rule_id)
     if session.as_json:
         print_json({"removed": name, "access_left": grants})

@@ -162,7 +162,7 @@ def test_only_a_local_namespace_with_valid_values_can_have_flags(
     cluster.admin.admin("PUT", "/bucket", {"url": tmp_path.as_uri()})
     assert member.ask("PUT", f"{path}/flags", on).status == 200
     assert b"cannot be in the bucket" in member.ask("PUT", f"{path}/storage", bucket).body
-    assert member.command("namespace", "set-flags", "secrets", "off").returncode == 0
+    assert member.command("namespace", "set-flags", "secrets", "off", "--yes").returncode == 0
     cluster.admin.put("secrets", "k", "no JSON")
     assert b"'k' is invalid" in member.ask("PUT", f"{path}/flags", on).body
     cluster.admin.delete("secrets", "k")

@@ -65,7 +65,7 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
     before = {name: certificate_of(cluster, name) for name in NODES}
     terms = cluster.node("n1").status()["term"]
     async with clients_of(cluster, "rotated") as clients:
-        await in_thread(kvp2p_at, cluster.node("n1"), "cluster", "rotate-ca")
+        await in_thread(kvp2p_at, cluster.node("n1"), "cluster", "rotate-ca", "--yes")
         rotated = time.monotonic()
         while time.monotonic() < rotated + 3:
             for client in clients.values():

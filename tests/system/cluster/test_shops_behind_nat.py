@@ -214,7 +214,7 @@ def check_edge_is_changed_and_removed_as_documented(company: Company) -> None:
     dc1, till = company.machines["dc1"], company.machines["till-1"]
     _, change, remove = commands_of("Watch and change edges")
     type_in(dc1, "kvp2p site set kiosk --read settings")
-    type_in(dc1, change)
+    type_in(dc1, f"{change} --yes")
     till.wait_for("/v1/menu-berlin/soup", "namespace_not_held")
     # till-2 is in another site than till-1 now, so it gets its writes through the tunnel.
     write(dc1, "menu-berlin/soup", "leek")

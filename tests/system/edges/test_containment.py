@@ -165,7 +165,7 @@ def test_edge_of_an_earlier_release_serves_reads_and_members_check_its_writes(
     checkout = checkout_of("0.2.1") if has_history() else None
     old = cluster.join_edge("edge-riga", site="riga", checkout=checkout)  # it needs such a name
     till, token_id = with_new_token(cluster, old, "--read menu")
-    run(cluster, "site grant riga --write-prefix sales={site}/")
+    run(cluster, "site grant riga --write-prefix sales={site}/ --yes")
     run(cluster, "namespace quota sales --keys 1000")
     run(cluster, f"token grant {token_id} --write sales --write-prefix sales=riga/a")
     wait_until(lambda: till.ask("PUT", "/v1/sales/riga/a", b"").status < 300)

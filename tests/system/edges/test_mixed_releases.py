@@ -116,7 +116,7 @@ def test_edges_of_three_releases_get_each_price_and_lose_no_sale_during_an_upgra
         check_that_business_goes_on(business)
 
         # What cluster version 3 adds must not stop the older edges.
-        kvp2p_at(cluster.member, "site", "grant", "shop", "--write-prefix", "sales={site}/")
+        kvp2p_at(cluster.member, "site", "grant", "shop", "--write-prefix", "sales={site}/", "-y")
         kvp2p_at(cluster.member, "namespace", "quota", "sales", "--keys", "100")
         edges[__version__] = new = cluster.join_edge("new", site="shop")
         sale = (KeyIncrement("shop/new"), KeyPut("shop/receipt", RECEIPT))

@@ -96,7 +96,7 @@ def test_import_shows_and_writes_only_the_difference(
 
     fewer = shops.replace('write = ["s7"]', 'write_only = ["s7"]').partition("[sites.s999]")[0]
     file.write_text(f'{fewer}[sites.berlin]\nwrite_only = ["secrets"]')
-    assert run_import(cluster, file, "--prune").stdout.splitlines()[1:] == [
+    assert run_import(cluster, file, "--prune", "--yes").stdout.splitlines()[1:] == [
         "change\ts7\t+write-only s7, -write s7",
         "remove\ts999\t-read menu, -write s999",
     ]

@@ -112,6 +112,9 @@ def test_status_has_the_command_that_adds_a_name(cluster: EdgeCluster, tmp_path:
     assert member.command(*command).returncode == 0
     wait_until(lambda: python(ca_file, port, "kv.example"))
     assert not python(old, port, "kv.example")
-    assert member.command("cluster", "rotate-ca", "--remove-name", "kv.example").returncode == 0
+    assert (
+        member.command("cluster", "rotate-ca", "--yes", "--remove-name", "kv.example").returncode
+        == 0
+    )
     wait_until(lambda: python(old, port, "10.1.1.1"))
     assert not python(ca_file, port, "kv.example")

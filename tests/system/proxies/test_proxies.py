@@ -337,7 +337,7 @@ def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_pat
         first = tmp_path / "first-ca.pem"
         first.write_bytes(Path(node.ca_file).read_bytes())
         for _ in range(3):
-            kvp2p_at(node, "cluster", "rotate-ca")
+            kvp2p_at(node, "cluster", "rotate-ca", "--yes")
         alone.restart(node)  # now the node surely has the longest chain
         with (
             running_proxy(name, tmp_path, [node.data_port] * 2, str(first)) as url,
