@@ -23,6 +23,6 @@ class VersionRange(NamedTuple):
 
 
 # The cluster version covers the rows, the messages between members, and the format of a store.
-CLUSTER_VERSIONS: Final = VersionRange(1, 3)
+CLUSTER_VERSIONS: Final = VersionRange(1, 4)
 # The edge protocol covers the links of edges, and the documents that members and edges sign.
 EDGE_PROTOCOLS: Final = VersionRange(1, 3)

@@ -37,6 +37,10 @@ class Namespace:
     Only the result of `create_namespace` has a `version`. Only those of `namespaces` have a
     `bucket_threshold`: values of more bytes are stored in the bucket. 0 means that all are local.
     Likewise, `has_flags` says whether it is a namespace of feature flags.
+
+    Two fields describe the history of the node that has answered, and are None if that is an edge.
+    `history_since_ms` is the earliest time to which the namespace can go back, or 0 for any time.
+    `history_room_bytes` says how much of its replaced and deleted values the node can keep now.
     """
 
     id: str
@@ -45,6 +49,8 @@ class Namespace:
     version: str = field(default="", compare=False)
     bucket_threshold: int = 0
     has_flags: bool = False
+    history_since_ms: int | None = field(default=None, compare=False)
+    history_room_bytes: int | None = field(default=None, compare=False)
 
 
 class Found:
