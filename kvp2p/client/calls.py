@@ -673,6 +673,8 @@ class Calls:
                 fields["title"],
                 bucket_threshold=fields.get("bucket_threshold", 0),
                 has_flags=fields.get("has_flags", False),
+                history_since_ms=fields.get("history_since_ms"),
+                history_room_bytes=fields.get("history_room_bytes"),
             )
             for fields in listed
         )

@@ -88,6 +88,9 @@ ATOMIC_BYTES_MAX: Final = 192 * 1024  # its keys, values and metadata together
 COUNTER_MAX: Final = 2**53 - 1  # the minimum is its negative; JSON parsers read both exactly
 # The default of `history_bytes_max`. Guess: 200 000 versions with values of 200 bytes.
 HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
+# What a replaced or deleted key takes in the history at most, besides its name, value and metadata:
+# the head of its row, and the tombstone and the name that a Purge adds.
+HISTORY_KEY_BYTES: Final = 400
 ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
 HISTORY_PAGE_DEFAULT: Final = 100  # versions on one page, up to LIST_KEYS_MAX
 HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
