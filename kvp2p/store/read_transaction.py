@@ -135,6 +135,10 @@ class StoreReadTransaction:
         return self._fact(meta.CATCH_UP_TARGET)
 
     @property
+    def removed_in(self) -> bytes:
+        return self._fact(meta.REMOVED_IN)
+
+    @property
     def term_vote(self) -> TermVote:
         return self._fact(meta.TERM_VOTE)
 

@@ -535,6 +535,9 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_clock_offset_ms(self, offset_ms: int) -> None:
         self._set_fact(meta.CLOCK_OFFSET, offset_ms)
 
+    def set_removed_in(self, epoch: bytes) -> None:
+        self._set_fact(meta.REMOVED_IN, epoch)
+
     def set_term_vote(self, term_vote: TermVote) -> None:
         self._set_fact(meta.TERM_VOTE, term_vote)
 

@@ -60,7 +60,7 @@ class MemberMachine:
     def _start(self, event: Start, now: Now) -> None:
         store = event.store
         self.shared = shared = SharedState(self._settings, self._random, store, event.me, now)
-        self.members = members = Membership(shared, store.members, event.seeds)
+        self.members = members = Membership(shared, store, event.seeds)
         self.large_values = LargeValues(shared, self._chunk_part_bytes)
         self.log = Log(shared, self.large_values.references)
         self.follower = Follower(shared, self.log, self.large_values.stagings)
@@ -385,7 +385,8 @@ class MemberMachine:
         if (refusal := _size_refusal(write)) is not None:
             write.end(shared, refusal)
         elif shared.exclusion:
-            message = f"{shared.exclusion}. Nothing was applied; reads still work"
+            reads = "" if self.members.removal else "; reads still work"
+            message = f"{shared.exclusion}. Nothing was applied{reads}"
             shared.emit(Reply(event.request, refused("no_leader", message)))
         elif self.election.serves:
             self._submit(write)

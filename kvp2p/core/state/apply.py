@@ -170,6 +170,7 @@ def summarize(txn: ReadTransaction) -> batches.StoreSummary:
         pending=pending_of(txn),
         staged=tuple(txn.staged()),
         is_recounting=txn.recount is not None,
+        knows_of_removal=txn.removed_in == txn.epoch.id,
     )
 
 
@@ -245,6 +246,8 @@ def _store_node_state(txn: WriteTransaction, batch: batches.NodeStateBatch) -> N
         txn.set_clock_offset_ms(batch.clock_offset_ms)
     if batch.current_at_ms is not None:
         txn.set_current_at_ms(batch.current_at_ms)
+    if batch.is_removed:
+        txn.set_removed_in(txn.epoch.id)
 
 
 def _rows_between(

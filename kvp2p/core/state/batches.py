@@ -131,6 +131,7 @@ class NodeStateBatch:
     members: tuple[Member, ...] | None = None
     clock_offset_ms: int | None = None
     current_at_ms: int | None = None
+    is_removed: bool = False  # this member has learned of its removal
     may_use_reserve: bool = True
 
 
@@ -306,6 +307,7 @@ class StoreSummary:
     # chunks that were staged for the tail, or for writes of the previous process
     staged: tuple[ChunkId, ...]
     is_recounting: bool  # the previous process has ended during a repair
+    knows_of_removal: bool = False  # this member has learned that it was removed in this epoch
 
 
 class BatchResult(NamedTuple):

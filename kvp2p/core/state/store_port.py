@@ -257,6 +257,10 @@ class ReadTransaction(Protocol):
         """A time of the leader's clock at which this member did not lag, or 0."""
 
     @property
+    def removed_in(self) -> bytes:
+        """The id of the epoch in which this member has learned of its removal, or b""."""
+
+    @property
     def catch_up_target(self) -> Version:
         """The position up to which this node has last been catching up (`catch_up.py`)."""
 
@@ -540,6 +544,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def set_clock_offset_ms(self, offset_ms: int) -> None: ...
 
     def set_current_at_ms(self, at_ms: int) -> None: ...
+
+    def set_removed_in(self, epoch: bytes) -> None: ...
 
     def set_catch_up_target(self, target: Version) -> None: ...
 

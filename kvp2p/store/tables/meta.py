@@ -143,6 +143,7 @@ CLOCK_OFFSET: Final[Field[int]] = Field(
 )
 CURRENT_AT: Final = _count_field(b"current_at_ms")
 CATCH_UP_TARGET: Final = _version_field(b"catch_up_target")
+REMOVED_IN: Final[Field[bytes]] = Field(b"removed_in", bytes, bytes, b"")
 TERM_VOTE: Final = _record_field(b"term_vote", TermVote, TermVote())
 DISK: Final[Field[DiskId]] = Field(b"disk", bytes, _decode_disk, ids.FIRST_DISK)
 MEMBERS: Final[Field[tuple[Member, ...]]] = _record_field(b"members", tuple[Member, ...], ())
@@ -173,6 +174,7 @@ FIELDS: Final[dict[str, Field[Any]]] = {
     "clock_offset_ms": CLOCK_OFFSET,
     "current_at_ms": CURRENT_AT,
     "catch_up_target": CATCH_UP_TARGET,
+    "removed_in": REMOVED_IN,
     "term_vote": TERM_VOTE,
     "disk": DISK,
     "members": MEMBERS,

@@ -8,6 +8,7 @@ Keeps true
   message.
 * A member that an operator has removed is never added again. If it connects, it gets a roster that
   says so. A removed voter stays a member until the voters have changed.
+* A node that learns of its own removal stores that. Its readers then refuse, also after a restart.
 In and out: rosters in; Connect, rosters and NodeStateBatch out. A new node needs to reach only one
 member, which sends it the whole roster.
 """
@@ -21,7 +22,7 @@ from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import INCARNATION_OBSERVED_MAX, ROSTER_BYTES_MAX, ROSTER_ROWS_MAX
 from kvp2p.core.member.events import Connect, Disconnect, StopDialling
 from kvp2p.core.member.shared_state import SharedState, Timer
-from kvp2p.core.state.batches import NodeStateBatch
+from kvp2p.core.state.batches import NodeStateBatch, StoreSummary
 
 _HEAD_BYTES = 48  # node id, incarnation, and the type bytes of six fields
 # A removed node closes its links when it learns of its removal. After this time, the other side
@@ -36,15 +37,14 @@ _REMOVED = (
 class Membership:
     """All known members, including this node."""
 
-    def __init__(
-        self, shared: SharedState, stored: tuple[Member, ...], seeds: tuple[str, ...]
-    ) -> None:
+    def __init__(self, shared: SharedState, store: StoreSummary, seeds: tuple[str, ...]) -> None:
         self.shared = shared
         self.seeds = seeds
-        self.removal = _REMOVED if shared.me.node in shared.removed else ""
+        is_removed = store.knows_of_removal or shared.me.node in shared.removed
+        self.removal = _REMOVED if is_removed else ""
         # called when `exclusion` is set: this node takes no part in the cluster any more
         self.on_excluded: Callable[[], None] = lambda: None
-        stored = tuple(member for member in stored if member.node not in shared.removed)
+        stored = tuple(member for member in store.members if member.node not in shared.removed)
         self._rows: dict[NodeId, Member] = {member.node: member for member in stored}
         self._bytes = sum(map(_member_bytes, stored))
         # the greatest incarnation of a row about this node that another process has issued
@@ -123,6 +123,7 @@ class Membership:
             return
         self.removal = self.shared.exclusion = _REMOVED
         self.shared.notice("removed", "error", reason=_REMOVED)
+        self.store()
         for member in self.others():
             self.shared.emit(StopDialling(member.node))
         for peer, state in self.shared.peers.items():
@@ -223,12 +224,13 @@ class Membership:
                 return
 
     def store(self) -> None:
-        """Store the roster; retry while the disk is full."""
+        """Store the roster, and whether this node was removed; retry while the disk is full."""
 
         def failed(_: str) -> None:
             self.shared.set_timer(Timer.ROSTER, self.shared.settings.digest_idle_ms)
 
-        self.shared.persist(NodeStateBatch(members=self.all()), failed=failed)
+        batch = NodeStateBatch(members=self.all(), is_removed=bool(self.removal))
+        self.shared.persist(batch, failed=failed)
 
 
 def _member_bytes(member: Member) -> int:

@@ -70,6 +70,18 @@ def test_removed_member_that_has_the_row_dials_nobody_after_a_restart() -> None:
     assert "an operator has removed this node" in d.machine.shared.exclusion
 
 
+def test_member_that_was_only_told_of_its_removal_remembers_it_after_a_restart() -> None:
+    cluster = Cluster()
+    a, _, _, d = cluster.add_voters("abc", "d")
+    cluster.crash(d)
+    remove(a, "d")
+    cluster.restart(d)
+    d.start()
+    assert d.id not in d.machine.shared.removals, "it has not got the row"
+    assert d.connects == []
+    assert "an operator has removed this node" in d.machine.shared.exclusion
+
+
 def test_store_reports_a_limited_number_of_removed_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
