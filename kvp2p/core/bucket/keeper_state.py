@@ -67,10 +67,14 @@ class GetList(NamedTuple):
 
 
 class CopyObject(NamedTuple):
-    """Copy the first existing source to `name`, if that is missing. No source: ObjectDamaged."""
+    """Copy the object of `row` from the first whole source, unless `name` is whole already.
+
+    The result is None only after the host has seen the new object. No source: ObjectDamaged.
+    """
 
     sources: list[str]
     name: str
+    row: bytes
 
 
 class MoveValue(NamedTuple):

@@ -191,7 +191,7 @@ class InheritedCopy(_RowWork):
         txn = self._state.txn
         stored = decode_object(row_body(row))
         own, *earlier = object_names(txn.identity.cluster, txn.epoch, stored)
-        return CopyObject(earlier, own)
+        return CopyObject(earlier, own, row)
 
     def _count(self, row: bytes) -> None:
         self._state.counts["copied_objects"] += 1

@@ -50,7 +50,22 @@ def list_directory(directory: Path, folder: str) -> FolderListing:
 
 
 def list_server(store: Any, folder: str) -> FolderListing:
-    """List a folder with a client of obstore."""
+    """List a folder with a client of obstore.
+
+    obstore takes an error in the body of an answer with 200 for an empty last page. So a listing
+    that is empty, or ends with a full page, is requested once more.
+    """
+    listing = _list_once(store, folder)
+    if _name_count(listing) % _PAGE_NAMES:
+        return listing
+    return max(listing, _list_once(store, folder), key=_name_count)
+
+
+def _name_count(listing: FolderListing) -> int:
+    return len(listing.folders) + len(listing.sizes)
+
+
+def _list_once(store: Any, folder: str) -> FolderListing:
     try:
         found = store.list_with_delimiter(folder or None)
     except InvalidPathError:

@@ -4,7 +4,8 @@ Decides: which URLs name a bucket, how long a request may take, and which server
 Keeps true
 * Nothing leaves unencrypted. An object can be read only under its own name, so swapped objects are
   noticed like changed ones.
-* No request is conditional. Only `repeated` and `probe` send one again.
+* No request is conditional. Only `repeated` and `probe` send a failed one again.
+* The status 200 alone proves no write. A put needs an ETag, and a copy needs its new object.
 In and out: all calls block, so an event loop makes them from threads. Errors are BucketError and
 ObjectDamaged. obstore is imported with this module, because it fails if two threads import it at
 once. A process that may need no bucket imports this module late.
@@ -110,20 +111,23 @@ class ObjectStoreBucket:
             store.put(name, memoryview(content), use_multipart=False)
             self._sync(name)
 
-    def copy(self, sources: Sequence[str], name: str) -> None:
-        """Copy the first of some objects that exists, unless `name` exists. Nothing is downloaded.
+    def copy(self, sources: Sequence[str], name: str, size: int) -> None:
+        """Copy the first of some objects that has `size` bytes, unless `name` has them already.
 
-        Raises ObjectDamaged if none exists.
+        Nothing is downloaded. Raises ObjectDamaged if there is no such source.
         """
         with self._store("copy in", request_seconds(VALUE_BYTES_MAX)) as store:
-            for source in (name, *sources):
-                with suppress(FileNotFoundError):
-                    store.head(source)  # SeaweedFS answers the copy of a missing object with 400
-                    if source != name:
-                        store.copy(source, name)
-                    self._sync(name)
-                    return
-        raise ObjectDamaged("is missing")
+            if _size_of(store, name) != size:
+                store.copy(_whole_source(store, sources, size), name)
+                # obstore takes most answers with 200 or 202 for success. But S3 may send an error
+                # in the body, and at Azure the object is empty while its copy is pending.
+                if _size_of(store, name) != size:
+                    raise BucketError(
+                        f"cannot copy in {self.url}: the object store has accepted the request, "
+                        "but the new object is missing or incomplete. If this lasts, check the "
+                        "log of the object store"
+                    )
+            self._sync(name)
 
     def _sync(self, name: str) -> None:
         if self._directory is not None:  # obstore does not sync files
@@ -232,6 +236,25 @@ def _read_authorities(file: str) -> bytes:
     if b"-----BEGIN CERTIFICATE-----" not in content:
         raise BucketRefused(f"AWS_CA_BUNDLE, {file}, has no certificate. {advice}")
     return content
+
+
+def _size_of(store: Any, name: str) -> int | None:
+    """Return the size of an object, or None if it does not exist."""
+    with suppress(FileNotFoundError):
+        return int(store.head(name)["size"])
+    return None
+
+
+def _whole_source(store: Any, sources: Sequence[str], size: int) -> str:
+    """Return the first object that has `size` bytes. Raises ObjectDamaged."""
+    damage = "is missing"
+    for source in sources:
+        found = _size_of(store, source)
+        if found == size:
+            return source
+        if found is not None:
+            damage = "is too short" if found < size else "is too long"
+    raise ObjectDamaged(damage)
 
 
 def _delete_all(store: Any, names: Sequence[str]) -> bool:

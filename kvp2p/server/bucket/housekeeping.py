@@ -33,7 +33,7 @@ from kvp2p.core.bucket.keeper_state import (
     PutList,
 )
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put
-from kvp2p.core.data.row import decode_object, encode_chunk_list
+from kvp2p.core.data.row import decode_object, encode_chunk_list, row_body
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectDamaged, StoreCorrupt
 from kvp2p.core.ids import Now
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, WRITE_DEADLINE_MS, WRITE_TIMEOUT_MS_MAX
@@ -41,7 +41,7 @@ from kvp2p.core.member.events import Notice
 from kvp2p.runtime import log_output
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
-from kvp2p.runtime.objects.bucket_values import BucketObjects
+from kvp2p.runtime.objects.bucket_values import BucketObjects, cipher_of_object
 from kvp2p.runtime.objects.object_store import Bucket, seal, unseal
 from kvp2p.server.bucket.writes import BucketWrites
 from kvp2p.store.lmdb_store import LmdbStore
@@ -136,7 +136,8 @@ class Housekeeping:
             return await self._writes.write((action.put,), deadline_ns)
         bucket = self._objects.bucket_at(url)
         if isinstance(action, CopyObject):
-            await self._in_thread(partial(bucket.copy, *action))
+            size = cipher_of_object(decode_object(row_body(action.row))).object_bytes
+            await self._in_thread(partial(bucket.copy, action.sources, action.name, size))
             return None
         return await self._in_thread(partial(perform_for_sweep, bucket, self._key, action))
 

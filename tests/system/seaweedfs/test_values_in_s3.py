@@ -195,9 +195,9 @@ def test_bucket_without_the_marker_gets_no_object(tmp_path: Path) -> None:
 def test_server_copies_the_first_object_that_exists_and_keeps_an_earlier_copy() -> None:
     bucket = ObjectStoreBucket(f"{BUCKET}/copies")
     bucket.put("first epoch", SMALL)
-    bucket.copy(["second epoch", "first epoch"], "third epoch")
+    bucket.copy(["second epoch", "first epoch"], "third epoch", len(SMALL))
     bucket.delete(["first epoch"])
-    bucket.copy(["second epoch", "first epoch"], "third epoch")
+    bucket.copy(["second epoch", "first epoch"], "third epoch", len(SMALL))
     assert bucket.get("third epoch", len(SMALL)) == SMALL
     with pytest.raises(ObjectDamaged, match="is missing"):
-        bucket.copy(["first epoch"], "second epoch")
+        bucket.copy(["first epoch"], "second epoch", len(SMALL))
