@@ -227,10 +227,41 @@ function fieldsOf(form) {
   };
 }
 
+// Return the valid tokens and trust rules that end with a token only if the person says so, or null
+// if no leader confirms the list. See `children_to_decide` in cli/admin/grants.py.
+async function childrenToDecide({ id }) {
+  const list = await admin("GET", `access?granted_by=${id}`).catch(() => null);
+  const own = session.token;
+  const keepsOwn = !own.rule && own.ancestors?.includes(id);
+  const isChild = (grant) =>
+    ["token", "trust-rule"].includes(grant.kind) && grant.created_by.includes(id) &&
+    !(grant.expires_at && isOver(grant)) &&
+    !(keepsOwn && [grant.id, ...grant.created_by].includes(own.id));
+  return list && list.grants.filter(isChild);
+}
+
+function namesOf(children) {
+  const names = children.slice(0, NAMED_MAX).map(({ name }) => name);
+  return names.join(", ") + (children.length > NAMED_MAX ? ", and others" : "");
+}
+
+// No answer is chosen at first, and the form cannot be sent without one.
+function childrenChoice(children) {
+  const answer = (value, text, hint) =>
+    choice({ type: "radio", name: "children", value, required: true }, text, hint);
+  const legend = children
+    ? `It has ${count(children.length, "descendant")}: ${namesOf(children)}`
+    : "Its descendants cannot be listed now";
+  return group(
+    legend,
+    answer("true", "Revoke them too", "if the token was stolen"),
+    answer("false", "Keep them", "if you only replace it"),
+  );
+}
+
 async function revoke(token, tokens) {
   const children = tokens.filter(({ ancestors }) => ancestors?.includes(token.id));
-  const names = children.slice(0, NAMED_MAX).map(({ name }) => name);
-  if (children.length > NAMED_MAX) names.push("and others");
+  const undecided = token.rule ? [] : await childrenToDecide(token);
   // A token of "ana as ben" belongs to ben. See `belongs_to` in cli/admin/grants.py.
   const ownerOf = (each) => each.subject?.split(" as ").at(-1);
   const subject = ownerOf(token);
@@ -241,9 +272,9 @@ async function revoke(token, tokens) {
     body: [
       el("p", {}, "Each node refuses the token as soon as it has received the revocation."),
       token.id === session.token.id && el("p", {}, "You use this token, and will be signed out."),
-      children.length > 0 &&
-        choice({ name: "children" }, `Also revoke ${count(children.length, "descendant")}:`,
-          names.join(", ")),
+      undecided?.length !== 0 && childrenChoice(undecided),
+      token.rule && children.length > 0 &&
+        el("p", {}, `This also revokes its descendants: ${namesOf(children)}.`),
       session.token.ancestors?.includes(token.id) &&
         note("Your own token stays, with its descendants."),
       others.length > 0 && [
@@ -253,7 +284,9 @@ async function revoke(token, tokens) {
     ],
     action: "Revoke",
     isDangerous: true,
-    submit: (form) => admin("DELETE", `tokens/${token.id}?with_children=${form.has("children")}`),
+    // Without a question, this includes descendants: a thief may create one meanwhile.
+    submit: (form) =>
+      admin("DELETE", `tokens/${token.id}?with_children=${form.get("children") ?? "true"}`),
   });
   if (!isRevoked) return;
   toast("Revoked.");

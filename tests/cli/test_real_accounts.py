@@ -112,7 +112,7 @@ def test_revoke_names_the_children_and_can_take_them_along(cli: Cli) -> None:
     grandchild = printed(cli("token", "create", "grandchild", "-p", "read", token=child))
     parent_id, child_id = id_of(cli, "parent"), id_of(cli, "child")
     assert f"\tchild\tadmin\tall\tnever\t{parent_id}\t" in printed(cli("token", "list"))
-    said = cli("token", "revoke", parent_id).err
+    said = cli("token", "revoke", parent_id, "--keep-children").err
     assert f"Not revoked: 2 descendants: child ({child_id}), grandchild (" in said
     assert f"kvp2p token revoke {parent_id} --with-children" in said
     assert cli("namespace", "list", token=grandchild).status == 0

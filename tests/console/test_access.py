@@ -173,9 +173,24 @@ def test_revocation_names_the_children_and_takes_them_along(page: Page, node: No
     sign_in(page, node.url, node.token, "tokens")
     expect(row_with(page, "offspring")).to_contain_text("deployer")
     button(page, "Revoke deployer").click()
-    dialog(page).get_by_label("Also revoke 1 descendant: offspring").check()
+    expect(dialog(page)).to_contain_text("It has 1 descendant: offspring")
+    button(dialog(page), "Revoke").click()  # the form is not sent without a choice
+    expect(dialog(page).locator("input:invalid").first).to_be_focused()
+    assert "deployer" in str(node.administer("GET", "tokens"))
+    dialog(page).get_by_label("Revoke them too").check()
     confirm(page, "Revoke")
     expect(row_with(page, "offspring")).to_have_count(0)
+
+
+def test_revocation_asks_about_a_child_that_is_newer_than_the_page(page: Page, node: Node) -> None:
+    retired = node.with_token(node.new_token("admin", name="retired"))
+    sign_in(page, node.url, node.token, "tokens")
+    expect(button(page, "Revoke retired")).to_be_visible()
+    retired.new_token("read", name="heir")
+    button(page, "Revoke retired").click()
+    dialog(page).get_by_label("Keep them").check()
+    confirm(page, "Revoke")
+    expect(row_with(page, "heir")).to_contain_text("(revoked)")
 
 
 def test_revocation_says_that_a_person_keeps_other_tokens(page: Page, node: Node) -> None:

@@ -4,12 +4,18 @@ import time
 from typing import Final
 from urllib.parse import quote
 
+from msgspec import Struct
+
 from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import shown
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import AccessList, Grant, TokenInfo
 
 NAMED_MAX: Final = 20  # grants that a revocation names without --json
+
+
+class _OwnToken(Struct):
+    token: TokenInfo
 
 
 def ask_for_grants(session: Session, granted_by: str | None) -> AccessList:
@@ -30,6 +36,30 @@ def described_grant(grant: Grant) -> str:
     """Return a grant in one line."""
     text = " ".join(filter(None, (grant.id, grant.name, f"({grant.scope})")))
     return f"{text}, expired" if grant.expires_at and grant.expires_at <= time.time() else text
+
+
+def children_to_decide(session: Session, token_id: str) -> list[Grant] | None:
+    """Return the valid tokens and trust rules that end with a token only if the user says so.
+
+    The list has all that were acknowledged. Return None if no leader confirms that.
+    """
+    try:
+        children = [
+            grant
+            for grant in ask_for_grants(session, token_id).grants
+            if grant.kind in {"token", "trust-rule"}
+            and token_id in grant.created_by
+            and not (grant.expires_at and grant.expires_at <= time.time())
+        ]
+        if not children:
+            return []
+        own = session.ask(_OwnToken, "GET", "/self").token
+    except Failure:
+        return None
+    if own.rule or token_id not in own.ancestors:
+        return children
+    # The caller's token and its descendants stay in both cases.
+    return [grant for grant in children if own.id not in (grant.id, *grant.created_by)]
 
 
 def grants_left_by(session: Session, token_id: str) -> list[Grant] | None:

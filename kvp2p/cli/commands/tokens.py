@@ -15,11 +15,18 @@ import shlex
 import socket
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
-from kvp2p.cli.admin.grants import NAMED_MAX, belongs_to, describe_left, grants_left_by
+from kvp2p.cli.admin.grants import (
+    NAMED_MAX,
+    belongs_to,
+    children_to_decide,
+    describe_left,
+    grants_left_by,
+)
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
@@ -27,7 +34,7 @@ from kvp2p.cli.options.local_node import Directory, require_socket_version
 from kvp2p.cli.output import columns_shown, moment, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, print_json, report, with_session
-from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.client.admin_documents import Grant, TokenInfo, TokenList
 from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
@@ -286,13 +293,16 @@ def revoke(
         bool,
         Option("--with-children", help="Also revoke the tokens that it created, and theirs."),
     ] = False,
+    keep_children: Annotated[
+        bool, Option("--keep-children", help="Let the tokens that it created go on working.")
+    ] = False,
 ) -> None:
     """Revoke a token. Each node refuses the token as soon as it has received the revocation.
 
-    Its join tokens and URL tokens end with it. The other tokens that it created go on working,
-    and this command names them. If the token was stolen, use --with-children. That also works
-    for a token that is revoked already. If your own token descends from the revoked one, it
-    stays, with its own descendants. A signed-in token always takes its descendants with it.
+    If it has created tokens or trust rules, you must choose: --with-children after a theft, or
+    --keep-children if you only replace it. --with-children also works for a token that is revoked
+    already. If your own token descends from the revoked one, it stays, with its own descendants.
+    Join tokens and URL tokens always end with their token, as do the children of a signed-in one.
 
     Members, edges, an archive and a bucket that these tokens have added or changed keep their
     access. So do other tokens to which they have added rights. This command lists them, with the
@@ -302,14 +312,20 @@ def revoke(
     Examples:
       kvp2p token revoke 3f2a9c0d11e84b57
       kvp2p token revoke 3f2a9c0d11e84b57 --with-children
+      kvp2p token revoke 3f2a9c0d11e84b57 --keep-children
     """
+    if with_children and keep_children:
+        usage("--with-children and --keep-children exclude each other; remove one")
     tokens = session.ask(TokenList, "GET", "/tokens").tokens
     _refuse_last_admin(token_id, tokens)
     before = [token for token in tokens if token_id in token.ancestors]
+    is_signed_in = any(token.rule for token in tokens if token.id == token_id)
+    if not (with_children or keep_children or is_signed_in):
+        with_children = _require_no_children(session, token_id, before)
     remarks = _other_sign_ins(token_id, tokens)
     query = "?with_children=true" if with_children else ""
     session.api("DELETE", f"/tokens/{quote(token_id, safe='')}{query}")
-    with_children |= any(token.rule for token in tokens if token.id == token_id)
+    with_children |= is_signed_in
     left = [] if with_children else before
     with contextlib.suppress(Failure):  # this command's own token may be revoked now
         tokens = session.ask(TokenList, "GET", "/tokens").tokens
@@ -336,6 +352,26 @@ def revoke(
         say(line)
 
 
+def _require_no_children(session: Session, token_id: str, listed: list[TokenInfo]) -> bool:
+    """Raise Failure if the user must decide about the descendants of a token.
+
+    Return True if the leader confirms that there are none. The revocation must then include
+    descendants, because a thief may create one meanwhile.
+    """
+    confirmed = children_to_decide(session, token_id)
+    children = listed if confirmed is None else confirmed
+    if not children:
+        return confirmed is not None
+    command = f"kvp2p token revoke {token_id}"
+    raise Failure(
+        USAGE,
+        "has_children",
+        shown(f"nothing was revoked, because the token has {_named(children)}").removesuffix("."),
+        f"If it was stolen, revoke them too: {command} --with-children\n"
+        f"If you only replace it, keep them: {command} --keep-children",
+    )
+
+
 def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
     """Return a warning if the subject of a signed-in token has further tokens."""
     subject = next((token.subject for token in tokens if token.id == token_id), "")
@@ -350,7 +386,7 @@ def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
     ]
 
 
-def _named(descendants: list[TokenInfo]) -> str:
+def _named(descendants: Sequence[TokenInfo | Grant]) -> str:
     names = [f"{token.name} ({token.id})" for token in descendants[:NAMED_MAX]]
     more = ", and others" if len(descendants) > NAMED_MAX else ""
     return f"{counted(len(descendants), 'descendant')}: {', '.join(names)}{more}."
