@@ -197,7 +197,7 @@ def _use_namespaces_and_tokens(recorder: Recorder) -> None:
     run("token grant", f"{child['id']} --write menu --write-prefix menu=own/")
     run("token list")
     run("access")
-    for option in ("", "--with-children"):
+    for option in ("--keep-children", "--with-children"):
         run("token revoke", f"{parent['id']} {option}")
     run("token recover", f"--dir {recorder.asked.directory}")
     join_token = run("join-token create")
