@@ -199,7 +199,7 @@ SYSTEM_ROWS = {
         lambda sets: system_rows.encode_voters(*sets),
         lambda saved: system_rows.decode_voters(saved, LATER).sets,
     ),
-    "removed": system_row(system_rows._RemovedRow("n2", removed_ms=1)),
+    "removed": system_row(system_rows.RemovedRow("n2", removed_ms=1)),
     "authority": system_row(
         admission.Authority(
             certificate="newest",

@@ -17,7 +17,7 @@ In and out: converts typed values to (key, compact JSON), and back. In JSON, byt
     account/{32 hex}     an `Account`
     leader               a `_LeaderRow`
     voters               a `_VotersRow`
-    removed/{32 hex}     a `_RemovedRow`
+    removed/{32 hex}     a `RemovedRow`
     settings             the `ClusterSettings`
 """
 
@@ -373,7 +373,7 @@ class _VotersRow(Record, frozen=True, omit_defaults=True):
     next: _VoterIds | None = field(name="next", default=None)
 
 
-class _RemovedRow(Record, frozen=True):
+class RemovedRow(Record, frozen=True):
     """A member that an operator has removed."""
 
     name: str = field(name="name")
@@ -567,7 +567,7 @@ def removed_key(node: NodeId) -> bytes:
 
 def encode_removed(name: str, removed_ms: int) -> bytes:
     """Return the value of the row of a removed member."""
-    return encode_value(_RemovedRow(name, removed_ms))
+    return encode_value(RemovedRow(name, removed_ms))
 
 
 def removed_node(key: bytes) -> NodeId | None:
