@@ -373,10 +373,14 @@ class Client(_Base):
         [result] = _perform(self._blocking_transports, _as_series(plan(self._nodes)))
         return result
 
-    def _follow_names(self, namespace: str, prefix: str, awaited_prefix: str) -> ThreadMirror:
+    def _follow_names(
+        self, namespace: str, prefix: str, awaited_prefix: str, position: str = ""
+    ) -> ThreadMirror:
         """Return a mirror without values at once, for `kvp2p sync` and `run`."""
         source = self._mirror_source(namespace, prefix, None, MIRROR_BYTES_MAX, values=False)
         source.awaited_prefix, source.waits = awaited_prefix, False
+        if position:
+            source.kept.text = position
         return self._open_mirror(source)
 
     def _follow_small_values(self, namespace: str, accepts: Callable[[str], bool]) -> ThreadMirror:

@@ -13,10 +13,11 @@ with a line feed, and an event has one line of data.
 
 import json
 import math
+import re
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, get_args
 
@@ -55,6 +56,27 @@ _LACKS_TOKEN: Final = frozenset(
 OnWaiting = Callable[[str | None, bool], object]
 
 
+@dataclass(slots=True)
+class KeptPosition:
+    """The place in the log of a state that the caller keeps. It gets no older keys of that cluster.
+
+    `text` is `CLUSTER.POSITION`, or "". `cluster` is that of the present connection. A node before
+    0.4.0 names none.
+    """
+
+    text: str = ""
+    cluster: str = ""
+
+    def move_to(self, position: str | None) -> None:
+        """Record that the caller keeps the state after an event of the present connection."""
+        self.text = f"{self.cluster}.{position}" if self.cluster and position else ""
+
+    @property
+    def headers(self) -> Headers:
+        is_valid = re.fullmatch(r"[\w.-]{1,300}", self.text, re.ASCII)  # it may be from a file
+        return ((b"Prefer", b"not-before=" + self.text.encode()),) if is_valid else ()
+
+
 def watch_events(
     nodes: Nodes,
     target_after: Callable[[str | None], str],
@@ -63,6 +85,7 @@ def watch_events(
     on_lag: Callable[[float], object] = lambda _: None,
     on_waiting: OnWaiting = lambda *_: None,
     headers: Headers = (),
+    kept: KeptPosition | None = None,
 ) -> Series[Change]:
     """Deliver events without an end. `target_after` returns the target for a position.
     `on_lag` gets the lag of the node at the start of each connection, and with each heartbeat.
@@ -72,11 +95,12 @@ def watch_events(
     raises Unavailable. After that, only the refusal of a node ends the watch, with RequestFailed.
     """
     rounds = Rounds(nodes, nodes.retry_s)
+    kept = kept or KeptPosition()
     has_begun = False
     while True:
         yield from rounds.choose_node()
         stream = EventStream(rounds.url, position, on_lag, on_waiting)
-        failure = yield from _follow(nodes, rounds, stream, target_after(position), headers)
+        failure = yield from _follow(nodes, rounds, stream, target_after(position), headers, kept)
         position = stream.position
         if stream.has_events:
             has_begun = True
@@ -90,11 +114,17 @@ def watch_events(
 
 
 def _follow(
-    nodes: Nodes, rounds: Rounds, stream: EventStream, target: str, headers: Headers
+    nodes: Nodes,
+    rounds: Rounds,
+    stream: EventStream,
+    target: str,
+    headers: Headers,
+    kept: KeptPosition,
 ) -> Generator[Step | Deliver[Change], Any, RequestFailed | None]:
     """Deliver the events of one connection. Return why it ended, or None if it has only returned
     to an address that is well again, or only needs the next token.
     """
+    headers = (*headers, *kept.headers)
     step = SendRequest("GET", stream.url, target, headers, b"", SILENCE_S_MAX, is_stream=True)
     try:
         result = yield from nodes.tokens.send(nodes, step)
@@ -105,6 +135,7 @@ def _follow(
         if not (isinstance(result, Response) and result.status == 200):
             raise failure_of(result, stream.url, is_write=False)
         nodes.addresses.note_answer(rounds.node, lag_s)
+        kept.cluster = result.headers.get(b"kv-cluster", b"").decode("latin-1")
         stream.on_lag(lag_s)
         while received := (yield Receive()):
             if isinstance(received, ConnectionLost):

@@ -722,7 +722,8 @@ export class Client {
   async *#events(namespace, options) {
     const { prefix, values, after, skipExisting, signal, onBreak, onLag, onWaiting } = options;
     const path = namespacePath(namespace);
-    const state = { position: after ?? null, hasEvents: false, onLag, onWaiting };
+    const { kept } = options;
+    const state = { position: after ?? null, hasEvents: false, onLag, onWaiting, kept };
     const rounds = new Rounds(this.#addresses);
     // Until the first event, the time for retries is limited, so that a wrong address is noticed.
     let deadline = performance.now() + this.#retryMs;
@@ -737,7 +738,7 @@ export class Client {
       state.hasEvents = false;
       try {
         await rounds.chooseNode(signal);
-        yield* this.#watchAt(rounds, { path, query }, state, signal);
+        yield* this.#watchAt(rounds, { path, query, headers: kept?.headers }, state, signal);
         deadline = Infinity;
         rounds.startAgain();
       } catch (error) {
@@ -777,6 +778,7 @@ export class Client {
       lagSeconds = lagOf(response.headers);
       if (!response.ok) throw responseError(response, await response.text(), false);
       this.#addresses.noteAnswer(node, lagSeconds);
+      if (state.kept) state.kept.cluster = response.headers.get("KV-Cluster");
       state.onLag?.(lagSeconds);
       let group = [];
       let isReady = false;
@@ -1290,12 +1292,28 @@ class Rounds {
   }
 }
 
+// The place in the log of the state of a mirror. It gets no older keys of that cluster.
+class KeptPosition {
+  text = ""; // CLUSTER.POSITION
+  cluster = null; // of the present connection. A node before 0.4.0 names none
+
+  moveTo(position) {
+    this.text = this.cluster && position ? `${this.cluster}.${position}` : "";
+  }
+
+  get headers() {
+    const isValid = /^[\w.-]{1,300}$/.test(this.text); // it may be from a file
+    return isValid ? { Prefer: `not-before=${this.text}` } : {};
+  }
+}
+
 // The same rules as in mirror.py: events change a draft, and readers get it when it is whole.
 class Mirror {
   error = null;
   waiting = null;
   #values = new Map();
   #currentAt = 0; // in unix seconds; 0 until the mirror has a state
+  #kept = new KeptPosition();
   #nextExpiry = Infinity;
   #callbacks = new Set();
   #closing = new AbortController();
@@ -1307,6 +1325,7 @@ class Mirror {
     const saved = file && (await file.load());
     if (saved) mirror.#show(saved.values);
     mirror.#currentAt = saved?.currentAt ?? 0;
+    mirror.#kept.text = saved?.position ?? "";
     mirror.#file = file;
     let timeout;
     await new Promise((onAnswer) => {
@@ -1417,11 +1436,12 @@ class Mirror {
       draft = new Draft(this.#values, bytesMax);
       try {
         const options = { signal, onLag, onBreak, onFailure, onWaiting, onReplaced };
-        for await (const event of watch(options)) {
+        for await (const event of watch({ ...options, kept: this.#kept })) {
           if (event.type === "reset") draft = new Draft(this.#values, bytesMax);
           else draft.take(event);
           if (event.more || event.catchingUp || !draft.isWhole) continue;
           if (event.key === undefined || this.error || !this.#currentAt) confirm();
+          this.#kept.moveTo(event.position);
           this.#show(...draft.takeUnshown());
         }
       } catch (error) {
@@ -1468,7 +1488,7 @@ class Mirror {
   }
 
   async #save() {
-    if (this.#file) await this.#file.save(this.#values, this.#currentAt);
+    if (this.#file) await this.#file.save(this.#values, this.#currentAt, this.#kept.text);
   }
 }
 
@@ -1535,6 +1555,7 @@ class Draft {
 class MirrorFile {
   isSaved = false;
   #savedAt = 0;
+  #position = "";
   #errorCode;
   // Not `import`: a bundler for browsers would try to follow it.
   #fs = globalThis.process?.getBuiltinModule?.("node:fs/promises");
@@ -1561,7 +1582,8 @@ class MirrorFile {
       const values = camelCased(saved.keys).map((data) => [data.key, valueOf(withBytes(data))]);
       this.isSaved = true;
       this.#savedAt = saved.current_at;
-      return { values, currentAt: saved.current_at };
+      this.#position = String(saved.position ?? "");
+      return { values, currentAt: saved.current_at, position: this.#position };
     } catch (error) {
       const message = `the mirror cannot read ${this.path}, and starts without it: ${error}`;
       if (error.code !== "ENOENT") console.warn(message);
@@ -1569,8 +1591,9 @@ class MirrorFile {
     }
   }
 
-  async save(values, currentAt) {
-    if (this.isSaved && currentAt <= this.#savedAt + SAVE_AGE_SECONDS) return;
+  async save(values, currentAt, position) {
+    const isSame = this.isSaved && position === this.#position;
+    if (isSame && currentAt <= this.#savedAt + SAVE_AGE_SECONDS) return;
     const { path, namespace, prefix } = this;
     const keys = [...values].map(([key, { bytes, metadataText, expiresAt, ...data }]) => {
       const value = Buffer.from(bytes).toString("base64");
@@ -1579,11 +1602,11 @@ class MirrorFile {
     const newPath = `${path}.${crypto.randomUUID()}`;
     this.isSaved = true;
     try {
-      const head = { format: FILE_FORMAT, namespace, prefix, current_at: currentAt };
+      const head = { format: FILE_FORMAT, namespace, prefix, current_at: currentAt, position };
       const text = JSON.stringify({ ...head, keys });
       await this.#fs.writeFile(newPath, text, { flag: "wx", mode: 0o600, flush: true });
       await this.#fs.rename(newPath, path);
-      [this.#savedAt, this.#errorCode] = [currentAt, null];
+      [this.#savedAt, this.#position, this.#errorCode] = [currentAt, position, null];
     } catch (error) {
       const message = `the mirror cannot save ${path}, and retries: ${error}`;
       if (error.code !== this.#errorCode) console.warn(message);

@@ -69,7 +69,7 @@ _CORS_ALLOWED: Final = (
     b"Access-Control-Allow-Origin: %b\r\nVary: Origin\r\nAccess-Control-Expose-Headers: "
     b"ETag, KV-Version, KV-Metadata, KV-Expires-At, KV-Visible, KV-Lag, Retry-After, "
     b"CF-Cache-Status, KV-Headers, Accept-Ranges, Content-Range, Content-Encoding, Location, "
-    b"KV-Namespace, KV-Repeated\r\n"
+    b"KV-Namespace, KV-Repeated, KV-Cluster\r\n"
 )
 # `*` is for the headers of later clients. A browser would not send their requests at all, and the
 # page could not tell that from a lost answer.

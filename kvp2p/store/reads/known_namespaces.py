@@ -1,7 +1,7 @@
 """Finds the namespace that a caller of a `Replica` names.
 
 Decides: which names a namespace has, and the error for a name that has none.
-Keeps true: an id wins over a title. An edge shows no namespace that it is still receiving. A
+Keeps true: an id wins over a title. A node shows no namespace that it is still receiving. A
 namespace with a critical unknown field cannot be read.
 """
 
@@ -27,7 +27,7 @@ class KnownNamespaces:
     # of the namespaces that store values in the bucket
     thresholds: dict[NamespaceId, int] = field(default_factory=dict)
     is_edge: bool = False
-    # The namespaces that an edge is still receiving, or None if it has no data yet.
+    # The namespaces that an edge is still receiving, or None if the node has no whole copy yet.
     loading: frozenset[NamespaceId] | None = frozenset()
     ids: dict[str | bytes, NamespaceId] = field(default_factory=dict)  # what `find` has returned
 
@@ -40,7 +40,8 @@ class KnownNamespaces:
             if record.bucket_threshold
         }
         if transaction.enrolment is None:
-            return KnownNamespaces(table, account, thresholds)
+            none = frozenset[NamespaceId]() if transaction.bootstrapped else None
+            return KnownNamespaces(table, account, thresholds, loading=none)
         loading = frozenset(transaction.edge_progress.loading) if transaction.bootstrapped else None
         return KnownNamespaces(table, account, thresholds, is_edge=True, loading=loading)
 

@@ -39,6 +39,7 @@ from kvp2p.core.ids import (
     VERSION_ZERO,
     NamespaceId,
     Version,
+    version_stamp,
 )
 from kvp2p.core.limits import (
     WATCH_STEP_BYTES_MAX,
@@ -67,7 +68,12 @@ class Watch:
     reports only changes. One step reads up to `step_rows` rows. `bytes_of` returns how much of a
     step's bytes a row takes. The watch waits only for the large values of keys that begin with
     `awaited_prefix`. Raises RequestError `bad_position`.
+
+    A watcher that keeps an earlier state sets `not_before` to the log position of that state. It
+    then gets the existing keys only when the node has reached it, or has another epoch.
     """
+
+    not_before = VERSION_ZERO
 
     def __init__(
         self,
@@ -95,6 +101,7 @@ class Watch:
         self._is_ready = False
         self._lacks_keys = False  # from the first of the existing keys until `ready`
         self._title_lost_at_s: float | None = None
+        self._behind_since_s: float | None = None  # since when the node lacks `not_before`
         if after is not None:
             position = decode_position(after, namespace, prefix)
             if position is None:
@@ -125,6 +132,8 @@ class Watch:
         """Why the watcher does not have the newest state that the node knows of, or ""."""
         if self._arriving is not None:
             return f"the value of {self._arriving.decode('utf-8', 'replace')!r} is still arriving"
+        if self._behind_since_s is not None:
+            return "the node is behind the state that this program has"
         is_held = self.is_catching_up or self.progress is StopReason.WAITING
         return "the node is catching up" if is_held else ""
 
@@ -176,6 +185,8 @@ class Watch:
             self.progress = StopReason.WAITING
             return []
         if self._reader is None:
+            if self._waits_for_node(txn, now_s):
+                return []
             self.continue_after(Position(txn.position, expiries_upto(now_s)))
             self._listed_upto = None if self._skips_existing else b""
             self._lacks_keys = not self._skips_existing
@@ -197,6 +208,20 @@ class Watch:
             self._lacks_keys = False
             groups.append(catch_up.marked(EventGroup((Event(EventKind.READY),), reader.position)))
         return groups
+
+    def _waits_for_node(self, txn: ReadTransaction, now_s: float) -> bool:
+        """Return whether the keys of this node are older than `not_before`. Set `progress` then."""
+        kept = self.not_before
+        # A cluster whose disks were set back unnoticed may stay in a lower term. Its stamps pass.
+        is_behind = txn.position < kept and version_stamp(txn.position) < version_stamp(kept)
+        if not is_behind or txn.epoch.excludes(kept):
+            self._behind_since_s = None
+            return False
+        if self._behind_since_s is None:
+            self._behind_since_s = now_s
+        is_over = now_s - self._behind_since_s >= WATCH_WAIT_SECONDS
+        self.progress = StopReason.BEHIND if is_over else StopReason.WAITING
+        return True
 
     def _existing(
         self, txn: ReadTransaction, reader: ChangeReader, now_s: float
@@ -377,6 +402,18 @@ def decode_position(text: str, namespace: NamespaceId, prefix: bytes) -> Positio
     expired_upto = body[1 : 1 + body[0]].ljust(EXPIRY_KEY_BYTES, b"\xff")
     awaited = Version(versions[VERSION_BYTES:] or VERSION_ZERO)
     return Position(Version(versions[:VERSION_BYTES]), expired_upto, awaited, skipped_until_s)
+
+
+def version_in(text: str) -> Version:
+    """Return the log position in a position of any namespace and prefix, or VERSION_ZERO."""
+    try:
+        checked = decode_base64url(text)
+    except ValueError:
+        return VERSION_ZERO
+    if checked[4:5] != _POSITION_FORMAT or len(checked) < 6:
+        return VERSION_ZERO
+    version = checked[6 + checked[5] :][:VERSION_BYTES]
+    return Version(version) if len(version) == VERSION_BYTES else VERSION_ZERO
 
 
 class EventKind(StrEnum):

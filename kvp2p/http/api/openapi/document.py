@@ -123,6 +123,7 @@ _NATIVE: Final = {
         "Send the keys, and then each change, as the events of docs/reference/watch.md",
         schemas.WATCH_EVENT,
         parameters="prefix values skip_existing after lastEventId Last-Event-ID Prefer.watch",
+        headers="KV-Cluster",
     ),
     "POST /v1/{namespace}": RequestForm(
         "Write keys", schemas.POSTED, schemas.OPERATIONS, statuses=(200, 207), **_KEY_WRITE

@@ -142,7 +142,10 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     ),
     "Prefer.watch": (
         str,
-        "With `await-prefix=TEXT`, only large values of keys with this prefix delay a watch.",
+        (
+            "With `await-prefix=TEXT`, only large values of keys with this prefix delay a watch. "
+            "With `not-before=CLUSTER.ID`, a node that is behind this event sends no keys."
+        ),
     ),
     "Preference-Applied": (Literal["respond-async"], ""),
     "Location": (str, "The path at this edge that tells the state of the write."),
@@ -161,6 +164,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "KV-Version": (VERSION, ""),
     "KV-Visible": (Literal["pending"], "This node does not show the write yet."),
     "KV-Namespace": (str, "The id and the percent-encoded title, with a space between them."),
+    "KV-Cluster": (str, "The id of the cluster."),
     "KV-Lag": (int, "For how many seconds the node may have missed writes."),
     "Retry-After": (int, "Seconds to wait after 429 and 503."),
 }

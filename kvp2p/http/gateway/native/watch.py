@@ -71,6 +71,7 @@ from kvp2p.store.reads.watch import (
     Watch,
     encode_position,
     expiries_upto,
+    version_in,
 )
 
 _LOG = structlog.get_logger("kvp2p.gateway")
@@ -87,6 +88,7 @@ _PARAMETERS: Final = frozenset(
 )
 # A preference, because older nodes must ignore it. They would reject a parameter.
 _AWAITED_PREFIX: Final = re.compile(rb'(?:^|,)[ \t]*await-prefix="?([^\s",;]*)', re.IGNORECASE)
+_NOT_BEFORE: Final = re.compile(rb'(?:^|,)[ \t]*not-before="?(\w+)\.([\w-]+)', re.IGNORECASE)
 _CATCHING_UP: Final = b'"catching_up":true'
 _DATA_WITHOUT_KEY: Final = {
     EventKind.READY: b"{}",
@@ -279,8 +281,13 @@ class Watchers:
         holder = self._view.holder(authorization)
         self._places.require_one(holder)
         view = self._view.open()
-        if view.is_edge and watch.position is not None and watch.position.version > view.position:
-            self._ask_for(watch.position.version)
+        cluster = hexlify(view.transaction.identity.cluster)
+        kept = _NOT_BEFORE.search(exchange.fields.values.get(b"prefer", b""))
+        if kept and kept[1] == cluster:
+            watch.not_before = version_in(kept[2].decode("ascii"))
+        seen = watch.not_before if watch.position is None else watch.position.version
+        if view.is_edge and seen > view.position:
+            self._ask_for(seen)
         exchange.watcher = watcher = kind(
             self,
             watch,
@@ -293,7 +300,7 @@ class Watchers:
         )
         watcher.holder = holder
         exchange.closes = True
-        return stream_head(CHUNKED if is_chunked else b"")
+        return stream_head(b"KV-Cluster: %b\r\n%b" % (cluster, CHUNKED if is_chunked else b""))
 
     def add(self, watcher: Watcher) -> None:
         """Serve a watcher until it is closed."""
