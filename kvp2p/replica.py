@@ -37,7 +37,7 @@ class PublicReplica:
         `account` is the id of the account whose titles are used. Default: the cluster's first one.
         """
         account_id = None if account is None else _account_id(account)
-        self._reader = Replica(os.fspath(directory), account=account_id)
+        self._reader = Replica(os.fspath(directory), account=account_id, refuses_if_removed=True)
         # A read takes about a microsecond, so one more call of Python would show.
         self.get = self._reader.get  # type: ignore[method-assign]
 

@@ -85,6 +85,7 @@ from kvp2p.store.reads.listing import (
     metadata_of,
     page_of,
 )
+from kvp2p.store.reads.removal import require_not_removed
 from kvp2p.store.reads.watch import Event, EventKind, StopReason, Watch, encode_position
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import HASHES, MARKER_BYTES, META, ROWS, split_key
@@ -268,7 +269,8 @@ class Replica:
     StoreVersionError means that this program needs another release of kvp2p. Each read may raise
     that too, when the node has upgraded its store.
 
-    A process that scans the store asks for `readahead` (see `open_environment`).
+    A process that scans the store asks for `readahead` (see `open_environment`). With
+    `refuses_if_removed`, reads raise RequestError `unavailable` once the node knows of its removal.
 
     On an edge, each method raises RequestError `namespace_not_held` in place of
     `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely. A
@@ -283,7 +285,9 @@ class Replica:
         wall_s: Callable[[], float] = time.time,
         account: AccountId | None = None,
         readahead: bool = False,
+        refuses_if_removed: bool = False,
     ) -> None:
+        self._refuses_if_removed = refuses_if_removed
         directory = Path(path)
         if file_key(directory) is None and exists(directory / STORE_DIRECTORY):
             directory /= STORE_DIRECTORY
@@ -621,17 +625,19 @@ class Replica:
             self._ring = ring
 
     def system_generation(self, transaction: lmdb.Transaction[bytes]) -> bytes:
-        """Return bytes that change with the system rows, or an edge's key or loading state."""
+        """Return bytes that change with the system rows, a removal, or an edge's key or loading."""
         number, generation = self._generation
         if number != transaction.id():
             steady = transaction.get(meta.STEADY_GENERATION.name, b"", self.tables[META])
             generation = steady or transaction.get(SYSTEM_NAMESPACE, b"", self.tables[HASHES])
+            generation += transaction.get(meta.REMOVED_IN.name, b"", self.tables[META])
             if self.is_edge:
                 reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
                 enrolment, progress = reader.enrolment, reader.edge_progress
                 assert enrolment is not None, "an edge stays an edge"
                 flags = bytes((reader.bootstrapped, progress.is_complete))
                 generation += b"".join((enrolment.key.public_key, flags, *progress.loading))
+                generation += enrolment.refusal.encode()
             self._generation = (transaction.id(), generation)
         return generation
 
@@ -646,6 +652,8 @@ class Replica:
         names = known.names
         if known.transaction < 0 or known.generation != generation:
             reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
+            if self._refuses_if_removed:
+                require_not_removed(reader)
             names = names.following(reader, self._account or reader.identity.account)
         known = self._known = _Known(number, offset_ms, generation, names)
         self._hot = (number, names.ids)
