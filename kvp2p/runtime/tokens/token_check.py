@@ -10,6 +10,7 @@ Keeps true:
   as permitted.
 * I9. The caches are limited.
 * Until this node has received the tokens of the cluster, every request gets 503 and not 401.
+* A node that knows of its removal accepts no token, and serves no port without tokens: all get 503.
 
 A token sees all namespaces of its account, or only those that it is restricted to. For any other
 namespace the error is `namespace_not_found`. If the token sees the namespace but lacks the
@@ -57,6 +58,7 @@ from kvp2p.store.reads.listing import (
     still_loading,
     write_only_namespaces,
 )
+from kvp2p.store.reads.removal import removal_of
 from kvp2p.store.reads.replica import View
 
 _LOG = structlog.get_logger("kvp2p.gateway")
@@ -86,7 +88,8 @@ class TokenChecker:
         self._system_generation = b""
         self.generation = 0  # grows whenever a granted permission may have ended
         self.cleared_generation = 0  # after this one, only the expiry of tokens has ended any
-        self._is_bootstrapped = self.is_edge = False
+        self._is_serving = self.is_edge = False  # whether it has the data, and was not removed
+        self.removal = ""  # see `removal_of`; part of the system generation
         self._loading: tuple[NamespaceId, ...] = ()  # of an edge; part of the system generation
         self._tokens: dict[bytes, Token] = {}
         self._holders: dict[bytes, Holder] = {}  # cached for some of `_tokens`
@@ -121,9 +124,10 @@ class TokenChecker:
             self._clear()
             self._is_table_current = False
             self.is_edge = view.is_edge
-            self._is_bootstrapped = False  # a node that changes its epoch takes a new snapshot
-        if not self._is_bootstrapped:
-            self._is_bootstrapped = view.transaction.bootstrapped
+            self.removal = removal_of(view.transaction)
+            self._is_serving = False  # a node that changes its epoch takes a new snapshot
+        if not self._is_serving:
+            self._is_serving = view.transaction.bootstrapped and not self.removal
 
     def follow_day(self) -> None:
         """Clear the caches if the day has changed, so that `on_use` gets each token again."""
@@ -159,10 +163,11 @@ class TokenChecker:
     def token(self, view: View, authorization: bytes) -> Token:
         """Return the token of an Authorization header.
 
-        Raises RequestError `unauthorized`, `upgrade_required`, or `not_ready` without any tokens.
+        Raises RequestError `unauthorized`, `upgrade_required`, `not_ready` without any tokens, or
+        `unavailable` at a removed node.
         """
-        if not self._is_bootstrapped:
-            raise self._not_arrived()
+        if not self._is_serving:
+            raise self._not_serving()
         known = self._tokens.get(authorization)
         token = self._look_up(view, authorization) if known is None else known
         if token.expires_at and token.expires_at <= self._now_s:
@@ -220,7 +225,9 @@ class TokenChecker:
             self._holders[authorization] = holder
         return holder
 
-    def _not_arrived(self) -> RequestError:
+    def _not_serving(self) -> RequestError:
+        if self.removal:
+            return RequestError("unavailable", self.removal)
         return RequestError(
             "not_ready",
             "this node has not received the namespaces and tokens of the cluster yet; use another "
@@ -241,7 +248,7 @@ class TokenChecker:
                 return token
         has_tokens = self.is_edge or self._has_tokens(view)
         if has_tokens is None:
-            raise self._not_arrived()
+            raise self._not_serving()
         if not has_tokens:
             raise RequestError("unauthorized", _NONE_LEFT)
         if not authorization:
@@ -422,8 +429,8 @@ class TokenChecker:
         names its namespace by id, the namespace may be in any account. A title is looked up in the
         first account of the cluster.
         """
-        if not self._is_bootstrapped:
-            raise self._not_arrived()
+        if not self._is_serving:
+            raise self._not_serving()
         first = view.transaction.identity.account
         named = self._find_namespace(view, first, decode_name(segment))
         account = first if named is None else named.account

@@ -61,7 +61,7 @@ STOPPING: Final = "this edge is stopping"
 _WAKE_NS_MAX: Final = 1_000 * MS  # the lag grows without events, and gateways must learn of it
 _ADVICE: Final = {
     "edge_link_rejected": "if this repeats, check that node, or run `kvp2p edge remove` for it",
-    "edge_refused": "this edge still answers reads, but gets no new data; see `kvp2p edge list`",
+    "edge_refused": "this edge gets no new data; see `kvp2p edge list`",
     "edge_rewinds": "this edge drops its data, and answers no reads until it has the new data",
     "queued_writes_failed": "the edge keeps them; `kvp2p outbox list` has the reasons",
     "fallen_behind": "free some disk space; this edge then continues by itself",

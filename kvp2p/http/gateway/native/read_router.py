@@ -251,7 +251,7 @@ class ReadRouter:
             try:
                 return get.row_key(self.view, exchange, READ) != row_key
             except RequestError:  # during a swap, no namespace has the title
-                return False
+                return bool(self.view.token_checker.removal)
 
         if not self.key_waits.is_changed(row_key, known):
             self.view.close()

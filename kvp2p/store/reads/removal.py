@@ -1,0 +1,30 @@
+"""Whether a node knows that it was removed from its cluster.
+
+Such a node gets no further write, delete or revocation. So unlike a node that is only cut off, it
+would serve the same old state for ever, also to revoked tokens. Its readers refuse instead.
+"""
+
+from typing import Final
+
+from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.errors import RequestError
+from kvp2p.core.state.store_port import ReadTransaction
+
+_REMOVED: Final = "an operator has removed this node from the cluster"
+
+
+def removal_of(txn: ReadTransaction) -> str:
+    """Return why the node of a store must not serve it any more, or ""."""
+    if txn.enrolment is None:
+        reason = _REMOVED if txn.removed_in == txn.epoch.id else ""
+    else:  # An edge that is ahead of a restored cluster still belongs to it.
+        reason = "" if txn.enrolment.refusal.startswith(BEYOND_FORK) else txn.enrolment.refusal
+    return (
+        reason and f"{txn.identity.name} serves no requests; use another node. The reason: {reason}"
+    )
+
+
+def require_not_removed(txn: ReadTransaction) -> None:
+    """Raise RequestError `unavailable` if the node of a store knows of its removal."""
+    if removal := removal_of(txn):
+        raise RequestError("unavailable", removal)
