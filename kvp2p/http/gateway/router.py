@@ -17,6 +17,7 @@ from kvp2p.core.edges.messages import EdgeCertificate, decode_signed
 from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.http.cloudflare.errors import method_not_allowed
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
+from kvp2p.http.gateway.current_view import node_lag_s
 from kvp2p.http.gateway.flags.ofrep import OfrepHandler
 from kvp2p.http.gateway.flags.trial import try_flag
 from kvp2p.http.gateway.native.batch import BatchHandler
@@ -259,13 +260,17 @@ class Router:
         is_ready = node.readiness.ready
         reason = node.readiness.reason
         wanted = parse_query(exchange.query, frozenset({b"for"})).get(b"for")
+        if wanted not in (None, b"writes", b"current"):
+            raise RequestError(
+                "bad_query", "the query parameter `for` must be `writes` or `current`"
+            )
         if wanted == b"writes":
             reason = node.outage() or node.readiness.write_refusal
             if not reason and self._guard.policy.log.refuses(PUT_KEY):
                 reason = "this node cannot write its audit log"
             is_ready = not reason
-        elif wanted is not None:
-            raise RequestError("bad_query", "the query parameter `for` must be `writes`")
+        elif is_ready and wanted == b"current" and (lag_s := node_lag_s(node)):
+            is_ready, reason = False, f"the node may lack the writes of the last {lag_s:.0f} s"
         elif is_ready and lag_ms_max is not None and (lost_ms := node.lost_ms()) > lag_ms_max:
             # This node has applied no writes while its process was down, so it lags by at least
             # `lost_ms`.
