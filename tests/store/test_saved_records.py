@@ -161,6 +161,7 @@ SYSTEM_ROWS = {
             provenance=PROVENANCE,
             rule="ci",
             subject="job",
+            since=7,
         ),
         id_in_key=KEY,
     ),
@@ -503,7 +504,8 @@ _NAMESPACE, _TOKEN = SYSTEM_ROWS["namespace"].record, SYSTEM_ROWS["token"].recor
 SYSTEM_ROWS_0_2 = {
     "namespace_0_2": system_row(replace(_NAMESPACE, quota_bytes=None, quota_keys=None), SPACE),
     "token_0_2": system_row(
-        replace(_TOKEN, write_prefixes=(), provenance=NO_PROVENANCE, rule="", subject=""), KEY
+        replace(_TOKEN, write_prefixes=(), provenance=NO_PROVENANCE, rule="", subject="", since=0),
+        KEY,
     ),
     "outbox_0_2": meta_value(meta.OUTBOX_TOTALS, OutboxTotals(1, WriteId(b"w" * 24))),
     "sessions_0_2": system_row(replace(SYSTEM_ROWS["sessions"].record, site="")),

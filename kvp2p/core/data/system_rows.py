@@ -223,6 +223,8 @@ class Token(Record, frozen=True, omit_defaults=True):
     # the trust rule by which it, or an ancestor, has signed in (`trust.py`), and who did that
     rule: str = field(name="rule?", default="")
     subject: str = field(name="subject?", default="")
+    # the stamp from which on it may read earlier values. 0: that of its row
+    since: int = field(name="since?", default=0)
 
     @property
     def is_anchor(self) -> bool:

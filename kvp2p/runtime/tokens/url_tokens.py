@@ -7,6 +7,10 @@ Decides: the format. A URL token is `kvu_`, and then base64url of these bytes:
     signature 64 ‖ id of the parent token 8 ‖ namespace 16 ‖ expiry in unix seconds 8
     ‖ 1 for a key or 0 for a prefix ‖ the key or prefix
 
+A token for a prefix can resume a watch, so it must say when it was made (`earlier_values.py`). From
+cluster version 4 on, it has format 2: it begins with `kvu_2.`, has 2 in place of the 0, and ends
+with a stamp of 8 bytes. One of format 1 counts as made when a gateway verifies it.
+
 The signature covers the rest and the parent's hash. Members make it with the cluster's signing key.
 Edges have only the public key, so they can verify URL tokens, but not create them. A new signing
 key ends all URL tokens. `cryptography` is imported when the first one is made or verified.
@@ -24,7 +28,7 @@ namespace that has this title at the moment, if the parent may evaluate its flag
 Any member or edge that receives the parent token can make it. It is always the same, and ends only
 with its parent: a provider keeps the URL of its stream. It reveals only when flags change.
 
-Both have format 1. A later format has its number and a dot after the mark, as in `kvu_2.`.
+Stream tokens have format 1. Each later format has its number and a dot after the mark.
 """
 
 import base64
@@ -48,14 +52,19 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.data.unknown_fields import later_format, require_supported
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, first_stamp_at, version_stamp
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.store.reads.replica import View
 
 # The start of the `authorization` of a request that has a URL token. No header can contain a line
 # break. So a URL token works only in the URL, where the gateway also checks the route.
 IN_URL: Final = b"\n"
 _START: Final = b"kvu_"
+_STAMPED_START: Final = b"kvu_2."
+_STAMPED_PREFIX: Final = 2  # it is signed, so that no token can pass as one of the other format
+_STAMPED_CLUSTER_VERSION: Final = 4
+_STAMP_BYTES: Final = 8
 _STREAM: Final = re.compile(rb"kvf_([\w-]{75})")
 _LATER_FORMAT: Final = re.compile(rb"kv[uf]_(\d{1,3})\.")
 _SIGNATURE_BYTES: Final = 64  # Ed25519
@@ -72,10 +81,20 @@ class UrlTokenClaims(NamedTuple):
     is_key: int  # `prefix` is the only key. The gateway checks this with the route
     prefix: bytes
     signature: bytes = b""
+    since: int = 0  # the stamp of its creation; 0 in format 1
 
     def _signed_bytes(self) -> bytes:
-        fields = _FIELDS.pack(self.parent_id, self.namespace, self.expires_at, self.is_key)
-        return fields + self.prefix
+        kind = _STAMPED_PREFIX if self.since else self.is_key
+        fields = _FIELDS.pack(self.parent_id, self.namespace, self.expires_at, kind)
+        return fields + self.prefix + (self.since.to_bytes(_STAMP_BYTES) if self.since else b"")
+
+    def made_at(self, txn: ReadTransaction, now_s: float) -> UrlTokenClaims:
+        """Return the claims with the present stamp, if they need one and the cluster allows it."""
+        if self.is_key or cluster_version_of(txn) < _STAMPED_CLUSTER_VERSION:
+            return self
+        # The cluster's clock covers the writes that this member has not got yet.
+        since = max(version_stamp(txn.position), first_stamp_at(int(now_s * 1_000)))
+        return self._replace(since=since)
 
     def text(self, view: View, parent: Token) -> str:
         """Return the signed token. Raises RequestError at an edge."""
@@ -93,7 +112,8 @@ class UrlTokenClaims(NamedTuple):
         assert credentials is not None, "`kvp2p init` has created them"
         covered = context(Purpose.URL_TOKEN, txn.identity.cluster, parent.token_hash)
         content = PrivateKey(credentials.cluster_key, salt).sign(covered, self._signed_bytes())
-        return (_START + base64.urlsafe_b64encode(content).rstrip(b"=")).decode("ascii")
+        start = _STAMPED_START if self.since else _START
+        return (start + base64.urlsafe_b64encode(content).rstrip(b"=")).decode("ascii")
 
     def token_of(self, view: View, parent: Token) -> Token | None:
         """Return what the URL token allows, or None if no member has signed it for `parent`."""
@@ -114,6 +134,7 @@ class UrlTokenClaims(NamedTuple):
             only_in={},
             prefixes=(self.prefix,) if self.prefix else (),
             expires_at=min(self.expires_at, parent.expires_at or self.expires_at),
+            since=self.since or version_stamp(max(txn.position, txn.uncovered)),
         )
 
 
@@ -172,23 +193,26 @@ def _signing_row(txn: ReadTransaction) -> SigningRow:
 
 def parse_url_token(text: bytes) -> UrlTokenClaims | StreamTokenClaims:
     """Return the content of a URL token. Raises RequestError."""
-    if later := _LATER_FORMAT.match(text):
-        raise RequestError("upgrade_required", later_format("the URL token", int(later[1]), 1))
+    is_stamped = text.startswith(_STAMPED_START)
+    if not is_stamped and (later := _LATER_FORMAT.match(text)):
+        newest = 2 if text.startswith(_START) else 1
+        raise RequestError("upgrade_required", later_format("the URL token", int(later[1]), newest))
     if found := _STREAM.fullmatch(text):
         content = decode_base64url(found[1])
         return StreamTokenClaims(*_STREAM_FIELDS.unpack(content))
-    digits = text.removeprefix(_START)
+    digits = text.removeprefix(_STAMPED_START if is_stamped else _START)
     try:
         content = decode_base64url(digits)
-        parent_id, namespace, expires_at, is_key = _FIELDS.unpack_from(content, _SIGNATURE_BYTES)
+        parent_id, namespace, expires_at, kind = _FIELDS.unpack_from(content, _SIGNATURE_BYTES)
     except (ValueError, struct.error) as error:
         raise _invalid() from error
-    if digits == text or not expires_at:
+    prefix, since = content[_SIGNATURE_BYTES + _FIELDS.size :], 0
+    if is_stamped:
+        prefix, since = prefix[:-_STAMP_BYTES], int.from_bytes(prefix[-_STAMP_BYTES:])
+    if digits == text or not expires_at or kind not in ((_STAMPED_PREFIX,) if since else (0, 1)):
         raise _invalid()
-    prefix = content[_SIGNATURE_BYTES + _FIELDS.size :]
-    return UrlTokenClaims(
-        parent_id, namespace, expires_at, is_key, prefix, content[:_SIGNATURE_BYTES]
-    )
+    signature = content[:_SIGNATURE_BYTES]
+    return UrlTokenClaims(parent_id, namespace, expires_at, kind == 1, prefix, signature, since)
 
 
 def _invalid() -> RequestError:

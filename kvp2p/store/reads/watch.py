@@ -59,6 +59,8 @@ from kvp2p.store.tables.layout import expiry_key
 # The text for a watcher without a position. If it returns with this text, it starts over.
 NO_POSITION: Final = "0"
 _POSITION_FORMAT: Final = b"\x01"
+# Says whether a watcher must not get a row of a key, in the transaction that is being read.
+Withholds = Callable[[RowKey, bytes], bool]
 
 
 class Watch:
@@ -67,7 +69,8 @@ class Watch:
     `after` is the text of the position from which the watch continues. With `skips_existing`, it
     reports only changes. One step reads up to `step_rows` rows. `bytes_of` returns how much of a
     step's bytes a row takes. The watch waits only for the large values of keys that begin with
-    `awaited_prefix`. Raises RequestError `bad_position`.
+    `awaited_prefix`. A change is `skipped` if `withholds` its row. Raises RequestError
+    `bad_position`.
 
     A watcher that keeps an earlier state sets `not_before` to the log position of that state. It
     then gets the existing keys only when the node has reached it, or has another epoch.
@@ -83,6 +86,7 @@ class Watch:
         *,
         skips_existing: bool = False,
         awaited_prefix: bytes = b"",
+        withholds: Withholds | None = None,
         step_rows: int = WATCH_STEP_ROWS_MAX,
         bytes_of: Callable[[bytes], int] = len,
     ) -> None:
@@ -91,6 +95,7 @@ class Watch:
         self.progress = StopReason.MORE
         self._skips_existing = skips_existing
         self._awaited_prefix = awaited_prefix
+        self._withholds = withholds
         self._catch_up = _CatchUp()
         self._arriving: bytes | None = None  # the key whose value has stopped the last read
         self._step_rows = step_rows
@@ -119,7 +124,7 @@ class Watch:
     def continue_after(self, position: Position) -> None:
         """Go on from a position. The watcher has all changes up to there."""
         self._reader = ChangeReader(
-            position, self._wants, self._awaits, self._step_rows, self._bytes_of
+            position, self._wants, self._awaits, self._step_rows, self._bytes_of, self._withholds
         )
 
     @property
@@ -464,7 +469,7 @@ class StopReason(Enum):
 class ChangeReader:
     """Reads the changes of the keys that `wants` accepts, from the log and the expiry index.
 
-    * Each write is reported once. If the store lacks its row, it is reported as `skipped`.
+    * Each write is reported once. It is `skipped` if the store lacks its row, or `withholds` it.
     * Only the store is read, and never the tail. So each reported write is committed [I5].
     * I3. A large value is reported when readers see it. Later changes wait for it.
     * I7. An expired value is never reported with its content.
@@ -482,7 +487,9 @@ class ChangeReader:
         must_wait: Callable[[RowKey], bool] = lambda _: True,
         step_rows: int = WATCH_STEP_ROWS_MAX,
         bytes_of: Callable[[bytes], int] = len,
+        withholds: Withholds | None = None,
     ) -> None:
+        self._withholds = withholds
         self.position = position
         self.progress = StopReason.MORE
         self.waits_at = VERSION_ZERO
@@ -606,8 +613,7 @@ class ChangeReader:
         if newest != version:
             row = next(txn.replaced_rows(row_key, version), None)
         if row is None or row_version(row) != version:
-            self.position = self.position._replace(awaited=max(self.position.awaited, newest))
-            return Event(EventKind.SKIPPED, *row_key, version)
+            return self._skipped(row_key, version, newest)
         if is_tombstone(row):
             return Event(EventKind.DELETE, *row_key, version)
         expires_at = row_expires_at(row)
@@ -617,7 +623,14 @@ class ChangeReader:
             # `_read_expiries` reports it, unless it was replaced.
             self.skip_expired(expires_at)
             return Event(EventKind.SKIPPED, *row_key, version)
+        if self._withholds and self._withholds(row_key, row):
+            return self._skipped(row_key, version, newest)
         return Event(EventKind.PUT, *row_key, version, row)
+
+    def _skipped(self, row_key: RowKey, version: Version, newest: Version) -> Event:
+        """Return the event of a write whose key has been written again, last at `newest`."""
+        self.position = self.position._replace(awaited=max(self.position.awaited, newest))
+        return Event(EventKind.SKIPPED, *row_key, version)
 
     # --- expiries
 

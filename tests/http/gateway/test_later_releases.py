@@ -138,11 +138,12 @@ async def test_text_of_a_later_format_says_to_upgrade_or_resets_a_watch(
     async with rig(short_tmp_path, node_runs=False) as r:
         for target, token in (
             (f"/v1/words?cursor={cursor}", ADMIN),
-            (f"/v1/words/k?token=kvu_2.{secret}", None),
+            (f"/v1/words/k?token=kvf_2.{secret}", None),
+            (f"/v1/words/k?token=kvu_3.{secret}", None),
         ):
             error = (await r.ask("GET", target, token=token)).json["error"]
             assert error["code"] == "upgrade_required"
-            assert "has format 2, but kvp2p" in error["message"]
+            assert f"has format {3 if 'kvu_' in target else 2}, but kvp2p" in error["message"]
         position = encoded(xxh32_digest(NAMESPACE + later) + later)
         async with watching(r, f"&after={position}") as stream:
             assert await stream.summaries(2) == ["reset", "ready"]

@@ -402,6 +402,8 @@ def _apply_delta(txn: WriteTransaction, rows: RowJoiner, delta: Delta) -> None:
         else:
             rows.join(namespace, key, row)
     rows.join_all([keyed_row for _, keyed_row in written])
+    if not progress.is_complete or len({keyed_row for _, keyed_row in written}) < len(written):
+        txn.note_history_gap(delta.upto)  # a row that comes twice stands in for a replaced one
     if not progress.is_complete:
         # Watchers must not get these writes, because the log has a gap before them. The Purge must
         # wait, too: a tombstone keeps an older part from bringing its key back.
@@ -474,6 +476,7 @@ def _apply_part(
             rows.join(namespace, key, new, wins=row_version(row) >= row_version(new))
     if is_first_slice:
         txn.set_edge_progress(progress)
+        txn.note_history_gap(head)  # a part has none of the rows that its own have replaced
         _hide_new_namespaces(txn, part.rows)
         rows.join_all(part.rows, are_new=are_new)
     if len(stored) == SNAPSHOT_ROWS_COMPARED_MAX:

@@ -26,11 +26,12 @@ from kvp2p.client.admin_documents import SignedIn, SignInRules, SignInTerms
 from kvp2p.client.admin_requests import RightsRequest
 from kvp2p.core.data.edges import NAME_PATTERN, matches
 from kvp2p.core.data.operations import Acknowledge
-from kvp2p.core.data.system_rows import Token
+from kvp2p.core.data.row import row_version
+from kvp2p.core.data.system_rows import Token, token_key
 from kvp2p.core.data.trust import TrustRule, claim_in, subject_of
 from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, version_stamp
 from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX
 from kvp2p.http.api.admin.token_rights import TokenRights, requested_rights
 from kvp2p.http.api.admin.tokens import new_token, token_put
@@ -165,6 +166,9 @@ class SignIn:
                 rights=rights,
                 expires_at=expires_at,
             )
+            # A renewed token goes on with the watches of the last one. Edges lack the anchor.
+            if anchor_row := view.stored_row(SYSTEM_NAMESPACE, token_key(anchor.token_hash)):
+                token = structs.replace(token, since=version_stamp(row_version(anchor_row)))
         entry = guarded(request)
         entry.token, entry.tokens = token, (anchor.token_hash,)
         outcome = await submit_write(

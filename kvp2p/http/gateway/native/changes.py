@@ -1,7 +1,8 @@
 """Answers `?changes`: the latest writes to a namespace, the newest first.
 
 Decides: the JSON of a change. A token learns the author only if it may write all listed keys of it.
-Keeps true: no key outside the prefix is named. I7: a page has no content of a value.
+Keeps true: no key outside the prefix is named. I7: a page has no content of a value, and no
+metadata from before the horizon of its token.
 The functions raise RequestError and StoreError.
 """
 
@@ -11,7 +12,6 @@ from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import NamespaceId, Version, stamp_wall_ms, version_ms
 from kvp2p.core.limits import AUTHORS_PAGE_MAX, HISTORY_PAGE_DEFAULT, LIST_VALUES_BYTES_MAX
-from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.gateway.current_view import READ, CurrentView
 from kvp2p.http.gateway.native.get import prefix_query
 from kvp2p.http.gateway.native.history import (
@@ -24,6 +24,8 @@ from kvp2p.http.gateway.native.history import (
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.request.query import flag_of, limit_of, prefix_of
 from kvp2p.http.json_text import ascii_json
+from kvp2p.runtime.tokens.earlier_values import Horizon, horizon_of
+from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.key_history import PastKey, has_value
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.reads.recent_changes import KeyChange, PastWrite, changes_upto
@@ -45,6 +47,7 @@ def changes_page(view: CurrentView, exchange: Exchange) -> AuthoredPage:
     token = view.token(exchange.authorization)
     found = view.token_checker.namespace(view.open(), token, exchange.namespace, READ, [prefix])
     txn = view.open().transaction
+    horizon = horizon_of(txn, token, namespace)
     asked = member_names(txn) if flag_of(query, b"authors") else {}
     changes_left = limit_of(query, HISTORY_PAGE_DEFAULT)
     if asked:
@@ -71,7 +74,7 @@ def changes_page(view: CurrentView, exchange: Exchange) -> AuthoredPage:
             writable.add(version)
         for changed in keys:
             members = _key_members(
-                txn, namespace, changed, now_s, is_before_unknown=change.is_before_unknown
+                txn, namespace, changed, now_s, horizon, is_before_unknown=change.is_before_unknown
             )
             members += b',"has_other_keys":true' if len(keys) < len(change.keys) else b""
             items.append((version, members))
@@ -81,10 +84,11 @@ def changes_page(view: CurrentView, exchange: Exchange) -> AuthoredPage:
 
 
 def _key_members(
-    txn: ReadTransaction,
+    txn: StoreReadTransaction,
     namespace: NamespaceId,
     changed: KeyChange,
     now_s: float,
+    horizon: Horizon,
     *,
     is_before_unknown: bool,
 ) -> bytes:
@@ -99,8 +103,10 @@ def _key_members(
     members = b'"name":%b,"version":"%b","time_ms":%d' % (name, version.hex().encode(), time_ms)
     for field, row in (b"before", before), (b"after", after), (b"now", if_live(changed.now, now_s)):
         if row is not None:
+            is_withheld = horizon.withholds(txn, (namespace, changed.key), row)
             is_readable = if_live(row, now_s) is not None and has_value(txn, namespace, row)
-            state = b'%b,"has_value":%b' % (state_members(row), ascii_json(is_readable))
+            state = state_members(row, is_withheld=is_withheld)
+            state += b',"has_value":' + ascii_json(is_readable and not is_withheld)
             members += b',"%b":{%b}' % (field, state)
     if is_before_unknown:
         return members + b',"is_before_unknown":true'

@@ -3,6 +3,8 @@
 Decides: who learns the author of a version: only tokens that may write the key themselves.
 The other members are asked only with `?authors`, because that may wait for them.
 Keeps true: all pages of the keys at a time show the same state, because the cursor has its stamp.
+A value from before the horizon of a token (`runtime/tokens/earlier_values.py`) is listed without
+its metadata and headers. A request for the value, or for a state that has it, gets 403.
 The handlers raise RequestError and StoreError.
 """
 
@@ -21,7 +23,7 @@ import trio
 from msgspec import to_builtins
 
 from kvp2p.core.data.log_entry import RowKey
-from kvp2p.core.data.row import is_tombstone, is_value, row_body, row_version
+from kvp2p.core.data.row import is_tombstone, is_value, row_body, row_value_bytes, row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.core.ids import (
@@ -66,6 +68,7 @@ from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.audit.author_questions import AuthorQuestions, Authors
 from kvp2p.runtime.audit.authors import find_authors
+from kvp2p.runtime.tokens.earlier_values import Horizon, horizon_of
 from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.url_paths import decode_key
 from kvp2p.store.reads.key_history import (
@@ -120,6 +123,10 @@ class HistoryHandler:
         )
         may_write = token.allows(Permission.WRITE, found.namespace, found.account, [key])
         return (found.namespace, key), may_write
+
+    def _horizon(self, exchange: Exchange, namespace: NamespaceId) -> Horizon:
+        token = self.view.token(exchange.authorization)
+        return horizon_of(self.view.open().transaction, token, namespace)
 
     async def versions(self, exchange: Exchange) -> Response:
         """Answer `?history`: a page of the versions of a key, the newest first."""
@@ -176,8 +183,12 @@ class HistoryHandler:
             asked = member_names(view.transaction)
         newest = newest_of(query)
         found = versions_of(view.transaction, row_key, self.view.replica.now(), newest)
+        horizon = self._horizon(exchange, row_key[0])
         members = {
-            row_version(key_version.row).hex(): _members(key_version)
+            row_version(key_version.row).hex(): _members(
+                key_version,
+                is_withheld=horizon.withholds(view.transaction, row_key, key_version.row),
+            )
             for key_version in islice(found, limit)
         }
         if not members:
@@ -204,10 +215,11 @@ class HistoryHandler:
             why = "the key never had it, or the history does not reach back that far"
         elif is_tombstone(found.row):
             why = "it is a delete"
-        elif not found.has_value:
-            why = "it has expired, or it was replaced before this node had received all of it"
         else:
-            return self.values.respond(exchange, row_key, found.row, value_format)
+            self._horizon(exchange, row_key[0]).require(view.transaction, row_key, found.row)
+            if found.has_value:
+                return self.values.respond(exchange, row_key, found.row, value_format)
+            why = "it has expired, or it was replaced before this node had received all of it"
         # Not raised: the version may still arrive while the read waits for its KV-Min-Version.
         return error_response("version_not_found", f"this node has no value of this version: {why}")
 
@@ -224,12 +236,15 @@ class HistoryHandler:
         after = None
         if query.get(b"cursor"):
             stamp, after = _continued(namespace, query[b"cursor"], stamp)
+        horizon = self._horizon(exchange, namespace)
         listed: list[bytes] = []
         end = b"true"
         for count, past in enumerate(
             keys_at(txn, namespace, prefix_of(query), after, stamp, now_s)
         ):
             if past.is_changed or (past.then and not only_changed):
+                if past.then and stamp < horizon.stamp:
+                    horizon.require(txn, (namespace, past.key), past.then)
                 listed.append(_past_key(txn, namespace, past, has_values=has_values))
                 room -= len(listed[-1])
             if len(listed) == limit or room <= 0 or count == LIST_ROWS_SCANNED_MAX:
@@ -251,6 +266,7 @@ class HistoryHandler:
         exchange.fields.require_local("a list of deleted keys")
         cursor = query.get(b"cursor", b"").decode("utf-8", "replace")
         after = decode_cursor(namespace, cursor) if cursor else None
+        horizon = self._horizon(exchange, namespace)
         listed: list[bytes] = []
         rows = 0
         end = b"true"
@@ -258,7 +274,10 @@ class HistoryHandler:
             if versions and versions[-1].has_value:
                 name = ascii_json(key.decode("utf-8", "replace"))
                 then = versions[-1].row
-                parts = (name, version_ms(row_version(versions[-2].row)), state_members(then))
+                state = state_members(
+                    then, is_withheld=horizon.withholds(txn, (namespace, key), then)
+                )
+                parts = (name, version_ms(row_version(versions[-2].row)), state)
                 listed.append(b'{"name":%b,"deleted_ms":%d,%b}' % parts)
             rows += 1 + ROWS_PER_VERSION * len(versions)
             if len(listed) == limit or rows >= LIST_ROWS_SCANNED_MAX:
@@ -338,12 +357,17 @@ def _past_key(
     return b"{%b}" % members
 
 
-def state_members(row: bytes) -> bytes:
+def state_members(row: bytes, *, is_withheld: bool = False) -> bytes:
     """Return the JSON members that describe a value, without its content."""
-    return b'"version":"%b"%b' % (hexlify(row_version(row)), row_members(row))
+    members = _row_members(row, is_withheld=is_withheld)
+    return b'"version":"%b"%b' % (hexlify(row_version(row)), members)
 
 
-def _members(key_version: KeyVersion) -> bytes:
+def _row_members(row: bytes, *, is_withheld: bool) -> bytes:
+    return b',"size":%d' % row_value_bytes(row) if is_withheld else row_members(row)
+
+
+def _members(key_version: KeyVersion, *, is_withheld: bool) -> bytes:
     version = row_version(key_version.row)
     members = b'"version":"%b","event":"%b","time_ms":%d,"current":%b' % (
         hexlify(version),
@@ -355,6 +379,6 @@ def _members(key_version: KeyVersion) -> bytes:
         return members
     return b'%b%b,"has_value":%b' % (
         members,
-        row_members(key_version.row),
-        ascii_json(key_version.has_value),
+        _row_members(key_version.row, is_withheld=is_withheld),
+        ascii_json(key_version.has_value and not is_withheld),
     )

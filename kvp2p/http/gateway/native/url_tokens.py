@@ -65,6 +65,7 @@ def create_url_token(view: CurrentView, exchange: Exchange) -> bytes:
     expires_at = int(now_s) + seconds
     expires_at = min(expires_at, parent.expires_at or expires_at)
     made = UrlTokenClaims(bytes.fromhex(parent.token_id), namespace, expires_at, is_key, opened)
+    made = made.made_at(view.open().transaction, view.replica.now())
     document = {"token": made.text(view.open(), parent), "expires_at": expires_at}
     return json_response(ascii_json(document), lines=NO_STORE)
 

@@ -5,6 +5,7 @@ Keeps true:
 * I9. No events are read for a client that has not accepted the previous ones. They stay in the log,
   and the client gets them at its own pace.
 * The token and the title of a watcher are checked in the transaction that its events are read from.
+* A resumed watch gets no value from before the horizon of its token (`earlier_values.py`).
 * A watcher that is new, slow or waits for a large value reads the log by itself. So it delays no
   other watcher. When it has caught up, it joins the `LiveWatchers`.
 * Other requests are served after each step, and after each millisecond of sending.
@@ -56,6 +57,7 @@ from kvp2p.http.gateway.response.event_stream import (
     stream_head,
 )
 from kvp2p.http.gateway.response.responses import row_members, value_members
+from kvp2p.runtime.tokens.earlier_values import horizon_of
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, WaitingPlaces
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.tokens.token_limits import TokenRules
@@ -253,7 +255,7 @@ class Watchers:
         fields = exchange.fields
         authorization = exchange.authorization or b""
         fields.require_local("a watch")
-        self._view.token(authorization)
+        token = self._view.token(authorization)
         namespace, query = prefix_query(self._view, exchange, _PARAMETERS)
         flag_of(query, b"watch")  # rejects an invalid value
         # An EventSource reconnects with its first URL and the header, and its polyfills add
@@ -261,12 +263,15 @@ class Watchers:
         newest = fields.values.get(b"last-event-id") or query.get(b"lastEventId")
         after = newest or query.get(b"after")
         awaited = _AWAITED_PREFIX.search(fields.values.get(b"prefer", b""))
+        # The horizon stays when the title moves: the watch then starts over with the present keys.
+        horizon = horizon_of(self._view.open().transaction, token, namespace)
         watch = Watch(
             namespace,
             prefix_of(query),
             after.decode("ascii", "replace") if after else None,
             skips_existing=flag_of(query, b"skip_existing"),
             awaited_prefix=unquote_to_bytes(awaited[1]) if awaited else b"",
+            withholds=lambda at, row: horizon.withholds(self._view.open().transaction, at, row),
         )
         return self.start(exchange, watch, _ENCODERS[flag_of(query, b"values")], Watcher)
 
