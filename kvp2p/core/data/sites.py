@@ -21,6 +21,7 @@ from typing import Final
 
 from msgspec import field, structs
 
+from kvp2p.core.data.change_marks import may_write
 from kvp2p.core.data.edges import (
     REVOKED_PREFIX,
     Patterns,
@@ -218,7 +219,7 @@ def why_invalid_prefixes(pairs: Iterable[tuple[str, str]], written: Container[st
 
 def outside_prefixes(keys: Iterable[bytes], prefixes: tuple[bytes, ...]) -> str:
     """Return why a site with these write prefixes may not write the keys, or "" if it may."""
-    if not prefixes or all(key.startswith(prefixes) for key in keys):
+    if not prefixes or all(may_write(prefixes, key) for key in keys):
         return ""
     return (
         f"the site of this edge may here write only keys that begin with {shown_prefixes(prefixes)}"
