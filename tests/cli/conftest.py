@@ -257,28 +257,46 @@ class Handler(BaseHTTPRequestHandler):
         if self.command == "DELETE":
             self.answer(204, headers={"KV-Version": version_of(5)})
             return
+        if "watch" in query:
+            self.watch(query.get("prefix", [""])[0].encode())
+            return
         after = query.get("cursor", [""])[0].encode()
         prefix = query.get("prefix", [""])[0].encode()
         limit = min(int(query.get("limit", ["1000"])[0]), self.node.page_keys_max)
         names = [key for key in sorted(self.node.values) if key > after and key.startswith(prefix)]
         if "key" in query:
             names, limit = [name for name in names if name.decode() in query["key"]], 100
+        keys = self.listed(names[:limit], has_values="values" in query or "key" in query)
+        more = {"cursor": names[limit - 1].decode()} if len(names) > limit else {}
+        self.answer(200, {"keys": keys, "list_complete": not more, **more})
+
+    def watch(self, prefix: bytes) -> None:
+        """Send the existing keys, and end."""
+        names = [key for key in sorted(self.node.values) if key.startswith(prefix)]
+        puts = [("put", {"key": key.pop("name"), **key}) for key in self.listed(names, True)]
+        events = (
+            f"event: {name}\ndata: {json.dumps(data)}\nid: 0\n\n"
+            for name, data in (*puts, ("ready", {}))
+        )
+        self.close_connection = True
+        self.answer(200, body="".join(events).encode())
+
+    def listed(self, names: list[bytes], has_values: bool) -> list[dict[str, Any]]:
         keys = []
-        for name in names[:limit]:
+        for name in names:
             value, metadata = self.node.values[name]
             one: dict[str, Any] = {
                 "name": name.decode("utf-8", "replace"),
                 "version": version_of(7),
             }
-            if "values" in query or "key" in query:
+            if has_values:
                 one["size"] = len(value)
                 if len(value) <= INLINE_VALUE_BYTES_MAX:
                     one |= {"value": base64.b64encode(value).decode(), "base64": True}
             if name in self.node.expiries:
                 one["expires_at"] = self.node.expiries[name]
             keys.append(one if metadata is None else {**one, "metadata": json.loads(metadata)})
-        more = {"cursor": names[limit - 1].decode()} if len(names) > limit else {}
-        self.answer(200, {"keys": keys, "list_complete": not more, **more})
+        return keys
 
     def journal(self, action: list[str], fields: dict[str, str]) -> None:
         rows = self.node.journal

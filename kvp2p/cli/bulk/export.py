@@ -2,7 +2,8 @@
 
 Keeps true:
 * An export gives the same text for the same keys, whatever its source is.
-* An export holds two pages of small values, or one large value, in memory [I9].
+* An export shows one moment, or fails.
+* An export holds a few small values, or one large value, in memory [I9].
 * An export replaces an existing file only when the new one is complete.
 * An export prints nothing if the namespace is missing.
 """
@@ -13,15 +14,17 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.admin.restore_sources import open_backup_file, warn_of_removed_values
 from kvp2p.cli.bulk.formats.bulk_file import BulkFile
+from kvp2p.cli.bulk.one_moment import changes_too_fast, read_moment
 from kvp2p.cli.bulk.past_keys import Point, find_earlier, keys_at
-from kvp2p.cli.bulk.reads import find_large, pages_ahead
+from kvp2p.cli.bulk.reads import find_large
 from kvp2p.cli.bulk.spool import open_spool
-from kvp2p.cli.bulk.writes import RETRY_S
+from kvp2p.cli.bulk.writes import RETRY_S, expires_too_soon
 from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, not_written
 from kvp2p.cli.output import byte_progress, count_progress, say, shown
 from kvp2p.cli.session import Session
@@ -59,17 +62,21 @@ def open_export(output: Path | None) -> Iterator[BulkFile]:
 
 
 def copy_node(session: Session, namespace: str, prefix: str, bulk: BulkFile) -> None:
-    """Copy the present keys of a node, one page after the other."""
-    with session.reader(RETRY_S) as client:
-        for page in pages_ahead(
-            lambda cursor: client.list_page(namespace, prefix, cursor=cursor, values=True)
-        ):
-            for key in page.keys:
-                if key.value is not None:
-                    bulk.add(key.name, key.value, key.metadata, key.expires_at, key.headers)
-                # With the version, a node that lags does not report the key as deleted.
-                elif found := find_large(client, namespace, key.name, min_version=key.version):
-                    bulk.add(key.name, found.value, found.metadata, found.expires_at, found.headers)
+    """Copy the keys of a node as of one moment."""
+    with session.reader(RETRY_S) as client, open_spool() as spool:
+        for key in read_moment(client, namespace, prefix, spool):
+            if key.value is not None:
+                bulk.add(key.name, key.value, key.metadata, key.expires_at, key.headers)
+                continue
+            # With `min_version`, a node that lags does not report the key as deleted.
+            read = partial(find_large, client, namespace, key.name, min_version=key.version)
+            found = read()
+            if found is None or found.version != key.version:
+                found = read(version=key.version)
+            if found is not None:
+                bulk.add(key.name, found.value, key.metadata, key.expires_at, key.headers)
+            elif not expires_too_soon(key.expires_at):
+                raise changes_too_fast()
 
 
 def copy_past(session: Session, namespace: str, point: Point, prefix: str, bulk: BulkFile) -> None:

@@ -23,6 +23,7 @@ from io import BytesIO
 from itertools import islice, tee
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
+from kvp2p.cli.bulk.old_values import history_bytes
 from kvp2p.cli.bulk.reads import name_groups, pages_ahead, unless_forbidden
 from kvp2p.cli.bulk.spool import Spool, SpooledList
 from kvp2p.cli.bulk.writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
@@ -69,6 +70,7 @@ class ImportChanges:
     deletes: WriteList
     totals: Counter[ChangeKind] = field(default_factory=Counter)
     unchanged: int = 0
+    old_bytes: int = 0  # what the replaced and deleted values take in the history
 
     def __iter__(self) -> Iterator[tuple[KeyWrite, ChangeKind | None]]:
         """Yield all writes with their kinds, in the order of their keys."""
@@ -140,6 +142,7 @@ def compare(
                 else:
                     changes.deletes.append(KeyWrite(stored.name))
                     changes.totals["delete"] += 1
+                    changes.old_bytes += history_bytes(stored.name, stored)
             elif (
                 is_read and write.value is None
                 if stored is None
@@ -154,6 +157,7 @@ def compare(
                 changes.kinds.append(kind)
                 if kind:
                     changes.totals[kind] += 1
+                    changes.old_bytes += history_bytes(write.key, stored) if stored else 0
     if kept:
         say(f"Kept as they are, because they were skipped: {kept}")
     if unread := changes.totals["write"]:
@@ -163,7 +167,7 @@ def compare(
 
 def kind_of(write: KeyWrite, *, exists: bool) -> ChangeKind | None:
     """Return what a write does to its key, or None if it does nothing."""
-    if _stores_value(write):
+    if stores_value(write):
         return "overwrite" if exists else "create"
     return "delete" if exists and (write.value is None or write.replaces) else None
 
@@ -229,12 +233,11 @@ def _listed(
 
     With `keys_max`, stop after about so many keys, or after the last write.
     """
-    has_values = waiting.first is not None
     count = 0
     previous = ""
     for page in pages_ahead(
         lambda cursor: client.list_page(
-            namespace, prefix, cursor=cursor, values=has_values, linearizable=True
+            namespace, prefix, cursor=cursor, values=True, linearizable=True
         )
     ):
         for key in page.keys:
@@ -282,7 +285,8 @@ def _stored_form(metadata: object, headers: object) -> bytes:
     return join_metadata(encoded, encode_headers(headers or None)) or b""
 
 
-def _stores_value(write: KeyWrite) -> bool:
+def stores_value(write: KeyWrite) -> bool:
+    """Return whether a key has a value after this write."""
     is_alive = bool(write.expires_in_s) or not expires_too_soon(write.expires_at)
     return write.value is not None and is_alive
 
@@ -318,7 +322,7 @@ def print_first_changes(session: Session, namespace: str, changes: ImportChanges
     if not kinds:
         return
     now = dict.fromkeys([key for key, kind in kinds.items() if kind == "write"], "?")
-    after = {write.key: _described_write(write) for write, _ in first if _stores_value(write)}
+    after = {write.key: _described_write(write) for write, _ in first if stores_value(write)}
     with session.client(RETRY_S) as client:
         for names in name_groups(key for key in kinds if key not in now):
             found = client.get_many(namespace, names, large_values=False, linearizable=True)

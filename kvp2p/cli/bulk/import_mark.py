@@ -1,9 +1,10 @@
-"""The reserved key that marks an import of several writes as incomplete, so that `sync` waits.
+"""The reserved key that marks a change of several writes as incomplete, so that `sync` waits.
 
-Decides: a mark is named after the keys of its import. So imports of other keys may run at the same
-time, and the same import finds its mark again, also with corrected values.
-Keeps true: a mark is removed only when its import is complete or has written nothing, or when an
-import with `--replace` or an undo has made all its keys whole.
+Decides: a mark is named after the keys of its change. So changes of other keys may run at the same
+time, and the same command finds its mark again, also with corrected values. The name also has the
+*scope*, which all these keys begin with: see `core/data/change_marks.py`.
+Keeps true: a mark is removed only when its change is complete or has written nothing, or when an
+import with `--replace`, an undo or a delete has made all its keys whole.
 In and out: the methods raise Failure.
 """
 
@@ -11,63 +12,147 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shlex
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.bulk.reads import pages_ahead, unless_forbidden
-from kvp2p.cli.bulk.writes import RETRY_S, KeyWrite, Tally
-from kvp2p.cli.failures import Failure
+from kvp2p.cli.bulk.writes import RETRY_S, KeyWrite, Tally, operation_of
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.cli.output import say
-from kvp2p.cli.reserved_keys import IMPORT_PREFIX, change_mark
+from kvp2p.cli.reserved_keys import (
+    IMPORT_PREFIX,
+    ROLLOUT_KEY,
+    change_mark,
+    holds_back,
+    marks_incomplete,
+)
 from kvp2p.cli.session import Session
-from kvp2p.client import ConditionFailed, OutcomeUnknown, RequestFailed
+from kvp2p.client import ConditionFailed, KeyAt, KeyPut, OutcomeUnknown
+from kvp2p.client.status.wording import shown_time
+from kvp2p.core.data.change_marks import HASH_CHARS, SCOPE_BYTES_MAX, SCOPED_MARKS
+from kvp2p.core.ids import Version, version_ms
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
 
-def mark_key(prefix: str, keys: Iterable[str]) -> str:
-    """Return the name of a mark. It has the hash of the JSON `[prefix, keys]`, with sorted keys."""
+def mark_hash(prefix: str, keys: Iterable[str]) -> str:
+    """Return the end of a mark's name: the hash of the JSON `[prefix, keys]`, with sorted keys."""
     digest = hashlib.sha256(f"[{json.dumps(prefix)}, [".encode())
     for index, key in enumerate(keys):
         digest.update(f"{', ' if index else ''}{json.dumps(key)}".encode())
     digest.update(b"]]")
-    return IMPORT_PREFIX + digest.hexdigest()[:16]
+    return digest.hexdigest()[:HASH_CHARS]
 
 
-class _Marks:
-    """The marks of a namespace, as one command sees them."""
+def _start_of_marks(scope: str) -> str:
+    """Return how the names of all marks within a scope begin."""
+    fitting = scope.encode(errors="ignore")[:SCOPE_BYTES_MAX]
+    return (SCOPED_MARKS + fitting).decode(errors="ignore")
 
-    def __init__(self, session: Session, namespace: str) -> None:
+
+class ChangeMarks:
+    """The marks of a namespace, as one command sees them. `what` names the command's work.
+
+    The command's own mark has the hash `digest`. Its value is `scope` as JSON.
+    """
+
+    def __init__(
+        self, session: Session, namespace: str, what: str, scope: str, digest: str
+    ) -> None:
+        self.scope = scope
         self._session = session
         self._namespace = namespace
+        self._what = what
+        self._digest = digest
         self._own: dict[str, str] = {}  # the version of each mark that a success removes
         self._others: list[str] = []
+        self._is_new = False  # whether this run has stored its mark, and no earlier one
 
-    def _read(self, client: Client, prefix: str, is_own: Callable[[str, bool], bool]) -> None:
-        """`is_own` gets the name of a mark, and whether all keys of its import have the prefix."""
-        start = json.dumps(prefix).encode().removesuffix(b'"')
-        for mark in client.list(self._namespace, IMPORT_PREFIX, values=True, linearizable=True):
-            if is_own(mark.name, (mark.value or b"").startswith(start)):
-                self._own[mark.name] = mark.version
-            else:
-                self._others.append(mark.name)
+    @property
+    def _key(self) -> str:
+        start = f"{_start_of_marks(self.scope)}." if self.scope else IMPORT_PREFIX
+        return start + self._digest
 
-    def _say_waiting(self, which: str, keys: Iterable[str]) -> None:
-        for key in keys:
-            say(
-                f"`kvp2p sync` and `run` wait until {which} is complete. To release "
-                f"the keys as they are: kvp2p delete {self._namespace} {key}"
-            )
+    def _read(self, client: Client, is_own: Callable[[str, bool], bool]) -> None:
+        """`is_own` gets the name of a mark, and whether its change is within the scope."""
+        start = json.dumps(self.scope).encode().removesuffix(b'"')
+        for listed in (IMPORT_PREFIX, _start_of_marks(self.scope)):  # for a token with prefixes
+            with unless_forbidden():
+                for mark in client.list(self._namespace, listed, values=True, linearizable=True):
+                    if is_own(mark.name, (mark.value or b"").startswith(start)):
+                        self._own[mark.name] = mark.version
+                    else:
+                        self._others.append(mark.name)
+                return
+
+    def deletes(self) -> list[KeyWrite]:
+        """Return the deletes of the marks that a success removes."""
+        return [KeyWrite(key, if_version=version) for key, version in self._own.items()]
+
+    def put(self, deletes: Sequence[KeyWrite] = ()) -> None:
+        """Store the mark. `deletes` are a part of the same write, and make room in a quota."""
+        key, is_new = self._key, self._key not in self._own
+        value = json.dumps(self.scope).encode()  # a namespace of flags accepts only JSON
+        metadata = change_mark(is_incomplete=True)
+        try:
+            with self._session.client(RETRY_S) as client:
+                if deletes:
+                    operations = [
+                        KeyPut(key, value, metadata=metadata),
+                        *map(operation_of, deletes),
+                    ]
+                    self._own[key] = client.write(self._namespace, operations)
+                    return
+                put = partial(client.put, self._namespace, key, value, metadata=metadata)
+                try:
+                    self._own[key] = put()
+                except OutcomeUnknown as error:
+                    say(f"The mark got no answer; retrying in {error.wait_s:.0f} s.")
+                    time.sleep(error.wait_s)  # or that put could arrive after the removal
+                    self._own[key] = put()
+                self._is_new = is_new
+        except Failure as failure:
+            if remedy := _REMEDIES.get(failure.code):
+                failure.advice = (
+                    f"The {self._what} needs several writes, so it must first store the key {key}. "
+                    f"That keeps `kvp2p sync` from loading a part of it. {remedy}"
+                )
+            raise
+
+    def _removable(self, tally: Tally) -> Iterable[str]:
+        if tally.cut_short is None and not tally.failed:
+            return list(self._own)
+        return [self._key] if self._is_new and not (tally.acked or tally.unknown) else []
+
+    def end(self, tally: Tally) -> None:
+        """Remove the marks that the outcome allows, and name those that stay.
+
+        If a removal fails, the change is not complete: this sets `cut_short`.
+        """
+        try:
+            self._remove(self._removable(tally))
+        except Failure as failure:
+            tally.cut_short = tally.cut_short or failure
+        for which, keys in (
+            (f"this {self._what}", self._own),
+            ("another import, undo or delete", self._others),
+        ):
+            for key in keys:
+                say(
+                    f"`kvp2p sync` and `run` wait until {which} is complete. To release the keys "
+                    f"as they are: kvp2p delete {shlex.join([self._namespace, key])}"
+                )
 
     def _remove(self, keys: Iterable[str]) -> None:
         with self._session.client(RETRY_S) as client:
             for key in keys:
                 delete = partial(client.delete, self._namespace, key, if_version=self._own[key])
-                with suppress(ConditionFailed):  # it is gone, or the import has begun again
+                with suppress(ConditionFailed):  # it is gone, or the change has begun again
                     try:
                         delete()
                     except OutcomeUnknown:
@@ -75,92 +160,80 @@ class _Marks:
                 del self._own[key]
 
 
-class ImportMark(_Marks):
-    """The mark of one import. Create it before the comparison. Its value is the prefix as JSON.
+_REMEDIES: Final = {
+    "forbidden": "If the token or the site has prefixes, change one at a time, with --prefix.",
+    "quota_exceeded": "Make room for one key.",
+}
 
-    `keys` are sorted.
+
+class ImportMark(ChangeMarks):
+    """The mark of one import, or of a delete. Create it before the comparison.
+
+    `keys` are sorted. The scope is `prefix`, unless all keys share a longer one.
     """
 
     def __init__(
-        self, session: Session, namespace: str, prefix: str, keys: Iterable[str], *, replaces: bool
+        self,
+        session: Session,
+        namespace: str,
+        prefix: str,
+        keys: Iterable[str],
+        *,
+        replaces: bool,
+        scope: str = "",
+        what: str = "import",
     ) -> None:
-        super().__init__(session, namespace)
-        self._value = json.dumps(prefix).encode()  # a namespace of flags accepts only JSON
-        self._key = mark_key(prefix, keys)
-        self._is_first_attempt = False
-        with session.client(RETRY_S) as client, unless_forbidden():
+        digest = mark_hash(prefix, keys)
+        super().__init__(session, namespace, what, scope or prefix, digest)
+        with session.client(RETRY_S) as client:
             self._read(
-                client, prefix, lambda key, is_within: key == self._key or (replaces and is_within)
+                client, lambda key, is_within: key.endswith(digest) or (replaces and is_within)
             )
-            self._is_first_attempt = self._key not in self._own
-
-    def deletes(self) -> list[KeyWrite]:
-        """Return the deletes of the marks that earlier attempts have left."""
-        return list(map(KeyWrite, self._own))
-
-    def put(self) -> None:
-        """Store the mark. If the token or the quota does not allow that, only warn."""
-        with self._session.client(RETRY_S) as client:
-            metadata = change_mark(is_incomplete=True)
-            put = partial(client.put, self._namespace, self._key, self._value, metadata=metadata)
-            try:
-                try:
-                    self._own[self._key] = put()
-                except OutcomeUnknown as error:
-                    say(f"The mark of the import got no answer; retrying in {error.wait_s:.0f} s.")
-                    time.sleep(error.wait_s)  # or that put could arrive after the removal
-                    self._own[self._key] = put()
-            except RequestFailed as error:
-                if error.code not in ("forbidden", "quota_exceeded"):
-                    raise
-                say(
-                    "Warning: `kvp2p sync` may show a part of this import, because the key "
-                    f"{self._key} cannot be written: {error}"
-                )
-
-    def end(self, tally: Tally) -> None:
-        """Remove the marks that the outcome allows, and name those that stay.
-
-        If a removal fails, the import is not complete: this sets `cut_short`.
-        """
-        try:
-            if tally.cut_short is None and not tally.failed:
-                self._remove(list(self._own))
-            elif self._is_first_attempt and not (tally.acked or tally.unknown):
-                self._remove(self._own.keys() & {self._key})
-        except Failure as failure:
-            tally.cut_short = tally.cut_short or failure
-        self._say_waiting("this import", self._own)
-        self._say_waiting("another import", self._others)
 
 
-class UndoneMarks(_Marks):
-    """The marks that an undo removes. Create it before the comparison.
+class UndoneMarks(ChangeMarks):
+    """The mark of an undo, and those that it removes. Create it before the comparison.
 
-    Their imports have begun after `point`, and have no key outside `prefix`. `was_incomplete` says
-    whether an import was under way at that point.
+    Their changes have begun after `point`, and have no key outside `prefix`. Raises Failure if the
+    undo would release a part of a change that was under way at that point.
     """
 
     def __init__(self, session: Session, namespace: str, point: int | str, prefix: str) -> None:
-        super().__init__(session, namespace)
+        super().__init__(session, namespace, "undo", prefix, mark_hash(prefix, [f"undo {point}"]))
         earlier: set[str] = set()
-        with session.client(RETRY_S) as client, unless_forbidden():
-            read = partial(client.list_at, namespace, point, IMPORT_PREFIX)
-            for page in pages_ahead(lambda cursor: read(cursor=cursor)):
-                earlier.update(key.name for key in page.keys if key.then)
-            self._read(client, prefix, lambda key, is_within: is_within and key not in earlier)
-        self.was_incomplete = bool(earlier)
+        with session.client(RETRY_S) as client:
+            for listed in (IMPORT_PREFIX, _start_of_marks(prefix), ROLLOUT_KEY):
+                with unless_forbidden():
+                    for mark in _marks_at(client, namespace, point, listed):
+                        _require_whole(mark, prefix)
+                        earlier.add(mark.name)
+            self._read(client, lambda key, is_within: is_within and key not in earlier)
 
     def __len__(self) -> int:
         return len(self._own)
 
-    def end(self, tally: Tally) -> None:
-        """Remove the marks if the undo is complete, and name those that stay."""
-        try:
-            # A key that has changed meanwhile may show that the import is still running.
-            if tally.cut_short is None and not (tally.failed or tally.left_alone):
-                self._remove(list(self._own))
-        except Failure as failure:
-            tally.cut_short = failure
-        self._say_waiting("this undo", self._own)
-        self._say_waiting("an import that this undo does not cover", self._others)
+    def _removable(self, tally: Tally) -> Iterable[str]:
+        keys = super()._removable(tally)
+        # A key that has changed meanwhile may show that an import is still running.
+        return [key for key in keys if key == self._key or not tally.left_alone]
+
+
+def _marks_at(client: Client, namespace: str, point: int | str, start: str) -> Iterator[KeyAt]:
+    for page in pages_ahead(lambda cursor: client.list_at(namespace, point, start, cursor=cursor)):
+        yield from (key for key in page.keys if key.then)
+
+
+def _require_whole(mark: KeyAt, prefix: str) -> None:
+    """Refuse a point within a change, unless its mark still holds the readers back."""
+    then, now = mark.then, mark.now
+    if then is None or not holds_back(mark.name, then.metadata, prefix):
+        return
+    if now is None or not marks_incomplete(now.metadata):
+        before = shown_time(version_ms(Version(bytes.fromhex(then.version))) - 1)
+        raise Failure(
+            REFUSED,
+            "incomplete",
+            "at that time, an import or another change of many keys was only half done",
+            f"Nothing was undone. Go back to before it, with --to {before}. If you want that "
+            "state anyway, use `kvp2p export --at`, and `kvp2p import --replace`.",
+        )

@@ -1,18 +1,19 @@
 """One run of `kvp2p import` for a file or a directory: compare, ask, and write.
 
-Decides: when an import asks, and whether it is one atomic write. `import_changes.py` finds what it
+Decides: when an import asks, and when it is refused. `import_changes.py` finds what it
 writes. A dry run of `from_cloudflare/` also ends here.
 Keeps true:
 * An import checks the whole file before the first write (`formats/entries.py`).
+* An input of which nothing is left deletes nothing.
 * An import sorts its entries in a spool. Its memory grows only with the keys it skips [I9].
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
-from itertools import chain
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,26 +21,27 @@ from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
 from kvp2p.cli.bulk.import_changes import (
     ImportChanges,
     compare,
-    fits_atomic_write,
     print_diff,
     print_first_changes,
     require_flags,
+    stores_value,
 )
 from kvp2p.cli.bulk.import_mark import ImportMark
+from kvp2p.cli.bulk.old_values import require_way_back, save_old_values
 from kvp2p.cli.bulk.spool import Spool
+from kvp2p.cli.bulk.whole_change import write_change
 from kvp2p.cli.bulk.writes import (
     KeyWrite,
     Tally,
     WriteList,
-    Writes,
     say_first_keys,
     sorted_writes,
-    write_all,
 )
-from kvp2p.cli.failures import NOT_WELL, Failure, usage
+from kvp2p.cli.failures import NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.output import confirm, say
 from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
 from kvp2p.client.status.wording import counted
+from kvp2p.core.data.system_rows import common_prefix
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -53,6 +55,7 @@ class ImportOptions:
     fails_on_difference: bool
     yes: bool
     parallel: int
+    old_values_file: Path | None = None
 
 
 class ImportOutcome(NamedTuple):
@@ -78,52 +81,47 @@ def import_writes(
     namespace = found.id
     if found.has_flags:
         require_flags(writes)
-    mark = ImportMark(session, namespace, prefix, writes.names(), replaces=replaces)
+    ends = [*islice(writes.names(), 1), *deque(writes.names(), maxlen=1)]
+    scope = common_prefix(ends) if ends and not replaces else prefix
+    mark = ImportMark(session, namespace, prefix, writes.names(), replaces=replaces, scope=scope)
     changes = compare(session, namespace, prefix, writes, spool, replaces=replaces, skipped=skipped)
+    if changes.deletes and not any(map(stores_value, writes)):
+        raise _nothing_left(len(changes.deletes), prefix)
     counts: dict[str, object] = {"unchanged": changes.unchanged}
     if replaces or options.is_dry_run:
         counts |= changes.counts()
         say(changes.summary())
     elif changes.unchanged:
         say(f"Skipped, because they are unchanged: {changes.unchanged}")
+    file = options.old_values_file
+    require_way_back(found, changes.old_bytes, file, is_dry_run=options.is_dry_run)
     if options.is_dry_run:
         if not session.as_json:
             print_changes = print_diff if options.shows_diff else print_first_changes
             print_changes(session, namespace, changes)
         _end_dry_run(session, changes, counts, fails_on_difference=options.fails_on_difference)
         return None
-    if replaces and (gone := changes.totals["delete"]):
+    if gone := changes.totals["delete"]:
         say_first_keys((write.key for write, kind in changes if kind == "delete"), gone)
         if not options.yes:
             confirm("Import the file, and delete these keys?", "nothing was imported")
-    fits = partial(fits_atomic_write, has_flags=found.has_flags)
-    is_atomic = fits(chain(changes.writes, changes.deletes))
-    last: Writes = changes.deletes
-    if fits(chain(changes.writes, last, mark.deletes())):
-        # Within a quota, the last key may need the room of the mark.
-        last = [*last, *mark.deletes()]
-    try:
-        if not is_atomic and len(changes) > 1:
-            mark.put()
-    except Failure as failure:
-        tally = Tally(len(changes), cut_short=failure)
-    else:
-        tally = write_all(
-            session,
-            namespace,
-            changes.writes,
-            spool,
-            options.parallel,
-            last=last,
-            is_atomic=is_atomic,
-        )
-    mark.end(tally)
-    advice = "Import the file again for the other keys."
-    if is_atomic:
-        advice = "It was one atomic write, so " + (
-            "all its keys are stored, or none." if tally.unknown else "none of its keys is stored."
-        )
-    return ImportOutcome(tally, advice, counts)
+    save_old_values(session, namespace, (write.key for write, _ in changes), file)
+    written = write_change(
+        session, found, mark, changes.writes, spool, options.parallel, last=changes.deletes
+    )
+    advice = written.advice("Import the file again for the other keys.")
+    return ImportOutcome(written.tally, advice, counts)
+
+
+def _nothing_left(deletes: int, prefix: str) -> Failure:
+    message = (
+        f"the input has no value to store, so --replace would delete {counted(deletes, 'key')}"
+    )
+    advice = (
+        "Nothing was changed. Check the input: it is empty, or all of it was skipped, excluded or "
+        f"has expired. To delete these keys, use `kvp2p delete --{'prefix' if prefix else 'all'}`."
+    )
+    return Failure(REFUSED, "refused", message, advice)
 
 
 def _end_dry_run(
@@ -145,14 +143,13 @@ def writes_of_directory(
 ) -> WriteList:
     """Return a write for each file whose path has the prefix. Raises Failure if no path does."""
     items = sorted_writes(read_directory(directory, spool, skipped), spool)
-    writes = writes_with_prefix(items, prefix, spool)
-    if not writes:
-        usage(f"no path in {directory} begins with {prefix!r}; --prefix only chooses among them")
-    return writes
+    return writes_with_prefix(items, prefix, spool, f"path in {directory}")
 
 
-def writes_with_prefix(items: Iterable[KeyWrite], prefix: str, spool: Spool) -> WriteList:
-    """Return the writes whose keys have the prefix, and report how many others there are."""
+def writes_with_prefix(
+    items: Iterable[KeyWrite], prefix: str, spool: Spool, what: str = "key of the input"
+) -> WriteList:
+    """Return the writes with the prefix, and count the others. Raises Failure if none has it."""
     writes = WriteList(spool)
     skipped = 0
     for item in items:
@@ -160,6 +157,8 @@ def writes_with_prefix(items: Iterable[KeyWrite], prefix: str, spool: Spool) -> 
             writes.append(item)
         else:
             skipped += 1
+    if skipped and not writes:
+        usage(f"no {what} begins with {prefix!r}; --prefix only chooses among them")
     if skipped:
         say(f"Skipped, because they lack the prefix: {skipped}")
     return writes

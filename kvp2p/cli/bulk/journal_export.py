@@ -253,15 +253,18 @@ class JournalExport:
             self._suggest(f"import {target} {path}", is_certain=False)
 
     def _write_bulk_file(self, name: str, writes: list[_Write]) -> str:
-        """Write a file for `kvp2p import`, and return its path for a shell."""
+        """Write a file for `kvp2p import`, and return the arguments that import it."""
+        may_delete = False
         with self._file(name, len(writes)) as stream:
             bulk = BulkFile(stream)
             for row, spooled in writes:
                 assert row.key is not None
                 if spooled is None:
                     bulk.add_delete(row.key)
+                    may_delete = True
                     continue
                 value = msgspec.json.decode(spooled.read(), type=JournalValue)
+                may_delete |= value.expires_at is not None
                 bulk.add(
                     row.key,
                     b64decode(value.base64),
@@ -271,7 +274,7 @@ class JournalExport:
                     delete_if_expired=value.expires_at is not None,
                 )
             bulk.end()
-        return shlex.quote(str(self._directory / name))
+        return shlex.quote(str(self._directory / name)) + (" --yes" if may_delete else "")
 
     def _write_by_hand(self) -> None:
         with self._file(_BY_HAND_FILE, len(self._by_hand)) as stream:

@@ -13,9 +13,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from kvp2p.cli.bulk.writes import RETRY_S, batches_of
-from kvp2p.cli.output import count_progress
-from kvp2p.cli.session import Session
+from kvp2p.cli.bulk.writes import batches_of
 from kvp2p.client import Found, KeyInfo, KeyPage, PageAt, RequestFailed, Unavailable
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, HTTP_URL_BYTES_MAX, INLINE_VALUE_BYTES_MAX
 
@@ -120,13 +118,3 @@ def copy_value(
     sent = client.download(namespace, key.name, write, min_version=key.version)
     if sent is None or sent.version != key.version:
         raise VersionGone(key.name)
-
-
-def existing_keys(session: Session, namespace: str, prefix: str) -> list[str]:
-    """Return all keys with a prefix, also those that the asked node does not show yet."""
-    names = []
-    with session.client(RETRY_S) as client, count_progress("listing", None) as advance:
-        for key in client.list(namespace, prefix, linearizable=True):
-            names.append(key.name)
-            advance()
-    return names

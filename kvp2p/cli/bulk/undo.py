@@ -6,9 +6,9 @@ Keeps true:
 * All earlier values are read before the first write. The writes of an undo fill the history, and
   could push out the values that it still needs. They wait in a spool, not in memory [I9].
 * These values are also in a file until the undo is complete, because the history may drop them.
-* The replaced values are in a second file. It stays if the history has not kept them.
+* The replaced values are in a second file. It stays unless the history is sure to keep them.
 * Each write is conditional: the key must still be as the preview has shown it.
-* The mark of an import that is undone goes last, so `sync` never shows a part of that import.
+* It is atomic or marked. The mark of an undone import goes last. So `sync` never shows a part.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ import secrets
 import shlex
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvp2p.cli.bulk.formats.bulk_file import BulkFile
 from kvp2p.cli.bulk.import_mark import UndoneMarks
+from kvp2p.cli.bulk.old_values import history_bytes, history_holds, saving
 from kvp2p.cli.bulk.past_keys import (
     PastKeys,
     Point,
@@ -34,6 +35,7 @@ from kvp2p.cli.bulk.past_keys import (
     keys_at,
 )
 from kvp2p.cli.bulk.spool import Spool, open_spool
+from kvp2p.cli.bulk.whole_change import write_change
 from kvp2p.cli.bulk.writes import (
     KEYS_SHOWN_MAX,
     RETRY_S,
@@ -41,16 +43,13 @@ from kvp2p.cli.bulk.writes import (
     Tally,
     expires_too_soon,
     report_tally,
-    write_all,
 )
-from kvp2p.cli.failures import Failure, not_written
+from kvp2p.cli.failures import Failure
 from kvp2p.cli.output import confirm, described_value, print_table, say
 from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
-from kvp2p.cli.standard_streams import utf8_text
 from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
-from kvp2p.store.atomic_file import replace_atomically
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
@@ -87,10 +86,6 @@ def _undo(
         "first": [{"key": key.name, "since": _since(key)} for key in keys[:KEYS_SHOWN_MAX]],
         "version_before": version,
     }
-    if marks.was_incomplete:
-        say(
-            f"Warning: an import was incomplete at {_shown(point)}. An earlier time has none of it."
-        )
     if not keys and not marks:
         marks.end(Tally(0))
         report(session, document, f"Nothing to undo: the keys are as they were at {_shown(point)}.")
@@ -100,7 +95,7 @@ def _undo(
         f"{counts['deleted']} deleted, {counts['created']} created."
     )
     if marks:
-        say(f"This undoes {counted(len(marks), 'unfinished import')}, so `kvp2p sync` goes on.")
+        say(f"This undoes {counted(len(marks), 'unfinished change')}, so `kvp2p sync` goes on.")
     if keys and counts["created"] == len(keys):
         say("If the namespace was deleted and created again, see `kvp2p namespace undelete`.")
     if keys and not session.as_json:
@@ -116,25 +111,29 @@ def _undo(
         confirm(f"Bring {back} back, and delete {gone}?", "nothing was undone")
     saved = Path(tempfile.gettempdir(), f"kvp2p-undo-{secrets.token_hex(4)}.json")
     replaced = saved.with_suffix(".replaced.json")
-    with _saving(saved) as earlier_file, _saving(replaced) as replaced_file:
+    with session.client(RETRY_S) as client:
+        found = client.find_namespace(namespace)
+    with saving(saved) as earlier_file, saving(replaced) as replaced_file:
         writes = _prepare_writes(session, past, earlier_file, spool)
         present = {key.name: key.now for key in keys if key.now}
         find_versions(session, past, present, replaced_file.add_version)
-    tally = write_all(session, namespace, writes, spool)
-    marks.end(tally)
+    way_back = f"This brings them back: kvp2p import {shlex.join([namespace, str(replaced)])}"
+    is_held = history_holds(found, sum(history_bytes(*key) for key in present.items()))
+    if not is_held:  # say it first, because the command may be killed
+        say(f"The history may lose the values that this undo replaces or deletes. {way_back}")
+    tally = write_change(session, found, marks, writes, spool).tally
     command = f"kvp2p undo {key_arguments(namespace, prefix)} --to"
     advice = f"To complete it: {command} {_shown(point)}"
     has_written = tally.acked or tally.unknown
-    if has_written and not _history_reaches(session, namespace, version, prefix):
-        document["replaced_values"] = str(replaced)
-        say(
-            "The history may lack the values that this undo has replaced or deleted. This brings "
-            f"them back: kvp2p import {shlex.join([namespace, str(replaced)])}"
-        )
-    else:
+    if has_written and _history_reaches(session, namespace, version, prefix):
+        say(f"To undo this undo: {command} {version}")
+    elif has_written and is_held:
+        is_held = False
+        say(f"The history may lack the values that this undo has replaced or deleted. {way_back}")
+    if is_held:
         replaced.unlink()
-        if has_written:
-            say(f"To undo this undo: {command} {version}")
+    else:
+        document["replaced_values"] = str(replaced)
     if has_written and (tally.failed or tally.cut_short):
         document["earlier_values"] = str(saved)
         advice += (
@@ -153,19 +152,6 @@ def _history_reaches(session: Session, namespace: str, version: str, prefix: str
         client.list_at(namespace, version, prefix)
         return True
     return False
-
-
-@contextmanager
-def _saving(path: Path) -> Iterator[BulkFile]:
-    """Yield a new file for `kvp2p import` that only this user can read. Raises Failure."""
-    try:
-        with replace_atomically(path, is_secret=True) as raw:
-            bulk = BulkFile(stream := utf8_text(raw))
-            yield bulk
-            bulk.end()
-            stream.detach()
-    except OSError as error:
-        raise not_written(path, error) from error
 
 
 def _shown(point: Point) -> str:

@@ -45,7 +45,13 @@ from kvp2p.client import (
 )
 from kvp2p.client.many_writes import BATCH_BYTES
 from kvp2p.client.status.wording import counted
-from kvp2p.core.limits import BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX, TTL_SECONDS_MIN
+from kvp2p.core.limits import (
+    ATOMIC_BYTES_MAX,
+    ATOMIC_OPERATIONS_MAX,
+    BATCH_OPERATIONS_MAX,
+    INLINE_VALUE_BYTES_MAX,
+    TTL_SECONDS_MIN,
+)
 
 if TYPE_CHECKING:
     from kvp2p.cli.options.wait import PlannedWait
@@ -185,6 +191,7 @@ def write_all(
     parallel: int = PARALLEL_DEFAULT,
     *,
     last: Writes = (),
+    marks: Sequence[KeyWrite] = (),
     is_atomic: bool = False,
     is_shown: bool = True,
 ) -> Tally:
@@ -195,6 +202,7 @@ def write_all(
     one request at a time.
 
     The deletes in `last` are sent only if no other write has failed, or if a quota needs the room.
+    The deletes in `marks` are sent only if the last writes need their room, and with these.
     `spool` has the values. A caller with its own progress line clears `is_shown`.
     """
     tally = Tally(len(writes) + len(last))
@@ -207,7 +215,7 @@ def write_all(
         ):
             sender = _KeySender(client, namespace, spool, tally, advance, is_atomic=is_atomic)
             with _calling_on_signals(sender.interrupt):
-                sender.send(writes, last, parallel)
+                sender.send(writes, last, marks, parallel)
     except Failure as failure:
         tally.cut_short = failure
     return tally
@@ -280,13 +288,13 @@ class _KeySender:
     def interrupt(self) -> None:
         self._is_interrupted = True
 
-    def send(self, writes: Writes, last: Writes, parallel: int) -> None:
+    def send(self, writes: Writes, last: Writes, marks: Sequence[KeyWrite], parallel: int) -> None:
         """Send all writes, or set `cut_short`. Raises Failure after Ctrl-C, or if a spool fails."""
         if self._is_atomic:
             self._send_each([*writes, *last], 1, frozenset())
         else:
             self._held_back = last
-            may_make_room = last or any(write.value is None or write.replaces for write in writes)
+            may_make_room = last or marks or any(w.value is None or w.replaces for w in writes)
             self._send_each(
                 writes, parallel, _BUSY_CODES | _QUOTA if may_make_room else _BUSY_CODES
             )
@@ -295,10 +303,31 @@ class _KeySender:
             if self._held_back and not self._tally.failed:
                 last, self._held_back = self._held_back, ()
                 self._send_each(last, parallel, _BUSY_CODES)
+            if marks and not self._tally.failed:
+                self._send_each(self._postponed, 1, _QUOTA)
+                self._send_with(marks)
             self._send_each(self._postponed, 1, frozenset())
         refusal = self._last_refusal
         if refusal is not None and refusal.status == 403 and not self._tally.acked:
             self._tally.cut_short = self._tally.cut_short or failure_for(refusal)
+
+    def _send_with(self, marks: Sequence[KeyWrite]) -> None:
+        """Send the postponed writes as one atomic write with the deletes of marks, if they fit."""
+        tally = self._tally
+        rest = list(islice(self._postponed, ATOMIC_OPERATIONS_MAX))
+        fits = len(rest) + len(marks) <= ATOMIC_OPERATIONS_MAX and (
+            sum(map(_json_bytes, [*rest, *marks])) <= ATOMIC_BYTES_MAX
+        )
+        if rest and fits and not (tally.failed or tally.left_alone or tally.cut_short):
+            tally.begun += len(rest)
+            self._is_atomic = True
+            errors = self._write(list(map(operation_of, [*rest, *marks])))
+            self._is_atomic = False
+            if isinstance(errors.get(rest[0].key), RequestFailed):
+                tally.begun -= len(rest)  # each gets its own outcome next
+            else:
+                self._postponed = WriteList(self._spool)
+                self._count(rest, errors)
 
     def _send_each(self, writes: Writes, parallel: int, postponed_codes: frozenset[str]) -> None:
         """Send writes. Those that are refused with one of the codes are left in `_postponed`."""

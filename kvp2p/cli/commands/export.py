@@ -53,10 +53,11 @@ def export(
 ) -> None:
     """Print all keys and values as a file for `kvp2p import`.
 
-    Values that are not UTF-8 are encoded in base64. Keys of a node are read one after the
-    other, so the result does not show one moment, and may have a part of an atomic write.
+    Values that are not UTF-8 are encoded in base64. The keys are those of one moment, also at an
+    edge or without a leader. It waits while a large import is under way. Small values wait in
+    TMPDIR.
 
-    --at shows exactly one moment, from the history of the node, or fails. It accepts a time, a
+    --at reads the history of a member, and needs a leader. It accepts a time, a
     version or `now`. Values that have expired since then are left out.
 
     --from-backup prints the keys as of the time of a backup, and needs no node and no token.

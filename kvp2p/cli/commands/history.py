@@ -32,7 +32,7 @@ def history(
     session: Session,
     namespace: Namespace,
     key: Key,
-    limit: Annotated[int, Option(help="Print at most so many versions.", min=1)] = 100,
+    limit: Annotated[int | None, Option(help="Print at most so many versions.", min=1)] = None,
     encoded: Encoded = False,
 ) -> None:
     """List the versions of a key, newest first, with who wrote them.
@@ -43,8 +43,7 @@ def history(
       gone     the value has expired, or was replaced before this node had all of it
       deleted  the key was deleted at this time
 
-    A node keeps old versions for a day, within 64 MiB: see [replication] log_age_ms and
-    [store] history_bytes_max in kvp2p.toml.
+    A node keeps old versions for up to a day. `kvp2p namespace list` says how far they reach.
 
     If your token may write the key, BY names the person or the job that had signed in. It names
     a lasting token only with [audit] keys = "writes". It is "unknown" if no member has the write
@@ -52,9 +51,10 @@ def history(
 
     Examples:
       kvp2p history settings theme
-      kvp2p history settings theme --limit 1000 --json
+      kvp2p history settings theme --limit 10 --json
     """
     name = key_of(key, encoded=encoded)
+    limit = limit or sys.maxsize
     with session.reader() as client:
         versions = _versions(client, namespace, name, min(limit + 1, sys.maxsize))
     if not versions:

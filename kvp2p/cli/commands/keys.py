@@ -22,9 +22,9 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, not_written, refused, usage
+from kvp2p.cli.failures import UNKNOWN, Failure, not_written, refused, usage
 from kvp2p.cli.options.content_type import guessed_type
-from kvp2p.cli.options.files import DASH, Output, file_or_dash, open_file
+from kvp2p.cli.options.files import DASH, Output, SaveOld, file_or_dash, open_file
 from kvp2p.cli.options.keys import (
     KEY_HELP,
     Encoded,
@@ -38,7 +38,6 @@ from kvp2p.cli.options.keys import (
 from kvp2p.cli.options.wait import PlannedWait, Site, Timeout, Waits, plan_wait
 from kvp2p.cli.output import (
     byte_progress,
-    confirm,
     moment,
     print_table,
     say,
@@ -47,9 +46,7 @@ from kvp2p.cli.output import (
     without_none,
 )
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.reserved_keys import ROLLOUT_KEY, marks_incomplete
 from kvp2p.cli.session import (
-    DRY_RUN_REMARK,
     DryRun,
     Session,
     Yes,
@@ -69,10 +66,9 @@ from kvp2p.client import (
     WrittenVersion,
 )
 from kvp2p.client.idempotency import check_key
-from kvp2p.client.status.wording import counted
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import ATOMIC_BYTES_MAX, EXPIRES_AT_MAX, VALUE_BYTES_MAX
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, EXPIRES_AT_MAX, LIST_KEYS_MAX, VALUE_BYTES_MAX
 from kvp2p.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
 
@@ -268,6 +264,8 @@ def delete(
     prefix: Annotated[
         str | None, Option(help="Delete all keys with this prefix, in place of KEY.")
     ] = None,
+    everything: Annotated[bool, Option("--all", help="Delete all keys, in place of KEY.")] = False,
+    old_values_file: SaveOld = None,
     is_dry_run: DryRun = False,
     yes: Yes = False,
     queues: Queues = False,
@@ -278,28 +276,43 @@ def delete(
 ) -> None:
     """Delete a key, and print the version of the deletion. A missing key is not an error.
 
-    With --prefix, the command first says how many keys it has found, and asks.
-    To delete all keys, import an empty list with --replace.
+    With --prefix or --all, the command first says how many keys it has found, and asks.
+    `kvp2p sync` and `run` load all of the deletion, or nothing. If the history cannot hold the
+    values for `kvp2p undo`, it needs --save-old.
 
     Examples:
       kvp2p delete settings theme
       kvp2p delete settings theme --if-version 000000010193...
       kvp2p delete logs --prefix 2025- --dry-run
     """
+    if everything:
+        if prefix is not None:
+            usage("use either --prefix or --all, not both")
+        prefix = ""
     if queues and (waits or prefix is not None):
         usage("--queue works without --wait and --prefix")
     if prefix is not None:
         if key is not None or if_version is not None or encoded:
-            usage("--prefix works without KEY, --if-version and --encoded")
+            usage("--prefix and --all work without KEY, --if-version and --encoded")
         if idempotency_key is not None:
             usage("--idempotency-key names one write, so it works without --prefix")
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
-        _delete_prefix(session, namespace, prefix, wait, is_dry_run=is_dry_run, yes=yes)
+        from kvp2p.cli.bulk.delete_keys import delete_prefix  # `kvp2p get` must not load it
+
+        delete_prefix(
+            session,
+            namespace,
+            prefix,
+            wait,
+            old_values_file=old_values_file,
+            is_dry_run=is_dry_run,
+            yes=yes,
+        )
         return
     if key is None:
         usage("name a KEY, or use --prefix")
-    if is_dry_run:
-        usage("--dry-run is only for --prefix")
+    if is_dry_run or old_values_file is not None:
+        usage("--dry-run and --save-old are only for --prefix and --all")
     check_version("--if-version", if_version)
     _check_idempotency_key(idempotency_key)
     name = key_of(key, encoded=encoded)
@@ -350,86 +363,41 @@ def _fitting_advice(*, queues: bool) -> Iterator[None]:
         raise
 
 
-def _require_whole_stage(session: Session, namespace: str) -> None:
-    """Refuse to delete the record of a rollout while it keeps machines from half a change."""
-    with session.client() as client:
-        record = client.find(namespace, ROLLOUT_KEY, linearizable=True)
-    if record is not None and marks_incomplete(record.metadata):
-        raise Failure(
-            REFUSED,
-            "rollout_in_progress",
-            f"a rollout has written half a change, which machines would load without {ROLLOUT_KEY}",
-            "Nothing was deleted. Continue or undo it first: see `kvp2p rollout --status`.",
-        )
-
-
-def _delete_prefix(
-    session: Session,
-    namespace: str,
-    prefix: str,
-    wait: PlannedWait | None,
-    *,
-    is_dry_run: bool,
-    yes: bool,
-) -> None:
-    # `kvp2p get` is in this module too, and must not load these.
-    from kvp2p.cli.bulk.reads import existing_keys
-    from kvp2p.cli.bulk.spool import open_spool
-    from kvp2p.cli.bulk.writes import KeyWrite, report_tally, say_first_keys, write_all
-
-    namespace = wait.namespace if wait else session.namespace_id(namespace)
-    names = existing_keys(session, namespace, prefix)
-    if ROLLOUT_KEY in names:
-        _require_whole_stage(session, namespace)
-    found = counted(len(names), "key")
-    say(f"Found {found} with the prefix {shown(prefix)!r}{':' if names else '.'}")
-    say_first_keys(names, len(names))
-    counts: dict[str, object] = {"delete": len(names)}
-    if is_dry_run:
-        report(session, counts, DRY_RUN_REMARK)
-        return
-    if names and not yes:
-        confirm(f"Delete {found}?", "nothing was deleted")
-    with open_spool() as spool:
-        tally = write_all(session, namespace, [KeyWrite(name) for name in names], spool)
-    report_tally(
-        session, tally, "deletion", "Run the command again for the other keys.", counts, wait
-    )
-
-
 @with_session
 def list_keys(
     session: Session,
     namespace: Namespace,
     prefix: Prefix = "",
-    limit: Annotated[int, Option(help="Keys on a page, 1 to 1000.", min=1, max=1000)] = 1000,
+    limit: Annotated[int | None, Option(help="Stop after so many keys.", min=1)] = None,
     cursor: Annotated[
         str | None, Option(help="Start after the page that printed this cursor.")
     ] = None,
-    everything: Annotated[bool, Option("--all", help="List all pages.")] = False,
+    everything: Annotated[bool, Option("--all", help="Do not stop at --limit.")] = False,
     is_long: Annotated[
         bool, Option("--long", "-l", help="Also print versions, expiry and metadata.")
     ] = False,
     linearizable: Linearizable = False,
 ) -> None:
-    """List keys in byte order, one on each line.
+    """List all keys in byte order, one on each line.
 
     Examples:
       kvp2p list settings
-      kvp2p list logs --prefix 2026-11- --all
+      kvp2p list logs --prefix 2026-11- --limit 20
       kvp2p list settings --long
     """
     listed: list[KeyInfo] = []
-    if everything:
-        namespace = session.namespace_id(namespace, linearizable=linearizable)
+    left = sys.maxsize if limit is None or everything else limit
+    namespace = session.namespace_id(namespace, linearizable=linearizable)
     with session.reader(linearizable=linearizable) as client:
         while True:
+            size = min(left, limit or left, LIST_KEYS_MAX)
             page = client.list_page(
-                namespace, prefix, limit=limit, cursor=cursor, linearizable=linearizable
+                namespace, prefix, limit=size, cursor=cursor, linearizable=linearizable
             )
             listed.extend(page.keys)
             cursor = page.cursor
-            if cursor is None or not everything:
+            left -= len(page.keys)
+            if cursor is None or not left:
                 break
             if not (session.as_json or is_long):
                 _print_names(listed)
@@ -443,7 +411,7 @@ def list_keys(
     else:
         _print_names(listed)
     if cursor is not None:
-        say(f"There are more keys. Use --all, or --cursor {cursor}")
+        say(f"There are more keys. For the next ones, add --cursor {cursor}")
 
 
 def _print_names(listed: list[KeyInfo]) -> None:

@@ -33,10 +33,11 @@ def undo(
 
     It makes new writes, so an undo can be undone. A key that changes while the command runs is
     reported and left alone (exit code 3). A value that has expired since does not return.
-    If it undoes all of an unfinished import, `kvp2p sync` and `run` go on.
+    `kvp2p sync` and `run` load all of an undo, or nothing. If it undoes all of an unfinished
+    import, they go on. A time in the middle of an import is refused.
 
-    It uses the history of the node: a day, within 64 MiB. If that does not reach back far
-    enough, nothing is written. A time without a zone is in UTC.
+    It uses the history of the node: see `kvp2p namespace list`. If that does not reach back far
+    enough, nothing is written.
 
     Examples:
       kvp2p undo settings --to '10 minutes ago'

@@ -39,6 +39,15 @@ Output = Annotated[
         "--output", "-o", parser=file_or_dash, metavar="FILE", help="Write to a file; - is stdout."
     ),
 ]
+SaveOld = Annotated[
+    Path | None,
+    Option(
+        "--save-old",
+        parser=path_only,
+        metavar="FILE",
+        help="First save the old values to this new file.",
+    ),
+]
 
 
 @contextmanager

@@ -18,7 +18,9 @@ BULK_MARKS: Final = b".kvp2p/import/"
 SCOPED_MARKS: Final = BULK_MARKS + b"in/"
 HASH_CHARS: Final = 16
 SCOPE_BYTES_MAX: Final = KEY_BYTES_MAX - len(SCOPED_MARKS) - 1 - HASH_CHARS
-_SCOPED: Final = re.compile(rb"%b(.*)\.[0-9a-f]{%d}" % (re.escape(SCOPED_MARKS), HASH_CHARS), re.DOTALL)
+_SCOPED: Final = re.compile(
+    rb"%b(.*)\.[0-9a-f]{%d}" % (re.escape(SCOPED_MARKS), HASH_CHARS), re.DOTALL
+)
 
 
 def is_mark(key: bytes) -> bool:

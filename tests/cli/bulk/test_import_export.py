@@ -247,11 +247,12 @@ def test_small_file_does_not_list_a_large_namespace(kvp2p: Run, node: Node, tmp_
 def test_export_asks_for_the_listed_version_of_a_large_value(
     kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a node that lags would report the key as deleted."""
+    """Otherwise a node that lags would report the key as deleted. If it is gone, that fails."""
     node.values = {b"k": (bytes(40_000), None)}
     monkeypatch.setattr(Client, "find", find := Mock(return_value=None))
-    assert kvp2p("export", "settings").document == []
-    assert find.call_args.kwargs["min_version"] == version_of(7)
+    result = kvp2p("export", "settings")
+    assert (result.status, "one moment" in result.err) == (3, True)
+    assert find.call_args.kwargs == {"min_version": version_of(7), "version": version_of(7)}
 
 
 def test_expiration_in_milliseconds_gets_a_warning(kvp2p: Run, tmp_path: Path) -> None:

@@ -19,9 +19,8 @@ from hypothesis import strategies as st
 from kvp2p import Client
 from kvp2p.cli.bulk import spool
 from kvp2p.cli.bulk.formats import large_json
-from kvp2p.cli.bulk.import_mark import mark_key
+from kvp2p.cli.bulk.import_mark import mark_hash
 from kvp2p.cli.bulk.spool import sorted_on_disk
-from kvp2p.cli.reserved_keys import IMPORT_PREFIX
 from tests.cli.bulk.test_import_export import bulk_file
 
 Run = Callable[..., Any]
@@ -136,4 +135,4 @@ def test_memory_does_not_grow_with_the_keys(
 @given(st.text(), st.sets(st.text()))
 def test_mark_has_the_name_that_earlier_releases_gave_it(prefix: str, keys: set[str]) -> None:
     digest = hashlib.sha256(json.dumps([prefix, sorted(keys)]).encode()).hexdigest()
-    assert mark_key(prefix, sorted(keys)) == IMPORT_PREFIX + digest[:16]
+    assert mark_hash(prefix, sorted(keys)) == digest[:16]

@@ -16,10 +16,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.bulk import import_run, undo
-from kvp2p.cli.commands import keys
+from kvp2p.cli.bulk import delete_keys, import_run, undo
 from kvp2p.cli.reserved_keys import is_reserved
-from kvp2p.client import BatchIncomplete, OutcomeUnknown, RequestFailed
+from kvp2p.client import BatchIncomplete, KeyPut, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from scripts.programs.cluster.cluster import Cluster
@@ -113,22 +112,25 @@ def test_mark_of_an_import_stays_unless_all_of_that_import_is_undone(
 ) -> None:
     def undone(to: str, *options: str) -> tuple[int, bool, str]:
         done = run_command("undo", space, "--to", to, *options)
-        return done.status, kv.get(space, ".kvp2p/import/x") is None, done.err
+        return done.status, kv.get(space, mark) is None, done.err
 
     before = kv.put(space, "f/a", "good")
-    kv.put(space, ".kvp2p/import/x", json.dumps("f/"), metadata={"incomplete": True})
+    mark = f".kvp2p/import/in/f/.{'0' * 16}"
+    kv.put(space, mark, json.dumps("f/"), metadata={"incomplete": True})
     amid = kv.put(space, "f/a", "wrong")
     kv.put(space, "f/b", "wrong")
     assert undone(before, "--dry-run")[:2] == (0, False)
     for options in ((amid,), (amid,), (before, "--prefix", "f/a")):
         status, is_gone, printed = undone(*options, "--yes")
-        assert (status, is_gone, "does not cover" in printed) == (0, False, True)
-        assert ("was incomplete" in printed) == (options[0] == amid)
+        assert (status, is_gone, "wait until another" in printed) == (0, False, True)
     kv.put(space, "f/a", "wrong")
     monkeypatch.setattr(undo, "confirm", lambda *_: kv.put(space, "f/a", "the import goes on"))
     assert undone(before)[:2] == (3, False)
     kv.put(space, "f/a", "good")  # now only the mark differs
     assert undone(before, "--prefix", "f", "--yes")[:2] == (0, True)
+    status, _, printed = undone(amid, "--yes")
+    assert (status, "only half done" in printed, kv.get(space, "f/a")) == (3, True, b"good")
+    assert undone(amid, "--prefix", "g", "--yes")[0] == 0
 
 
 def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history(
@@ -162,7 +164,14 @@ def test_undo_announces_the_delete_of_a_key_whose_earlier_value_is_about_to_expi
     before = kv.put(space, "session", "old", expires_in_s=60)
     kv.put(space, "session", "renewed")
     monkeypatch.setattr(undo, "expires_too_soon", bool)
-    monkeypatch.setattr(Client, "put_many", Mock(side_effect=RequestFailed("bad_expiry", "")))
+    write = Client.write
+
+    def refuse_puts(client: Client, namespace: str, operations: Any) -> object:
+        if isinstance(operations[0], KeyPut):
+            raise RequestFailed("bad_expiry", "")
+        return write(client, namespace, operations)
+
+    monkeypatch.setattr(Client, "write", refuse_puts)
     questions: list[str] = []
     monkeypatch.setattr(undo, "confirm", lambda question, _: questions.append(question))
     done = run_command("undo", space, "--to", before)
@@ -279,7 +288,7 @@ def test_import_writes_only_what_differs(
     assert b'value\toverwrite\t"v"\t"w"\n' in preview.out
     assert b'gone\tdelete\t"v"\t-\n' in preview.out
     assert versions_in(kv, space) == before
-    assert imported(1, "--json").document["acked"] == len(changed)
+    assert imported(1, "--json", "--yes").document["acked"] == len(changed)
     after = versions_in(kv, space)
     assert {key for key in before if before[key] != after.get(key)} == set(changed)
 
@@ -300,15 +309,15 @@ def test_import_compares_what_its_token_may_read(run_command: Run, kv: Client, s
     assert (told["unchanged"], told["refused"]) == (200, 200)
 
 
-@pytest.mark.parametrize(("count", "stored"), [(255, 0), (256, 256)])
-def test_refused_key_fails_only_an_import_that_fits_into_one_atomic_write(
-    run_command: Run, kv: Client, space: str, count: int, stored: int
+@pytest.mark.parametrize("count", [255, 256])
+def test_key_outside_the_prefix_of_the_token_fails_the_whole_import(
+    run_command: Run, kv: Client, space: str, count: int
 ) -> None:
     file = as_file(outside="v", **{f"own/{number}": "v" for number in range(count)})
     done = run_command("import", space, "-", *token_for(kv, "write", prefixes=["own/"]), stdin=file)
-    assert (done.status, len(versions_in(kv, space))) == (3, stored)
+    assert (done.status, len(versions_in(kv, space))) == (3, 0)
     assert "only for keys that begin with 'own/'" in done.err
-    assert ("none of its keys is stored" in done.err) == (not stored)
+    assert ("none of its keys is stored" in done.err) == (count == 255)
 
 
 def test_atomic_import_leaves_out_only_the_entries_that_have_expired(
@@ -318,7 +327,8 @@ def test_atomic_import_leaves_out_only_the_entries_that_have_expired(
     entries = json.loads(as_file(expired="v", later="v", never="v"))
     entries[0] |= {"expiration": 1_000, "delete_if_expired": True}
     entries[1] |= {"expiration": int(time.time()) + 600}
-    done = run_command("import", space, "-", stdin=json.dumps(entries).encode())
+    assert run_command("import", space, "-", stdin=json.dumps(entries).encode()).status == 2
+    done = run_command("import", space, "-", "--yes", stdin=json.dumps(entries).encode())
     versions = versions_in(kv, space)
     assert (done.status, list(versions), len(set(versions.values()))) == (0, ["later", "never"], 1)
 
@@ -441,7 +451,7 @@ def test_wrong_arguments_get_the_next_step(run_command: Run, command: str, messa
 def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
     run_command: Run, kv: Client, space: str, tmp_path: Path
 ) -> None:
-    before = kv.put(space, "k", "good" * 100)
+    before = kv.put(space, "k", "good" * 50_000)
     kv.delete(space, "k")
     kv.put(space, "created", os.urandom(HISTORY_BYTES))  # its delete empties the history
     quota = f"/accounts/{kv.admin('GET', '/accounts')['accounts'][0]['id']}/quota"
@@ -451,7 +461,7 @@ def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
     assert (failed.status, run_command("undo", space, "--to", before, "--yes").status) == (3, 3)
     (command,) = re.findall("values back: kvp2p (.*)", failed.err)
     assert run_command(*shlex.split(command)).status == 0
-    assert kv.get(space, "k") == b"good" * 100
+    assert kv.get(space, "k") == b"good" * 50_000
     files = set(tmp_path.iterdir())
     first, _ = (kv.put(space, "a", value) for value in "12")
     assert run_command("undo", space, "--to", first, "--yes").status == 0
@@ -514,11 +524,11 @@ def test_command_stays_with_its_namespace_when_the_title_moves(
 
     module, options = {
         "undo": (undo, ("--to", before)),
-        "delete": (keys, ("--prefix", "k")),
+        "delete": (delete_keys, ("--prefix", "k")),
         "import": (import_run, ("-", "--replace")),
     }[command]
     monkeypatch.setattr(module, "confirm", move_title)
-    assert run_command(command, space, *options, stdin=as_file()).status == 0
+    assert run_command(command, space, *options, stdin=as_file(other="1")).status == 0
     assert (kv.get(first, "k"), kv.get(space, "k")) == (None, b"second")
 
 
