@@ -10,9 +10,9 @@ import { changesView } from "../flags/words.js";
 import { count, dateTime, shown } from "../format.js";
 import { VALUE_BYTES_MAX, diffView } from "../keys/diff.js";
 import { author } from "../keys/history.js";
-import { batchesOf, oneByOne, runJob } from "../keys/job.js";
-import { bringBack, expiresSoon } from "../keys/undo.js";
-import { byteLength, keptOf, unchangedSince } from "../keys/values.js";
+import { batchesOf, runJob } from "../keys/job.js";
+import { bringBack, expiresSoon, operationOf, writeBack } from "../keys/undo.js";
+import { byteLength } from "../keys/values.js";
 import { problemArea } from "../problems.js";
 import { ROLLOUT_KEY } from "../keys/reserved_keys.js";
 import { mayWriteKey, session } from "../session.js";
@@ -193,12 +193,7 @@ async function undoAtOnce(namespace, keys) {
     if (await bringBack(namespace, writes[0])) throw new Error(CHANGED_AGAIN);
     return;
   }
-  const operations = writes.map(({ key, old, now }) => ({
-    key,
-    ...(old ? { op: "put", value: old.bytes, ...keptOf(old) } : { op: "delete" }),
-    ...unchangedSince(now),
-  }));
-  await session.client.write(namespace.id, operations).catch((error) => {
+  await session.client.write(namespace.id, writes.map(operationOf)).catch((error) => {
     throw error.code === "precondition_failed" ? new Error(CHANGED_AGAIN) : error;
   });
 }
@@ -206,6 +201,6 @@ async function undoAtOnce(namespace, keys) {
 function undoOneByOne(namespace, keys) {
   return runJob("Undo", "undone", async (job) => {
     const writes = await writesFor(namespace, keys);
-    await job.each(oneByOne(writes), ([write]) => bringBack(namespace, write));
+    await writeBack(job, namespace, ["undo", keys.map((key) => key.name)], writes);
   });
 }

@@ -7,7 +7,9 @@ import { count, number, shown } from "../format.js";
 import { admin, rightsIn, session } from "../session.js";
 import { choice, field, input, note, select } from "../widgets.js";
 import { allowedParts, batchesOf, keysOf, oneByOne, runJob } from "./job.js";
+import { RESERVED_PREFIX } from "./reserved_keys.js";
 import { byteLength, keptOf } from "./values.js";
+import { saveOldValues, writeWhole } from "./whole_change.js";
 
 const NAMES_SHOWN_MAX = 8;
 const GONE = "Keys that no longer exist were skipped.";
@@ -50,8 +52,12 @@ export async function deleteKeys(namespace, selection) {
   if (!isWanted) return false;
   return runJob("Delete", "deleted", async (job) => {
     const keys = await ready;
-    await job.each(batchesOf(keys, byteLength), async (batch) => {
-      await session.client.write(namespace.id, batch.map((key) => ({ op: "delete", key })));
+    const deletes = (batch) => batch.map((key) => ({ op: "delete", key }));
+    const room = deletes(keys.slice(0, 255));
+    await saveOldValues(job, namespace, keys);
+    const change = { namespace, action: ["delete", selection], keys, room };
+    await writeWhole(job, change, batchesOf(keys, byteLength), async (batch) => {
+      await session.client.write(namespace.id, deletes(batch));
     });
   });
 }
@@ -71,13 +77,15 @@ export async function restoreKeys(namespace, selection) {
         const page = await client.listDeleted(namespace.id, query);
         const own = page.keys.find((key) => key.name === prefix) ?? { name: prefix };
         for (const { name, version } of isPrefix ? page.keys : [own]) {
-          job.showFound(found.push({ key: name, version }));
+          // An old mark that returns would stop `kvp2p sync`.
+          if (!name.startsWith(RESERVED_PREFIX)) job.showFound(found.push({ key: name, version }));
         }
         cursor = isPrefix && page.cursor;
       } while (cursor);
     }
     const reason = "Keys that exist again, or whose value is gone, were skipped.";
-    await job.each(oneByOne(found), async ([{ key, version }]) => {
+    const change = { namespace, action: ["restore", selection], keys: found.map(({ key }) => key) };
+    await writeWhole(job, change, oneByOne(found), async ([{ key, version }]) => {
       const value = version && (await client.get(namespace.id, key, { version }));
       if (!value) return reason;
       return client
@@ -115,7 +123,11 @@ export async function copyKeys(namespace, selection) {
     const copyOf = (key) => wish.prefix + key.slice(old.length);
     // Otherwise the result would depend on the order of the writes.
     const originals = new Set(wish.target === namespace.id ? keys : []);
-    await job.each(oneByOne(keys), async ([key]) => {
+    const target = writable.find(({ id }) => id === wish.target);
+    const copies = keys.map(copyOf);
+    if (wish.overwrite) await saveOldValues(job, target, copies);
+    const change = { namespace: target, action: ["copy", selection, wish.prefix], keys: copies };
+    await writeWhole(job, change, oneByOne(keys), async ([key]) => {
       if (originals.has(copyOf(key))) return "Copies that would replace an original were skipped.";
       const value = await client.get(namespace.id, key);
       if (!value) return GONE;
@@ -145,7 +157,10 @@ export async function expireKeys(namespace, selection) {
   });
   if (!wish) return false;
   return runJob("Expire", "changed", async (job) => {
-    await job.each(oneByOne(await job.keysOf(namespace, selection)), async ([key]) => {
+    const keys = await job.keysOf(namespace, selection);
+    await saveOldValues(job, namespace, keys);
+    const change = { namespace, action: ["expire", selection], keys };
+    await writeWhole(job, change, oneByOne(keys), async ([key]) => {
       const value = await client.get(namespace.id, key);
       if (!value) return GONE;
       const options = { ...keptOf(value), ...wish, ifVersion: value.version };

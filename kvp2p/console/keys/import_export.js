@@ -1,40 +1,52 @@
 // `kvp2p import` and `export`, with the same files, except for entries that delete: a JSON array of
 // {"key", "value", "base64"?, "metadata"?, "headers"?, "expiration"?, "expiration_ttl"?}.
 //
-// Keeps true: the whole file is checked before the first write. An incomplete export is not saved.
+// Keeps true: the whole file is checked before the first write. An export is saved only if it is
+// complete, and shows one moment.
 
 import { ask } from "../dialogs.js";
-import { download, el } from "../dom.js";
+import { el } from "../dom.js";
 import { number, shown } from "../format.js";
 import { session } from "../session.js";
 import { field } from "../widgets.js";
+import { exactLineOf, isExact, saveLines } from "./bulk_file.js";
 import { allowedParts, batchesOf, oneByOne, runJob } from "./job.js";
-import {
-  HEADERS, base64Of, byteLength, headerLines, keptOf, parseExact, textOf,
-} from "./values.js";
+import { RESERVED_PREFIX } from "./reserved_keys.js";
+import { HEADERS, byteLength, headerLines, parseExact } from "./values.js";
+import { saveOldValues, writeWhole } from "./whole_change.js";
 
 const FIELDS = ["key", "value", "base64", "metadata", "headers", "expiration", "expiration_ttl"];
 const TTL_SECONDS_MIN = 1;
 const BYTES_MAX = { key: 512, metadata: 1024, headers: 512 };
 const BATCHED_BYTES_MAX = 16 * 1024;
+const CHANGED = "keys have changed while they were read. Try again, or use `kvp2p export`";
 const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist are overwritten.";
 
 export function exportKeys(namespace, selection) {
   return runJob("Export", "read", async (job) => {
-    const lines = new Map(); // by key; null until the value is known
-    for (const { name, isPrefix } of allowedParts(selection)) {
-      if (isPrefix) await readPrefix(namespace, name, lines, job);
-      else lines.set(name, null);
+    const parts = allowedParts(selection);
+    const found = await readParts(namespace, parts, job);
+    // Each part is one moment. Together they are one if none has changed meanwhile.
+    const again = parts.length > 1 ? await readParts(namespace, parts, job) : found;
+    const isSame = ([key, { version }]) => again.get(key)?.version === version;
+    if (!job.stopped.aborted && !(again.size === found.size && [...found].every(isSame))) {
+      throw new Error(CHANGED);
     }
-    const keys = [...lines.keys()].sort();
-    const known = keys.filter((key) => lines.get(key));
-    const missing = keys.filter((key) => !lines.get(key));
+    const keys = [...found.keys()].sort();
+    const lines = new Map();
+    const [known, missing] = [true, false].map((exact) =>
+      keys.filter((key) => isExact(found.get(key)) === exact),
+    );
     await job.each([known, ...oneByOne(missing)], async (batch) => {
-      if (batch === known) return;
-      const [key] = batch;
-      const value = await session.client.get(namespace.id, key);
-      if (!value) return "Keys that were deleted meanwhile were skipped.";
-      lines.set(key, lineOf(key, value.bytes, keptOf(value)));
+      for (const key of batch) {
+        const listed = found.get(key);
+        const line = await exactLineOf(namespace, key, listed);
+        if (!line && listed.expiresAt * 1000 < Date.now() + 1_000 && listed.expiresAt) {
+          return "Keys that have expired meanwhile were skipped.";
+        }
+        if (!line) throw new Error(CHANGED);
+        lines.set(key, line);
+      }
     });
     const name = `${namespace.title}.json`;
     job.notes.push(job.isComplete ? `The file is ${shown(name)}.` : "No file was saved.");
@@ -43,43 +55,41 @@ export function exportKeys(namespace, selection) {
   });
 }
 
-export function saveLines(name, lines) {
-  download(name, ["[", ...lines.map((line, at) => (at ? ",\n" : "\n") + line), "\n]\n"]);
-}
-
-// A watch sends all small values in one response, which is much faster than a request for each.
-// Its metadata is parsed already. So keys whose numbers may have been rounded are left for GET.
-async function readPrefix(namespace, prefix, lines, job) {
-  const options = { prefix, values: true, largeValues: false, signal: job.stopped };
-  for await (const event of session.client.watch(namespace.id, options)) {
-    const { type, key, bytes, metadata, headers, expiresAt } = event;
-    if (type === "ready") return;
-    if (type === "put") {
-      const isExact = bytes && !mayBeRounded(metadata);
-      lines.set(key, isExact ? lineOf(key, bytes, { metadata, headers, expiresAt }) : null);
-    } else if (type === "reset") {
-      for (const name of lines.keys()) if (name.startsWith(prefix)) lines.delete(name);
-    } else if (type !== "skipped") {
-      lines.delete(key);
+async function readParts(namespace, parts, job) {
+  const found = new Map();
+  for (const { name, isPrefix } of parts) {
+    if (job.stopped.aborted) break;
+    if (isPrefix) {
+      await readPrefix(namespace, name, found, job);
+      continue;
     }
-    job.showFound(lines.size);
+    // In a list with the key as its prefix, the key itself comes first.
+    const query = { prefix: name, limit: 1, values: true };
+    const [first] = (await session.client.listPage(namespace.id, query)).keys;
+    if (first?.name === name) found.set(name, first);
   }
+  return found;
 }
 
-function mayBeRounded(value) {
-  if (typeof value === "number") return Math.abs(value) > Number.MAX_SAFE_INTEGER;
-  return typeof value === "object" && Object.values(value ?? {}).some(mayBeRounded);
-}
-
-export function lineOf(key, bytes, { metadata, headers = {}, expiresAt }) {
-  const text = textOf(bytes);
-  const content = text === null ? { value: base64Of(bytes), base64: true } : { value: text };
-  const more = {
-    metadata: metadata ?? undefined,
-    headers: Object.keys(headers).length ? headers : undefined,
-    expiration: expiresAt ?? undefined,
-  };
-  return JSON.stringify({ key, ...content, ...more });
+// A watch sends all small values in one response. When it is ready, they are those of one moment.
+async function readPrefix(namespace, prefix, found, job) {
+  const options = { prefix, values: true, largeValues: false, signal: job.stopped };
+  const skipped = new Set();
+  let isReady = false;
+  for await (const event of session.client.watch(namespace.id, options)) {
+    const { type, key } = event;
+    isReady = type === "ready" || (isReady && type !== "reset");
+    if (type === "reset") {
+      skipped.clear();
+      for (const name of found.keys()) if (name.startsWith(prefix)) found.delete(name);
+    } else if (key) {
+      skipped[type === "skipped" ? "add" : "delete"](key);
+      if (type === "put") found.set(key, event);
+      else found.delete(key);
+    }
+    if (isReady && skipped.size === 0 && !event.more) return;
+    job.showFound(found.size);
+  }
 }
 
 export async function importKeys(namespace) {
@@ -97,7 +107,10 @@ export async function importKeys(namespace) {
     // The values of an atomic write never go to the bucket.
     const own = (await client.namespaces()).find((listed) => listed.id === namespace.id);
     const bytesMax = Math.min(BATCHED_BYTES_MAX, own?.bucketThreshold ?? Infinity);
-    await job.each(batchesOf(parsed.puts, (put) => bytesInBatch(put, bytesMax)), async (batch) => {
+    const batches = batchesOf(parsed.puts, (put) => bytesInBatch(put, bytesMax));
+    const keys = parsed.puts.map((put) => put.key);
+    await saveOldValues(job, namespace, keys);
+    await writeWhole(job, { namespace, action: ["import", keys], keys }, batches, async (batch) => {
       const [first] = batch;
       if (batch.length > 1) await client.write(namespace.id, batch);
       else await client.put(namespace.id, first.key, first.value, first);
@@ -131,9 +144,13 @@ function parseFile(bytes) {
     throw new Error("the file must contain a JSON array of objects with key and value");
   }
   const byKey = new Map(entries.map(putOf).map((put) => [put.key, put]));
-  const puts = [...byKey.values()].filter((put) => !(put.expiresAt <= Date.now() / 1000));
-  const [repeated, expired] = [entries.length - byKey.size, byKey.size - puts.length];
+  // The file of an export may have the marks of its namespace, which would stop `kvp2p sync` here.
+  const data = [...byKey.values()].filter((put) => !put.key.startsWith(RESERVED_PREFIX));
+  const puts = data.filter((put) => !(put.expiresAt <= Date.now() / 1000));
+  const [repeated, expired] = [entries.length - byKey.size, data.length - puts.length];
+  const reserved = byKey.size - data.length;
   const notes = [
+    reserved && `Skipped, because they begin with ${RESERVED_PREFIX}: ${number(reserved)}.`,
     repeated && `Skipped, because a later entry has the same key: ${number(repeated)}.`,
     expired && `Skipped, because they have expired: ${number(expired)}.`,
   ];

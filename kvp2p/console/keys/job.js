@@ -9,6 +9,7 @@ import { count, number, shown } from "../format.js";
 import { problemArea } from "../problems.js";
 import { allowedPrefixes, session } from "../session.js";
 import { button } from "../widgets.js";
+import { RESERVED_PREFIX } from "./reserved_keys.js";
 
 // A browser opens six connections to a port. Watches use two of them.
 const WORKERS = 4;
@@ -61,6 +62,10 @@ class Job {
 
   get isComplete() {
     return !this.stopped.aborted && this.#failures.length === 0;
+  }
+
+  get hasWritten() {
+    return this.#tally.done + this.#tally.unknown > 0;
   }
 
   // Requests that are on their way still end, so that their outcome is known.
@@ -129,13 +134,16 @@ class Job {
 }
 
 // Return the keys of a selection, or a part of them if `stopped` aborts. `onFound` gets each count.
+// The keys in which commands keep their state count only if they are selected themselves.
 export async function keysOf(namespace, selection, stopped, onFound) {
   const keys = [];
+  const isWanted = (key, part) =>
+    !key.startsWith(RESERVED_PREFIX) || part.startsWith(RESERVED_PREFIX);
   for (const { name, isPrefix } of allowedParts(selection)) {
     const found = isPrefix ? session.client.list(namespace.id, { prefix: name }) : [{ name }];
     for await (const key of found) {
       if (stopped.aborted) return keys;
-      onFound(keys.push(key.name));
+      if (isWanted(key.name, name)) onFound(keys.push(key.name));
     }
   }
   return keys;

@@ -2,19 +2,20 @@
 //
 // Keeps true: all earlier values are read before the first write, because the writes fill the
 // history. If the undo stops halfway, they are saved in a file. So are the replaced values, if the
-// history has not kept them. Each write is conditional: the key must still be as in the preview.
+// history cannot keep them. Each write is conditional: the key must still be as in the preview.
 // Reserved keys are no data. The marks of imports that are undone go last, as in import_mark.py.
 
 import { ask, inform } from "../dialogs.js";
 import { el } from "../dom.js";
 import { UNITS } from "../duration.js";
 import { count, dateTime, number, shown, size } from "../format.js";
-import { session } from "../session.js";
+import { allowedPrefixes, session } from "../session.js";
 import { clamped, field, input, note, select, table } from "../widgets.js";
-import { lineOf, saveLines } from "./import_export.js";
-import { oneByOne, runJob } from "./job.js";
-import { IMPORT_PREFIX, RESERVED_PREFIX } from "./reserved_keys.js";
-import { headerLines, keptOf, metadataText, textOf, unchangedSince } from "./values.js";
+import { lineOf, saveLines } from "./bulk_file.js";
+import { batchesOf, oneByOne, runJob } from "./job.js";
+import { IMPORT_PREFIX, RESERVED_PREFIX, ROLLOUT_KEY, SCOPED_PREFIX } from "./reserved_keys.js";
+import { byteLength, headerLines, keptOf, metadataText, textOf, unchangedSince } from "./values.js";
+import { asciiOnly, historyBytes, historyHolds, listMarks, writeWhole } from "./whole_change.js";
 
 const KEYS_SHOWN_MAX = 10;
 const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the size
@@ -81,33 +82,29 @@ export async function undoKeys(namespace, prefix) {
       ]);
       job.showFound(writes.push({ key, now, old, replaced }));
     }
-    // New keys and larger values wait for the other writes, which make room within a quota.
-    const grows = ({ old, now }) => Boolean(old) && (!now || old.bytes.length > now.size);
-    writes.sort((a, b) => grows(a) - grows(b));
-    let room = Promise.resolve();
-    await job.each(oneByOne(writes), ([write]) => {
-      if (grows(write)) return room.then(() => bringBack(namespace, write));
-      const sent = bringBack(namespace, write);
-      room = Promise.allSettled([room, sent]);
-      return sent;
-    });
-    const isWhole = job.isComplete && job.notes.length === 0; // no key was left alone
-    for (const mark of marks.undone) {
-      const problem = isWhole ? await bringBack(namespace, { key: mark.name, now: mark }) : true;
-      if (problem) job.notes.push(waitsFor(mark));
-    }
-    job.notes.push(...waiting);
-    if (keys.length === 0) return;
     const save = (which, valueOf) => {
       const name = `${namespace.title}-${which}.json`;
       const line = (key, it) => lineOf(key, it.bytes, keptOf(it));
       saveLines(name, writes.filter(valueOf).map((write) => line(write.key, valueOf(write))));
       job.notes.push(`The history may lack the ${which} values. They are in ${shown(name)}.`);
     };
+    const bytesOf = ({ key, replaced }) => (replaced ? historyBytes(key, replaced) : 0);
+    const holds = await historyHolds(namespace);
+    const isHeld = holds(writes.reduce((sum, write) => sum + bytesOf(write), 0));
+    if (!isHeld) save("replaced", (write) => write.replaced);
+    const notes = job.notes.length;
+    await writeBack(job, namespace, ["undo", at], writes);
+    const isWhole = job.isComplete && job.notes.length === notes; // no key was left alone
+    for (const mark of marks.undone) {
+      const problem = isWhole ? await bringBack(namespace, { key: mark.name, now: mark }) : true;
+      if (problem) job.notes.push(waitsFor(mark));
+    }
+    job.notes.push(...waiting);
+    if (keys.length === 0) return;
     if (!job.isComplete) save("earlier", (write) => write.old);
     await session.client.listAt(namespace.id, plan.version, { prefix: keys[0].name }).then(
       () => job.notes.push(`To undo this undo, go back to the version ${plan.version}.`),
-      () => save("replaced", (write) => write.replaced),
+      () => isHeld && save("replaced", (write) => write.replaced),
     );
   });
 }
@@ -116,26 +113,68 @@ function waitsFor(mark) {
   return `Sync waits until an import is complete, or until you delete ${shown(mark.name)}.`;
 }
 
-// Return the marks of imports. Those in `undone` have begun after `at`, within the prefix.
+// Write earlier values back: at once if they fit into one write, and otherwise with a mark.
+export async function writeBack(job, namespace, action, writes) {
+  const bytesOf = ({ key, old }) =>
+    (old?.bytes.length ?? 0) + byteLength(JSON.stringify([key, old?.metadataText, old?.headers]));
+  const operations = writes.filter(({ old, now }) => old || now).map(operationOf);
+  const change = { namespace, action, keys: writes.map(({ key }) => key) };
+  if (operations.length > 1 && batchesOf(writes, bytesOf).length === 1 && !job.stopped.aborted) {
+    const error = await session.client.write(namespace.id, operations).then(() => null, (it) => it);
+    // After these errors, the other keys must still be written.
+    if (!["precondition_failed", "bad_expiry"].includes(error?.code)) {
+      return writeWhole(job, change, [writes], () => error && Promise.reject(error));
+    }
+  }
+  // New keys and larger values wait for the other writes, which make room within a quota.
+  const grows = ({ old, now }) => Boolean(old) && (!now || old.bytes.length > now.size);
+  let room = Promise.resolve();
+  const sorted = writes.toSorted((a, b) => grows(a) - grows(b));
+  return writeWhole(job, change, oneByOne(sorted), ([write]) => {
+    if (grows(write)) return room.then(() => bringBack(namespace, write));
+    const sent = bringBack(namespace, write);
+    room = Promise.allSettled([room, sent]);
+    return sent;
+  });
+}
+
+export function operationOf({ key, old, now }) {
+  const write = old ? { op: "put", value: old.bytes, ...keptOf(old) } : { op: "delete" };
+  return { key, ...write, ...unchangedSince(now) };
+}
+
+// Return the marks of bulk changes. Those in `undone` have begun after `at`, within the prefix.
 async function marksOf(namespace, at, prefix) {
   const marks = { undone: [], others: [] };
   const start = JSON.stringify(prefix).slice(0, -1);
-  const options = { prefix: IMPORT_PREFIX, values: true, linearizable: true };
-  try {
-    for await (const mark of session.client.list(namespace.id, options)) {
-      const isWithin = (mark.value ?? "").startsWith(asciiOnly(start));
-      const { keys } = await listAt(namespace, at, { prefix: mark.name });
-      marks[isWithin && !keys[0]?.then ? "undone" : "others"].push(mark);
-    }
-  } catch (error) {
-    if (error.code !== "forbidden") throw error;
+  const earlier = new Set();
+  const own = allowedPrefixes("").map((each) => each && SCOPED_PREFIX + each);
+  for (const names of own[0] ? own : [IMPORT_PREFIX, ROLLOUT_KEY]) {
+    let cursor = null;
+    do {
+      const page = await listAt(namespace, at, { prefix: names, cursor });
+      for (const mark of page.keys) requireWhole(mark, prefix);
+      for (const mark of page.keys) if (mark.then) earlier.add(mark.name);
+      cursor = page.cursor;
+    } while (cursor);
+  }
+  for (const mark of await listMarks(namespace)) {
+    const isWithin = (mark.value ?? "").startsWith(asciiOnly(start));
+    marks[isWithin && !earlier.has(mark.name) ? "undone" : "others"].push(mark);
   }
   return marks;
 }
 
-// Escape JSON as Python does, which has written the marks.
-function asciiOnly(json) {
-  return json.replace(/[^ -~]/g, (unit) => `\\u${unit.charCodeAt().toString(16).padStart(4, "0")}`);
+// Refuse a time within a change, unless its mark still holds `kvp2p sync` back.
+function requireWhole({ name, then, now }, prefix) {
+  const scope = name.startsWith(SCOPED_PREFIX) ? name.slice(SCOPED_PREFIX.length, -17) : "";
+  const overlaps = scope.startsWith(prefix) || prefix.startsWith(scope);
+  if (overlaps && then?.metadata?.incomplete && !now?.metadata?.incomplete) {
+    throw new Error(
+      "at that time, an import or another change of many keys was only half done. " +
+        "Choose an earlier time",
+    );
+  }
 }
 
 function listAt(namespace, at, options) {
