@@ -147,8 +147,8 @@ def not_readable(name: str) -> RequestError:
 
 
 def still_loading(name: str) -> RequestError:
-    """Return the error for a namespace of which an edge has only some rows."""
-    message = f"this edge has not received all keys of the namespace {name[:80]!r} yet; retry"
+    """Return the error for a namespace of which a node has only some rows."""
+    message = f"this node has not received all keys of the namespace {name[:80]!r} yet; retry"
     return RequestError("not_ready", message)
 
 

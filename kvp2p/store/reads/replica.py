@@ -273,8 +273,8 @@ class Replica:
     `refuses_if_removed`, reads raise RequestError `unavailable` once the node knows of its removal.
 
     On an edge, each method raises RequestError `namespace_not_held` in place of
-    `namespace_not_found`, and `not_ready` for a namespace that has not arrived completely. A
-    namespace that needs a later release of this library raises `upgrade_required`.
+    `namespace_not_found`. A namespace that has not arrived completely raises `not_ready`, and one
+    that needs a later release of this library raises `upgrade_required`.
     """
 
     def __init__(
@@ -358,10 +358,13 @@ class Replica:
         self.close()
 
     def check(self) -> None:
-        """Raise StoreError if the file was removed or replaced. Programs that run for long call
-        this regularly.
-        """
+        """Raise StoreError if the file was removed or replaced. A node's processes then end."""
         self.store.check_in_place()
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether this reads the file that its directory has now. Raises StoreError."""
+        return self._rows is not None and file_key(self._directory) == self.store.environment.file
 
     def view(self) -> View:
         """Open a read transaction: `with replica.view() as view`."""
@@ -650,7 +653,7 @@ class Replica:
         generation = self.system_generation(transaction)
         offset_ms = self.fact(transaction, meta.CLOCK_OFFSET)
         names = known.names
-        if known.transaction < 0 or known.generation != generation:
+        if known.transaction < 0 or known.generation != generation or names.loading is None:
             reader = StoreReadTransaction(self.store.tables(transaction), self.store.decoded)
             if self._refuses_if_removed:
                 require_not_removed(reader)
