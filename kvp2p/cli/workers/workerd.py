@@ -151,7 +151,7 @@ def _one_line(lines: Sequence[str]) -> str:
 
 def _overwrite(path: Path, content: bytes) -> None:
     """Write a file in place, and pad it with spaces. A new file gets _SPARE_BYTES more."""
-    path.touch()
+    path.touch(mode=0o600)  # a configuration has the token and the secrets
     with path.open("r+b") as file:
         file.write(content.ljust(path.stat().st_size or len(content) + _SPARE_BYTES))
 

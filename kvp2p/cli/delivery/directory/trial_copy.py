@@ -12,6 +12,7 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
@@ -88,7 +89,7 @@ def _keep(present: OpenFolder, name: str, found: os.stat_result, copy: Path) -> 
 
 
 def _copy_file(file: IO[bytes], path: Path) -> None:
-    with path.open("xb") as copy:
+    with open(path, "xb", opener=partial(os.open, mode=0o600)) as copy:
         shutil.copyfileobj(file, copy)
 
 
