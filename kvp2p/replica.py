@@ -29,7 +29,7 @@ from kvp2p.core.limits import LIST_KEYS_MAX
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica, ReplicaChange
 
-_CHECK_S: Final = 0.5  # a check costs about as much as five reads
+_CHECK_S: Final = 0.5  # a check costs about as much as seven reads
 # A watch waits this long for the next store. A person may be replacing the node; guess.
 STORE_WAIT_S_MAX: Final = 600.0
 
