@@ -5,6 +5,8 @@ Keeps true
 * Readers see only committed states of the cluster, without the values that have expired. Events
   change a *draft*. Readers get it when the watch is ready, no group is open, no key is
   `skipped`, and the node is not catching up.
+* A mirror never goes back to an older state of the same cluster and epoch, also after a start from
+  its file. Each watch names the position of its state, and a node that is behind it sends no keys.
 * A start ends. Only keys and values that arrive prolong it.
 * A mirror that has started never ends by itself. After a failure it keeps its state, and retries.
 * The mirror of a blocking client runs no event loop. With gevent, all threads would see that.
@@ -35,7 +37,7 @@ from collections.abc import (
     ValuesView,
 )
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote
@@ -46,7 +48,7 @@ from kvp2p.client.documents import Change, change_of
 from kvp2p.client.errors import RequestFailed, Unavailable
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, fork_safe_lock, target_of
 from kvp2p.client.steps import Deliver, Pause, Series
-from kvp2p.client.watching import ValueFetcher, watch_events
+from kvp2p.client.watching import KeptPosition, ValueFetcher, watch_events
 
 # Guesses.
 KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key
@@ -197,8 +199,9 @@ class _StartOver(Exception):
 class _Draft:
     """The state after all events of one watch."""
 
-    def __init__(self, mirror: Mirror, bytes_max: int) -> None:
+    def __init__(self, mirror: Mirror, bytes_max: int, kept: KeptPosition) -> None:
         self._mirror = mirror
+        self._kept = kept
         self._bytes_max = bytes_max
         self._lag_s = 0.0
         self._reset()
@@ -226,6 +229,7 @@ class _Draft:
             mirror = self._mirror
             with _lock:  # a thread that waits for the first state must not see it too early
                 changes = mirror._apply(puts, self._expired_upto)
+                self._kept.move_to(change.position)
                 if change.event in ("ready", "caught_up") or mirror.error or not mirror._current_at:
                     self._confirm()
                 mirror._catch_ups += change.event == "caught_up"
@@ -284,7 +288,9 @@ class MirrorSource:
     waits: bool = True  # for the first state. Otherwise the caller must look at the mirror
     # With this, the mirror has only the keys that it accepts, and fetches no large value.
     accepts: Callable[[str], bool] | None = None
+    kept: KeptPosition = field(default_factory=KeptPosition)  # of the state that readers see
     _saved_at: float = 0.0  # the `current_at` in the file
+    _saved_position: str = ""
     _save_error: int | None = None
     _loaded_at: float = 0.0  # the `current_at` before the first watch
     _deadline: float = math.inf  # of the start, in monotonic seconds
@@ -351,9 +357,16 @@ class MirrorSource:
         replaced_at: dict[str, float] = {}
         prefer = b"await-prefix=" + quote(os.fsencode(self.awaited_prefix), safe="").encode()
         headers = ((b"Prefer", prefer),) if self.awaited_prefix else ()
-        draft = _Draft(mirror, self.bytes_max)
+        draft = _Draft(mirror, self.bytes_max, self.kept)
         watch = watch_events(
-            self.nodes, target_after, None, note_break, draft.note_lag, note_waiting, headers
+            self.nodes,
+            target_after,
+            None,
+            note_break,
+            draft.note_lag,
+            note_waiting,
+            headers,
+            self.kept,
         )
         if self.has_values and self.accepts is None:
             watch = ValueFetcher(self.nodes, self.namespace, note_failure, note_replaced).add_to(
@@ -452,6 +465,7 @@ class MirrorSource:
             if source == (self.namespace, self.prefix):
                 mirror._show(puts)
                 mirror._current_at = self._saved_at = self._loaded_at = current_at
+                self.kept.text = self._saved_position = str(saved.get("position", ""))
                 mirror._is_saved = True
         except FileNotFoundError:
             pass
@@ -459,7 +473,8 @@ class MirrorSource:
             _LOG.warning("the mirror cannot read %s, and starts without it: %s", self.file, error)
 
     def _is_save_due(self, mirror: Mirror) -> bool:
-        is_due = not mirror._is_saved or mirror._current_at > self._saved_at + SAVE_AGE_S
+        is_same = mirror._is_saved and self.kept.text == self._saved_position
+        is_due = not is_same or mirror._current_at > self._saved_at + SAVE_AGE_S
         return bool(self.file and mirror._current_at and is_due)
 
     def _save(self, mirror: Mirror) -> None:
@@ -468,10 +483,10 @@ class MirrorSource:
             with _lock:
                 mirror._is_saved = True
                 puts = list(mirror._puts.values())
-                current_at = mirror._current_at
+                current_at, position = mirror._current_at, self.kept.text
             try:
-                self._write(self.file, puts, current_at)
-                self._saved_at = current_at
+                self._write(self.file, puts, current_at, position)
+                self._saved_at, self._saved_position = current_at, position
                 self._save_error = None
             except OSError as error:
                 if error.errno != self._save_error:
@@ -479,13 +494,14 @@ class MirrorSource:
                 mirror._is_saved = False
                 self._save_error = error.errno
 
-    def _write(self, file: Path, puts: list[Change], current_at: float) -> None:
+    def _write(self, file: Path, puts: list[Change], current_at: float, position: str) -> None:
         """Replace the file in one step. Only its owner may read it."""
         head = {
             "format": FILE_FORMAT,
             "namespace": self.namespace,
             "prefix": self.prefix,
             "current_at": current_at,
+            "position": position,
         }
         descriptor, name = tempfile.mkstemp(prefix=f"{file.name}.", dir=file.parent)
         try:
@@ -524,15 +540,17 @@ class MirrorProgress(NamedTuple):
     """What `kvp2p sync` and `run` must know to combine mirrors.
 
     `catch_ups` have ended. With each of the `resets`, the mirror has got all keys anew.
+    `position` is the text of its `KeptPosition`.
     """
 
     has_state: bool
     is_catching_up: bool
     catch_ups: int
     resets: int
+    position: str
 
 
-def progress_of(mirror: Mirror) -> MirrorProgress:
+def progress_of(mirror: ThreadMirror) -> MirrorProgress:
     """Return the progress of a mirror, as of one moment."""
     with _lock:
         return MirrorProgress(
@@ -540,6 +558,7 @@ def progress_of(mirror: Mirror) -> MirrorProgress:
             is_catching_up=mirror._is_catching_up,
             catch_ups=mirror._catch_ups,
             resets=mirror._resets,
+            position=mirror._source.kept.text,
         )
 
 

@@ -25,6 +25,7 @@ from kvp2p.cli.delivery.followed_keys import (
     FollowedKeys,
     KeyState,
     StateRefused,
+    no_keys,
 )
 from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, signal_group
 from kvp2p.cli.delivery.options import DAY_S, Namespaces, QuietMs, StrippedPrefix
@@ -69,7 +70,7 @@ def run(
         ),
     ] = None,
     allows_empty: Annotated[
-        bool, Option("--allow-empty", help="Drop all variables if a start finds no keys.")
+        bool, Option("--allow-empty", help="Start the program even if there are no keys.")
     ] = False,
     quiet_ms: QuietMs = QUIET_MS_DEFAULT,
     timeout: Annotated[
@@ -95,10 +96,10 @@ def run(
     --allow, only the list of these names protects you, and no such list is complete.
 
     With --state-file, the program starts with its last variables if no node answers, the node is
-    catching up, a large change is incomplete, or the keys are refused or all missing.
+    behind them or catching up, a large change is incomplete, or the keys are refused or missing.
 
-    Exit codes before the start: 1 the keys were refused; 3 there is no whole state; 127 the program
-    cannot be started.
+    Exit codes before the start: 1 the keys were refused, or there are none; 3 there is no whole
+    state; 127 the program cannot be started.
 
     Examples:
       kvp2p run common shop-berlin --prefix env/ --allow 'APP_*' --state-file env.json -- ./server
@@ -167,7 +168,8 @@ class _Environment:
         except StateRefused as error:
             say(f"kvp2p: {self._saved.path} is not used: {shown(str(error))}")
             return None
-        return variables
+        self._keys.start_from(self._saved.positions)
+        return variables if variables or self._allows_empty else None
 
     def follow(self) -> None:
         while True:
@@ -201,18 +203,16 @@ class _Environment:
             return False
         _require_values(variables)
         if self._saved is not None:
-            self._saved.save(variables)
+            self._saved.save(variables, state.positions)
         self.variables = variables
         return True
 
     def _require_keys(self, state: KeyState) -> None:
-        """Refuse to drop all variables because of a wrong name, or of an emptied cluster."""
-        if not state.is_suspiciously_empty or self._allows_empty:
-            return
-        advice = "Check the namespaces and --prefix. If that is right, pass --allow-empty"
-        if self.variables:
-            raise StateRefused(f"there are no keys, so all variables would be dropped. {advice}")
-        say(f"kvp2p: there are no keys, so the program gets no variables. {advice}")
+        """Refuse an empty state, whose cause may be a wrong name, or an emptied cluster."""
+        if state.is_suspiciously_empty and not self._allows_empty:
+            if self.variables:
+                raise no_keys("all variables would be dropped")
+            raise no_keys("the program would get no variables")
 
     def _note_waiting(self, reason: str) -> None:
         if reason and not self._waiting:

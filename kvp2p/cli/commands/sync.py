@@ -30,13 +30,14 @@ from kvp2p.cli.delivery.options import (
 )
 from kvp2p.cli.delivery.reports import Reporter
 from kvp2p.cli.delivery.sync_loop import locked, reporter_for, sync_while
-from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
+from kvp2p.cli.delivery.syncer import Syncer, SyncOptions, files_of_keys
 from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.cli.standard_streams import exiting_on_signals
+from kvp2p.client.status.wording import counted
 from kvp2p.runtime.log_stream import stderr_without_waiting
 
 
@@ -55,10 +56,19 @@ def sync(
     ] = None,
     template: Annotated[
         list[str] | None,
-        Option(metavar="FILE[:NAME]", help="Also render this Jinja template. Can be repeated."),
+        Option(
+            metavar="FILE[:NAME]",
+            help="Render this Jinja template, in place of a file for each key. Can be repeated.",
+        ),
     ] = None,
+    has_keys_too: Annotated[
+        bool, Option("--with-keys", help="Write a file for each key beside those of --template.")
+    ] = False,
     has_only_templates: Annotated[
-        bool, Option("--templates-only", help="Write no file for a key, only those of --template.")
+        bool,
+        Option(
+            "--templates-only", help="Delete the files of keys that an earlier run has written."
+        ),
     ] = False,
     mode: Annotated[
         str,
@@ -90,7 +100,8 @@ def sync(
         ),
     ] = None,
     allows_empty: Annotated[
-        bool, Option("--allow-empty", help="Delete all files if a start finds no keys.")
+        bool,
+        Option("--allow-empty", help="Accept a start without keys, and delete all files then."),
     ] = False,
     is_once: Annotated[bool, Option("--once", help="End after one pass.")] = False,
     quiet_ms: QuietMs = QUIET_MS_DEFAULT,
@@ -116,22 +127,22 @@ def sync(
 
     The check runs after each switch, before the reload. With {}, it first runs on a copy, so a
     program that watches its files never loads refused ones. If the check or the reload fails, the
-    last good state stays or returns. Without a node, the files stay. A file that never had a key
-    is never deleted. A key such as ../x refuses the whole state.
+    last good state stays or returns. Without a node, or at one that is behind them, the files stay.
+    A file that never had a key is never deleted. A key such as ../x refuses the whole state.
 
     A template reads values as {{ keys["db/host"] }}. An undefined name is an error. Its output
     is NAME within the directory; app.conf.j2 makes app.conf by default.
 
     Exit codes with --once: 0 the files are current, or with a warning the last whole state; 1 the
-    state was refused; 3 the directory has no whole state, and no node has one: none answers, it is
-    catching up, or a large change is incomplete.
+    state was refused, or has no keys; 3 the directory has no whole state, and no node has one: none
+    answers, it is catching up, or a large change is incomplete.
 
     Examples:
       kvp2p sync settings --to ./config --once
       kvp2p sync common shop-berlin --to /etc/till --reports health
       kvp2p sync till --to /etc/till --check 'till --test {}' --reload 'systemctl reload till'
       kvp2p sync assets --to /srv/assets --mode 644
-      kvp2p sync settings --to /etc/app --template app.conf.j2 --templates-only
+      kvp2p sync settings --to /etc/app --template app.conf.j2
       kvp2p sync web --to /etc/nginx --in-place --check 'nginx -t' --reload 'nginx -s reload'
     """
     require_unix("kvp2p sync")
@@ -144,8 +155,10 @@ def sync(
         usage("each report would change the files; use another namespace for --reports")
     if state_dir is not None and not is_in_place:
         usage("--state-dir is only for --in-place")
-    if has_only_templates and not template:
-        usage("--templates-only needs a --template")
+    if (has_only_templates or has_keys_too) and not template:
+        usage(f"{'--with-keys' if has_keys_too else '--templates-only'} needs a --template")
+    if has_only_templates and has_keys_too:
+        usage("use either --with-keys or --templates-only")
     templates = []
     if template:
         from kvp2p.cli.delivery.templates import FileTemplate
@@ -156,8 +169,9 @@ def sync(
     options = SyncOptions(
         namespaces=namespaces,
         templates=templates,
-        has_only_templates=has_only_templates,
+        writes_keys=has_keys_too or not templates,
         allows_empty=allows_empty,
+        awaits_first_key=not is_once,
         check=check,
         reload=partial(run_on_folder, reload, to.absolute(), timeout),
         timeout_s=timeout,
@@ -175,8 +189,8 @@ def sync(
         if not is_once:  # a log that is not read must not keep the files old
             stack.enter_context(stderr_without_waiting())
         has_lock = stack.enter_context(locked(directory))
-        if templates and not has_only_templates and modes.mode & 0o044 and not directory.manifest:
-            say("Note: each key also becomes a file that others can read. See --templates-only.")
+        if not (options.writes_keys or has_only_templates):
+            _require_no_files_of_keys(directory, options)
         if check is not None and not is_once and os.geteuid() == 0:
             say(
                 "Warning: the check runs as root, on files that each writer of the keys can set. "
@@ -189,7 +203,8 @@ def sync(
         try:
             syncer.recover()
             if is_once:
-                has_last_state = directory.has_whole_state_of(namespaces)
+                has_keys = allows_empty or bool(directory.manifest and directory.manifest.has_keys)
+                has_last_state = has_keys and directory.has_whole_state_of(namespaces)
                 _sync_once(keys, syncer, reporter, timeout, has_last_state=has_last_state)
             else:
                 sync_while(has_lock, syncer.step, reporter)
@@ -197,6 +212,17 @@ def sync(
                 raise Failure(REFUSED, "bad_directory", message, "Start `kvp2p sync` again.")
         except KeyboardInterrupt:
             raise SystemExit(INTERRUPTED) from None  # the usual end needs no message
+
+
+def _require_no_files_of_keys(directory: SyncedDirectory, options: SyncOptions) -> None:
+    """The program may need these files, or they may show secrets. Only the user knows."""
+    names = files_of_keys(directory.manifest) - {made.name for made in options.templates}
+    if names:
+        usage(
+            f"{directory.path} has {counted(len(names), 'file')} of keys, such as "
+            f"{min(names)!r}, but --template writes only templates. Pass --with-keys to keep "
+            "these files current, or --templates-only to delete them"
+        )
 
 
 def _sync_once(

@@ -4,6 +4,7 @@ Decides: a later namespace overrides an earlier one, and a burst of writes makes
 Keeps true:
 * A state has whole atomic writes, because it comes from mirrors. There is no new state while a
   reserved key marks a change as incomplete, or while a node is catching up.
+* No state is older than one before it, or than that of `start_from`, within a cluster and epoch.
 * A large value outside the prefix delays nothing, and the first wait has a time limit.
 * Only names and versions are in memory. `read_values` reads exactly these versions [I9].
 In and out: a client in; each new `KeyState` out. The errors are those of the client.
@@ -42,6 +43,12 @@ class StateRefused(Exception):
     """This machine does not use a state of the keys. The text says why."""
 
 
+def no_keys(result: str) -> StateRefused:
+    """Return the refusal of a state that `is_suspiciously_empty`."""
+    advice = "Check the namespaces and --prefix. If that is right, pass --allow-empty"
+    return StateRefused(f"there are no keys, so {result}. {advice}")
+
+
 class FollowedKey(NamedTuple):
     """One version of a key. `size` is that of its value, in bytes."""
 
@@ -55,13 +62,15 @@ class KeyState(NamedTuple):
     """The keys by their names without the prefix.
 
     By namespace, `versions` has the version of its newest key or "", and `rollouts` the version of
-    the reserved key of its rollout. A state `is_suspiciously_empty` if it has no keys, but no watch
-    has reported their deletes. A wrong name or an emptied cluster may be the cause.
+    the reserved key of its rollout. `positions` are for `start_from`. A state
+    `is_suspiciously_empty` if it has no keys, but no watch has reported their deletes. A wrong name
+    or an emptied cluster may be the cause.
     """
 
     keys: dict[str, FollowedKey]
     versions: dict[str, str]
     rollouts: dict[str, str]
+    positions: dict[str, str]
     is_suspiciously_empty: bool = False
 
 
@@ -85,6 +94,7 @@ class FollowedKeys:
         self._prefix = prefix
         self._quiet_s = quiet_s
         self._mirrors: dict[str, ThreadMirror] = {}
+        self._start_positions: Mapping[str, str] = {}
         self._narrowed: set[str] = set()  # the namespaces of which only the prefix is watched
         self._catch_ups: dict[str, int] = {}  # of each started mirror, before the present one
         self._has_changed = threading.Event()
@@ -107,6 +117,10 @@ class FollowedKeys:
                 return f"{namespace} has no newer whole state: {reason}"
         return self._incomplete
 
+    def start_from(self, positions: Mapping[str, str]) -> None:
+        """Accept no older state than a saved one with these positions. Call it before `connect`."""
+        self._start_positions = positions
+
     def connect(self) -> None:
         """Wait until each mirror has a state, a `problem` is known, or the first wait is over.
 
@@ -127,7 +141,8 @@ class FollowedKeys:
             # Only one watch of both shows the reserved keys and the others in their order.
             watched = self._prefix if namespace in self._narrowed else ""
             follow = self._client._follow_names  # noqa: SLF001  not for programs
-            self._mirrors[namespace] = follow(namespace, watched, self._prefix)
+            position = self._start_positions.get(namespace, "")
+            self._mirrors[namespace] = follow(namespace, watched, self._prefix, position)
         mirror = self._mirrors[namespace]
         if _progress(mirror).has_state:
             mirror.on_change(self._note_change)
@@ -227,7 +242,7 @@ class FollowedKeys:
     def _present_state(self) -> KeyState | None:
         versions = dict.fromkeys(self._namespaces, "")
         resets = self._count_resets()
-        state = KeyState(keys={}, versions=versions, rollouts={})
+        state = KeyState(keys={}, versions=versions, rollouts={}, positions={})
         for namespace in self._namespaces:
             for put in self._mirrors[namespace].find_all():
                 if is_reserved(put.key):
@@ -240,6 +255,8 @@ class FollowedKeys:
                     name = put.key.removeprefix(self._prefix)
                     state.keys[name] = FollowedKey(namespace, put.key, put.version, put.size or 0)
                     state.versions[namespace] = max(put.version, state.versions[namespace])
+            # After the keys: an earlier position would let a restart go back.
+            state.positions[namespace] = _progress(self._mirrors[namespace]).position
         self._incomplete = ""
         if resets != self._count_resets():
             return None

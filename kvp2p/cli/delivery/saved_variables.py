@@ -1,4 +1,4 @@
-"""The file of `kvp2p run --state-file`: the last variables that were accepted.
+"""The file of `kvp2p run --state-file`: the last variables that were accepted, and their positions.
 
 Keeps true
 * The file is replaced in one step, and only its owner can read it.
@@ -30,6 +30,7 @@ class _SavedState(MapStruct, frozen=True):
     namespaces: list[str] = field(name="namespaces")
     prefix: bytes = field(name="prefix")
     variables: dict[str, bytes] = field(name="variables")
+    positions: dict[str, str] = field(name="positions", default_factory=dict)  # from 0.4.0 on
 
 
 class SavedVariables:
@@ -39,6 +40,11 @@ class SavedVariables:
         self.path = path
         self._content = partial(_SavedState, FILE_FORMAT, list(namespaces), os.fsencode(prefix))
         self._in_file: _SavedState | None = None
+
+    @property
+    def positions(self) -> dict[str, str]:
+        """The `KeyState.positions` of the variables that were loaded or saved last."""
+        return self._in_file.positions if self._in_file else {}
 
     def load(self) -> dict[str, str] | None:
         """Return the variables, or None if there is no file. Raises StateRefused."""
@@ -56,14 +62,15 @@ class SavedVariables:
             raise StateRefused(f"it cannot be read: {error}") from error
         if found.format != FILE_FORMAT:
             raise StateRefused(f"it has format {found.format}; this release reads {FILE_FORMAT}")
-        if found != self._content(found.variables):
+        if found != self._content(found.variables, found.positions):
             raise StateRefused("it is for other namespaces, or for another prefix")
         self._in_file = found
         return {name: os.fsdecode(value) for name, value in found.variables.items()}
 
-    def save(self, variables: dict[str, str]) -> None:
-        """Replace the file, unless it has these variables."""
-        content = self._content({name: os.fsencode(value) for name, value in variables.items()})
+    def save(self, variables: dict[str, str], positions: dict[str, str]) -> None:
+        """Replace the file, unless it has this content."""
+        encoded = {name: os.fsencode(value) for name, value in variables.items()}
+        content = self._content(encoded, positions)
         if content == self._in_file:
             return
         try:

@@ -3,7 +3,8 @@
 Decides:
 * When a refused state is tried again. It is not if it was shown, and the old state then worked: the
   program would see the bad files again. All other causes may pass, such as a full disk.
-* Only deletes that a watch has reported can empty the directory.
+* Only deletes that a watch has reported can empty the directory. Without keys, a directory that
+  has had none gets no first state, and no reload.
 Keeps true: the report names the version of a rollout only when its state is loaded or refused.
 In and out: states of the keys in; files, hooks, lines on stderr and a report out.
 """
@@ -23,8 +24,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET, UnsetType
 
 from kvp2p.cli.bulk.reads import VersionGone
+from kvp2p.cli.delivery.directory.records import StateManifest
 from kvp2p.cli.delivery.directory.synced_directory import NewState, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import FollowedKeys, KeyState, StateRefused
+from kvp2p.cli.delivery.followed_keys import FollowedKeys, KeyState, StateRefused, no_keys
 from kvp2p.cli.delivery.hooks import run_on_folder
 from kvp2p.cli.delivery.reports import MESSAGE_CHARS_MAX, LastRefusal, SyncReport
 from kvp2p.cli.delivery.safe_names import require_paths
@@ -41,6 +43,8 @@ PASS_INTERVAL_S_MAX: Final = 3_600.0
 _STEP_S: Final = 1.0
 _REFUSAL_KEPT_S: Final = 86_400.0  # as long as the history has the record of its rollout
 
+_NO_KEYS: Final = "there are no keys yet"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncOptions:
@@ -52,10 +56,18 @@ class SyncOptions:
     namespaces: Sequence[str]
     reload: Callable[[], str]
     templates: Sequence[FileTemplate] = ()
-    has_only_templates: bool = False
+    writes_keys: bool = True
     allows_empty: bool = False
+    awaits_first_key: bool = True  # otherwise a start without keys is refused
     check: str | None = None
     timeout_s: float = 0
+
+
+def files_of_keys(manifest: StateManifest | None) -> set[str]:
+    """Return the files that are values of keys. The source of a template has no space."""
+    return (
+        {name for name, file in manifest.files.items() if " " in file.source} if manifest else set()
+    )
 
 
 class _Superseded(Exception):
@@ -81,6 +93,7 @@ class Syncer:
         self._last_refusal: LastRefusal | UnsetType = UNSET  # during a rollout
         self._refusal_kept_until = 0.0
         self._waiting = ""
+        self._lacks_first_key = False
         self._interval_s = PASS_INTERVAL_S
         self._next_pass_at = 0.0
 
@@ -96,10 +109,16 @@ class Syncer:
         )
 
     def recover(self) -> None:
-        """Undo a switch that a crash has interrupted, or repeat its reload. This needs no node."""
+        """Undo a switch that a crash has interrupted, or repeat its reload. This needs no node.
+
+        Call it before the first step. No older state then replaces a whole one.
+        """
         with self._noting_outcome():
             self._undo_unfinished_switch()
             self._reload_if_due()
+        manifest = self._directory.manifest
+        if manifest and self._directory.has_whole_state_of(self._options.namespaces):
+            self._keys.start_from(manifest.positions)
 
     def step(self) -> SyncReport:
         """Wait a moment for a new state, apply it, and return the report.
@@ -122,19 +141,24 @@ class Syncer:
             self._next_pass_at = 0.0
             time.sleep(_STEP_S)
         else:
-            self._note_waiting(self._keys.problem)
+            self._note_waiting(self._keys.problem or (_NO_KEYS if self._lacks_first_key else ""))
         return self.report
 
     def _try(self, state: KeyState, *, is_due: bool) -> None:
         is_new = self.tried is None or state.keys != self.tried.keys
+        if (
+            self.tried is not None and not is_new
+        ):  # writes of other keys must not rewrite the record
+            state = state._replace(positions=self.tried.positions)
         if is_new or is_due:
             is_retry = bool(self._refused) and not is_new
             longer_s = min(2 * self._interval_s, PASS_INTERVAL_S_MAX)
             self._interval_s = longer_s if is_retry else PASS_INTERVAL_S
             with self._noting_outcome():
                 self._undo_unfinished_switch()
-                self._require_keys(state)
-                self._update_files(state)
+                self._lacks_first_key = self._require_keys(state)
+                if not self._lacks_first_key:
+                    self._update_files(state)
                 self._reload_if_due()
             self._next_pass_at = time.monotonic() + self._interval_s
         self.tried = state
@@ -146,16 +170,19 @@ class Syncer:
         if self._directory.recover():
             say("The last switch was interrupted, so the old files are back.")
 
-    def _require_keys(self, state: KeyState) -> None:
-        """Refuse to empty the directory because of a wrong name, or of an emptied cluster."""
+    def _require_keys(self, state: KeyState) -> bool:
+        """Refuse an empty state, whose cause may be a wrong name, or an emptied cluster.
+
+        Return whether to wait instead, because the first import or rollout may still come.
+        """
         manifest = self._directory.manifest
         if not state.is_suspiciously_empty or self._options.allows_empty:
-            return
-        if manifest is not None and any(manifest.versions.values()):
-            raise StateRefused(
-                "there are no keys, so all files would be deleted. Check the namespaces and "
-                "--prefix. If that is right, pass --allow-empty"
-            )
+            return False
+        if manifest is not None and manifest.has_keys:
+            raise no_keys("all files would be deleted")
+        if not self._options.awaits_first_key:
+            raise no_keys("a program would start without its files")
+        return True
 
     def _update_files(self, state: KeyState) -> None:
         directory = self._directory
@@ -168,14 +195,14 @@ class Syncer:
                 self._switch_to(new, state)
                 say(f"Switched to {files}, {len(new.written)} of them new.")
                 return
-            directory.relabel(new, state.versions)
+            directory.relabel(new, state)
         if self.tried is None or self._refused:
             say(f"{directory.path} is current, with {files}.")
 
     def _fill(self, new: NewState, state: KeyState) -> None:
         """Add each file with a *source*: a text that changes whenever its content may change."""
         options = self._options
-        keys = {} if options.has_only_templates else state.keys
+        keys = state.keys if options.writes_keys else {}
         for template in options.templates:
             if template.name in keys:
                 raise StateRefused(f"both a key and a template make the file {template.name}")
@@ -206,7 +233,7 @@ class Syncer:
             with directory.copy_of(new) as copy:
                 self._check(copy)
         try:
-            with directory.switching(new, state.versions):
+            with directory.switching(new, state):
                 self._check(directory.files_path())
         except _CheckFailed:
             say("Took the new files back, because the check has failed with them in their place.")

@@ -19,7 +19,7 @@ from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace
 from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
 from kvp2p.cli.delivery.directory.open_folder import OpenFolder
 from kvp2p.cli.delivery.directory.synced_directory import FileModes, NewState, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.delivery.followed_keys import KeyState, StateRefused
 from tests.system.delivery.rig import Files, files_in, write_files
 
 OLD = {"a": b"old", "d/same": b"1", "gone": b"1", "file": b"1", "folder/x/y": b"1"}
@@ -50,7 +50,7 @@ def switch(
         directory.recover()
         with directory.building() as new:
             fill(new, files)
-            with directory.switching(new, {}):
+            with directory.switching(new, KeyState({}, {}, {}, {})):
                 check()
         directory.confirm()
 

@@ -77,7 +77,7 @@ def nginx_machine(fleet: Fleet, stage: str, port: int, url: str) -> Iterator[Non
     folder = fleet.folder / stage
     own = fleet.namespace({"port": b"%d" % port})
     fleet.kv.wait(own)
-    options = ("--url", url, "--mode", "644", "--template", "nginx.conf.j2")
+    options = ("--url", url, "--mode", "644", "--template", "nginx.conf.j2", "--with-keys")
     fleet.run("sync", stage, own, "--to", stage, "--once", *options)
     nginx = f"{NGINX} -p {folder} -c"
     has_started = (folder / "nginx.pid").exists

@@ -114,19 +114,22 @@ def test_program_restarts_only_for_a_safe_change(fleet: Fleet) -> None:
 
 
 @pytest.mark.long
-def test_start_without_keys_keeps_the_last_variables_or_warns(fleet: Fleet) -> None:
+def test_start_without_keys_keeps_the_last_variables_or_is_refused(fleet: Fleet) -> None:
     space = fleet.namespace({"A": b"1"})
 
-    def run(*options: object) -> str:
-        return fleet.run("run", space, *options, "--", "sh", "-c", 'echo "has $A."')
+    def run(*options: object, status: int = 0) -> str:
+        return fleet.run("run", space, *options, "--", "sh", "-c", 'echo "has $A."', status=status)
 
-    assert "the program gets no variables" in run("--prefix", "wrong/")
+    printed = run("--prefix", "wrong/", status=1)
+    assert "pass --allow-empty" in printed
+    assert "has ." not in printed
     assert run("--state-file", "env.json") == "has 1.\n"
     fleet.kv.delete(space, "A")
     printed = run("--state-file", "env.json")
     assert "all variables would be dropped" in printed
     assert printed.endswith("has 1.\n")
     assert run("--state-file", "env.json", "--allow-empty") == "has .\n"
+    assert "has ." not in run("--state-file", "env.json", status=1)
 
 
 @pytest.mark.long

@@ -133,7 +133,8 @@ def test_sync_ends_when_its_directory_is_gone(fleet: Fleet) -> None:
 def test_template_follows_its_keys_and_a_missing_key_keeps_the_files(fleet: Fleet) -> None:
     space = fleet.namespace({"app/port": b"80", "other": b"1"})
     write_files(fleet.folder, {"app.conf.j2": b'listen {{ keys["port"] }};\n'})
-    machine = fleet.machine("till", space, "--prefix", "app/", "--template", "app.conf.j2")
+    options = ("--prefix", "app/", "--template", "app.conf.j2", "--with-keys")
+    machine = fleet.machine("till", space, *options)
     fleet.kv.put(space, "app/port", "81")
     machine.wait_for("Switched", 2)
     fleet.kv.delete(space, "app/port")
@@ -149,11 +150,46 @@ def test_templates_alone_make_no_file_of_a_key(fleet: Fleet) -> None:
     {%- for name in keys if name.startswith("hosts/") %} {{ keys[name] }}{% endfor %}"""
     write_files(fleet.folder, {"env.j2": template})
     options = ("--to", "till", "--once", "--mode", "644", "--template", "env.j2")
-    assert "See --templates-only" in fleet.run("sync", space, *options, status=1)
-    fleet.run("sync", space, *options, "--templates-only")
+    fleet.run("sync", space, *options)
     assert fleet.files("till") == {"env": b" ".join([b"X='it'\"'\"'s $x'", *hosts.values()])}
     paths = [path for path in fleet.folder.glob("till/**/*") if path.is_file()]
     assert not any(b"secret" in path.read_bytes() for path in paths)
+    assert "is current" in fleet.run("sync", space, *options)
+
+
+@pytest.mark.long
+@both_layouts
+def test_template_in_a_directory_with_files_of_keys_demands_a_choice(
+    fleet: Fleet, layout: tuple[str, ...]
+) -> None:
+    space = fleet.namespace({"db-password": b"secret", "port": b"80"})
+    write_files(fleet.folder, {"app.conf.j2": b'{{ keys["port"] }}'})
+    command = ("sync", space, "--to", "till", "--once", *layout, "--template", "app.conf.j2")
+    fleet.run(*command, "--with-keys")
+    said = fleet.run(*command, status=2)
+    assert "2 files of keys, such as 'db-password'" in said
+    assert fleet.files("till") == {"db-password": b"secret", "port": b"80", "app.conf": b"80"}
+    fleet.run(*command, "--templates-only")
+    assert fleet.files("till") == {"app.conf": b"80"}
+
+
+@pytest.mark.long
+def test_wrong_prefix_starts_no_program(fleet: Fleet) -> None:
+    space = fleet.namespace({"app/a": b"1"})
+    options = ("--prefix", "ap/", "--reload", "echo >> loaded")
+    once = ("sync", space, *options, "--once", "--to")
+    assert "pass --allow-empty" in fleet.run(*once, "till", status=1)
+    machine = fleet.machine("till", space, *options)
+    machine.wait_for("there are no keys yet")
+    assert not (fleet.folder / "loaded").exists()
+    fleet.kv.put(space, "ap/b", "2")
+    machine.wait_for("Changes arrive again")
+    assert fleet.files("till") == {"b": b"2"}
+
+    fleet.kv.delete(space, "ap/b")
+    fleet.run(*once, "empty", "--allow-empty")
+    fleet.run(*once, "empty", status=1)
+    fleet.run(*once, "empty", "--url", NO_NODE, "--timeout", 1, status=3)
 
 
 @pytest.mark.long

@@ -20,7 +20,8 @@ class SyncedFile(MapStruct, frozen=True):
 class StateManifest(MapStruct, frozen=True, omit_defaults=True):
     """The files and folders that `sync` has made, `KeyState.versions`, and the prefix of the keys.
 
-    Only releases before 0.3.0 use `links`, and they store no prefix.
+    Only releases before 0.3.0 use `links`, and they store no prefix. `positions` are those of
+    the `KeyState`, from 0.4.0 on.
     """
 
     files: dict[str, SyncedFile] = field(name="files")
@@ -28,6 +29,12 @@ class StateManifest(MapStruct, frozen=True, omit_defaults=True):
     links: list[str] = field(name="links")
     versions: dict[str, str] = field(name="versions")
     prefix: bytes | None = field(name="prefix", default=None)
+    positions: dict[str, str] = field(name="positions", default_factory=dict)
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the state was made from any key."""
+        return any(self.versions.values())
 
 
 class StoredContent(MapStruct, frozen=True):

@@ -56,7 +56,7 @@ from kvp2p.cli.delivery.directory.records import (
     WayBack,
 )
 from kvp2p.cli.delivery.directory.trial_copy import trial_copy
-from kvp2p.cli.delivery.followed_keys import CopyValue
+from kvp2p.cli.delivery.followed_keys import CopyValue, KeyState
 from kvp2p.cli.output import say
 from kvp2p.path_checks import exists, is_file
 
@@ -260,15 +260,20 @@ class SyncedDirectory:
         with trial_copy(self.path, new.present, self._layout.own, new.change()) as copy:
             yield copy
 
-    def relabel(self, new: NewState, versions: dict[str, str]) -> None:
+    def relabel(self, new: NewState, state: KeyState) -> None:
         """Record that the present files are also those of a state that changes none."""
-        manifest = replace(new.old, files=new.files, versions=versions, prefix=self._prefix)
+        manifest = self._labelled(replace(new.old, files=new.files), state)
         if manifest != self.manifest:
             self._store(replace(self._record, manifest=manifest))
         self._layout.repair()
 
+    def _labelled(self, manifest: StateManifest, state: KeyState) -> StateManifest:
+        return replace(
+            manifest, versions=state.versions, positions=state.positions, prefix=self._prefix
+        )
+
     @contextmanager
-    def switching(self, new: NewState, versions: dict[str, str]) -> Iterator[None]:
+    def switching(self, new: NewState, state: KeyState) -> Iterator[None]:
         """Show a new state. The old one returns if the block raises; otherwise a reload is due."""
         change = new.change()
         self._drop_way_back()
@@ -277,7 +282,7 @@ class SyncedDirectory:
             self._store(replace(self._record, way_back=way_back))
             self._layout.show(change)
             self._layout.tidy({*change.written, *change.removed})
-            manifest = StateManifest(new.files, [], [], versions, self._prefix)
+            manifest = self._labelled(replace(_NO_STATE, files=new.files), state)
             manifest = self._as_shown(manifest, change)
             yield
             self._store(
