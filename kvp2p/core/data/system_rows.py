@@ -29,6 +29,7 @@ from typing import Annotated, ClassVar, Final, TypeGuard
 
 from msgspec import Meta, field, structs
 
+from kvp2p.core.data.change_marks import may_read, may_write
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import is_value, row_expires_at
@@ -259,11 +260,13 @@ class Token(Record, frozen=True, omit_defaults=True):
     ) -> tuple[bytes, ...]:
         """Return the prefixes of which one of the keys needs one and has none, or else ()."""
         of_writes: tuple[bytes, ...] = ()
+        may_use = may_read
         if permission is Permission.WRITE:
+            may_use = may_write
             of_writes = tuple(prefix for there, prefix in self.write_prefixes if there == namespace)
         for key in keys:
             for prefixes in (self.prefixes, of_writes):
-                if prefixes and not key.startswith(prefixes):
+                if prefixes and not (key.startswith(prefixes) or may_use(prefixes, key)):
                     return prefixes
         return ()
 

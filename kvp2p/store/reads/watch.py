@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh32_digest
 
 from kvp2p.core.base64url import decode_base64url
+from kvp2p.core.data.change_marks import BULK_MARKS, ROLLOUT_MARK, concerns, is_mark
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
 from kvp2p.core.data.row import (
     is_tombstone,
@@ -69,8 +70,8 @@ class Watch:
     `after` is the text of the position from which the watch continues. With `skips_existing`, it
     reports only changes. One step reads up to `step_rows` rows. `bytes_of` returns how much of a
     step's bytes a row takes. The watch waits only for the large values of keys that begin with
-    `awaited_prefix`. A change is `skipped` if `withholds` its row. Raises RequestError
-    `bad_position`.
+    `awaited_prefix`. A change is `skipped` if `withholds` its row. With `has_marks`, it also
+    reports the marks that concern its prefix. Raises RequestError `bad_position`.
 
     A watcher that keeps an earlier state sets `not_before` to the log position of that state. It
     then gets the existing keys only when the node has reached it, or has another epoch.
@@ -87,6 +88,7 @@ class Watch:
         skips_existing: bool = False,
         awaited_prefix: bytes = b"",
         withholds: Withholds | None = None,
+        has_marks: bool = False,
         step_rows: int = WATCH_STEP_ROWS_MAX,
         bytes_of: Callable[[bytes], int] = len,
     ) -> None:
@@ -96,6 +98,7 @@ class Watch:
         self._skips_existing = skips_existing
         self._awaited_prefix = awaited_prefix
         self._withholds = withholds
+        self._has_marks = has_marks
         self._catch_up = _CatchUp()
         self._arriving: bytes | None = None  # the key whose value has stopped the last read
         self._step_rows = step_rows
@@ -124,7 +127,7 @@ class Watch:
     def continue_after(self, position: Position) -> None:
         """Go on from a position. The watcher has all changes up to there."""
         self._reader = ChangeReader(
-            position, self._wants, self._awaits, self._step_rows, self._bytes_of, self._withholds
+            position, self.wants, self._awaits, self._step_rows, self._bytes_of, self._withholds
         )
 
     @property
@@ -167,8 +170,13 @@ class Watch:
         """Whether the watch waits for its title. The caller must not `read` meanwhile."""
         return self._title_lost_at_s is not None
 
-    def _wants(self, row_key: RowKey) -> bool:
-        return row_key[0] == self.namespace and row_key[1].startswith(self.prefix)
+    def wants(self, row_key: RowKey) -> bool:
+        """Return whether the watch reports this key."""
+        namespace, key = row_key
+        return namespace == self.namespace and (
+            key.startswith(self.prefix)
+            or (self._has_marks and is_mark(key) and concerns(key, self.prefix))
+        )
 
     def _awaits(self, row_key: RowKey) -> bool:
         """Return whether to wait for the chunks of this key's value. If so, note the key."""
@@ -233,13 +241,12 @@ class Watch:
     ) -> Iterator[EventGroup]:
         """Yield the next keys that have not changed since the position of the reader."""
         bytes_left = WATCH_STEP_BYTES_MAX
-        rows = txn.rows(self.namespace, self.prefix, self._listed_upto or None, prefix=self.prefix)
-        for count, (key, row) in enumerate(rows):
+        for count, (key, row) in enumerate(self._unlisted_rows(txn)):
             if count == self._step_rows or bytes_left <= 0:
                 self.progress = StopReason.MORE
                 return
             version = row_version(row)
-            is_unchanged = version <= reader.position.version
+            is_unchanged = version <= reader.position.version and self.wants((self.namespace, key))
             is_pending = is_unchanged and shown_of(txn, row) is not row
             if is_pending and self._awaits((self.namespace, key)):
                 self.progress = StopReason.WAITING  # for the chunks of this value [I3]
@@ -251,6 +258,15 @@ class Watch:
                 reader.skip_expired(row_expires_at(row))
             self._listed_upto = key
         self._listed_upto = None
+
+    def _unlisted_rows(self, txn: ReadTransaction) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate in byte order over the further rows with the prefix, and those of marks."""
+        starts = {self.prefix, BULK_MARKS, ROLLOUT_MARK} if self._has_marks else {self.prefix}
+        after = self._listed_upto or b""
+        for start in sorted(starts):
+            if not start.startswith(tuple(starts - {start})):
+                first = after if after >= start else b""
+                yield from txn.rows(self.namespace, start, first or None, prefix=start)
 
 
 class _CatchUp:

@@ -144,6 +144,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
         str,
         (
             "With `await-prefix=TEXT`, only large values of keys with this prefix delay a watch. "
+            "With `marks`, it also has the marks of bulk changes that concern its prefix. "
             "With `not-before=CLUSTER.ID`, a node that is behind this event sends no keys."
         ),
     ),

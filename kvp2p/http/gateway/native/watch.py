@@ -27,6 +27,7 @@ from urllib.parse import unquote_to_bytes
 import structlog
 import trio
 
+from kvp2p.core.data.change_marks import is_mark
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError, RowsLost, StoreError
@@ -91,6 +92,7 @@ _PARAMETERS: Final = frozenset(
 # A preference, because older nodes must ignore it. They would reject a parameter.
 _AWAITED_PREFIX: Final = re.compile(rb'(?:^|,)[ \t]*await-prefix="?([^\s",;]*)', re.IGNORECASE)
 _NOT_BEFORE: Final = re.compile(rb'(?:^|,)[ \t]*not-before="?(\w+)\.([\w-]+)', re.IGNORECASE)
+_MARKS: Final = re.compile(rb"(?:^|,)[ \t]*marks[ \t]*(?:$|[,;])", re.IGNORECASE)
 _CATCHING_UP: Final = b'"catching_up":true'
 _DATA_WITHOUT_KEY: Final = {
     EventKind.READY: b"{}",
@@ -265,6 +267,7 @@ class Watchers:
         awaited = _AWAITED_PREFIX.search(fields.values.get(b"prefer", b""))
         # The horizon stays when the title moves: the watch then starts over with the present keys.
         horizon = horizon_of(self._view.open().transaction, token, namespace)
+        has_marks = bool(_MARKS.search(fields.values.get(b"prefer", b"")))
         watch = Watch(
             namespace,
             prefix_of(query),
@@ -272,8 +275,10 @@ class Watchers:
             skips_existing=flag_of(query, b"skip_existing"),
             awaited_prefix=unquote_to_bytes(awaited[1]) if awaited else b"",
             withholds=lambda at, row: horizon.withholds(self._view.open().transaction, at, row),
+            has_marks=has_marks,
         )
-        return self.start(exchange, watch, _ENCODERS[flag_of(query, b"values")], Watcher)
+        encode = _ENCODERS[flag_of(query, b"values"), has_marks]
+        return self.start(exchange, watch, encode, Watcher)
 
     def start(
         self, exchange: Exchange, watch: Watch, encode: Encoder, kind: type[Watcher]
@@ -574,7 +579,9 @@ class LiveWatchers:
         ]
 
     def _is_watched(self, row_key: RowKey) -> bool:
-        return row_key[0] in self._prefix_lengths and bool(self._prefixes(row_key))
+        return row_key[0] in self._prefix_lengths and (
+            bool(self._prefixes(row_key)) or is_mark(row_key[1])
+        )
 
     def _leave_waiting(self, row_key: RowKey) -> bool:
         """Let the watchers of a value that lacks chunks wait by themselves. The others go on."""
@@ -583,7 +590,21 @@ class LiveWatchers:
                 self.let_go(watcher)
         return False
 
+    def _add_with_mark(self, group: EventGroup) -> None:
+        """Ask each watcher of the namespace, because a mark may lack its prefix. That is rare."""
+        namespaces = {event.namespace for event in group.events}
+        places = (place for place in self._by_prefix if place[0] in namespaces)
+        for watcher in (watcher for place in places for watcher in self._by_prefix[place]):
+            wants = watcher.watch.wants
+            if events := [event for event in group.events if wants((event.namespace, event.key))]:
+                watcher.unsent.append(watcher.encode(events, watcher.id_of(group.position)))
+                self.with_events[watcher] = None
+                self.events += len(events)
+
     def _add_events(self, group: EventGroup) -> None:
+        if any(is_mark(event.key) for event in group.events):
+            self._add_with_mark(group)
+            return
         by_prefix: dict[RowKey, list[Event]] = {}
         for event in group.events:
             for place in self._prefixes((event.namespace, event.key)):
@@ -605,23 +626,31 @@ def _prefix_of(watcher: Watcher) -> RowKey:
     return watcher.watch.namespace, watcher.watch.prefix
 
 
-def _encode_group(events: Sequence[Event], position: str, *, has_values: bool) -> bytes:
+def _encode_group(
+    events: Sequence[Event], position: str, *, has_values: bool, has_marks: bool
+) -> bytes:
     """Return one event, or those of an atomic write.
 
     The data of an event is one line of JSON, whatever its key and value contain. Only the last
     event has an id. So after a break, the client gets the whole group again.
     """
+
+    def data(event: Event, more: bytes) -> bytes:
+        # The token may lack the right to read a mark. Its metadata says all that a watcher needs.
+        return _data(event, has_values and not (has_marks and is_mark(event.key)), more)
+
     *first, last = events
     parts = [
-        b"event: %b\ndata: %b\n\n"
-        % (event.kind.encode(), _data(event, has_values, b',"more":true'))
+        b"event: %b\ndata: %b\n\n" % (event.kind.encode(), data(event, b',"more":true'))
         for event in first
     ]
-    return b"".join([*parts, _with_id(last.kind, _data(last, has_values, b""), position)])
+    return b"".join([*parts, _with_id(last.kind, data(last, b""), position)])
 
 
 _ENCODERS: Final = {
-    has_values: partial(_encode_group, has_values=has_values) for has_values in (False, True)
+    (has_values, has_marks): partial(_encode_group, has_values=has_values, has_marks=has_marks)
+    for has_values in (False, True)
+    for has_marks in (False, True)
 }
 
 
