@@ -355,7 +355,7 @@ class MirrorSource:
                     raise Unavailable("changed_meanwhile", message)
 
         replaced_at: dict[str, float] = {}
-        prefer = b"await-prefix=" + quote(os.fsencode(self.awaited_prefix), safe="").encode()
+        prefer = b"marks, await-prefix=" + quote(os.fsencode(self.awaited_prefix), safe="").encode()
         headers = ((b"Prefer", prefer),) if self.awaited_prefix else ()
         draft = _Draft(mirror, self.bytes_max, self.kept)
         watch = watch_events(

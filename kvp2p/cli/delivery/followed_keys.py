@@ -3,7 +3,7 @@
 Decides: a later namespace overrides an earlier one, and a burst of writes makes one new state.
 Keeps true:
 * A state has whole atomic writes, because it comes from mirrors. There is no new state while a
-  reserved key marks a change as incomplete, or while a node is catching up.
+  mark says that a change of its keys is incomplete, or while a node is catching up.
 * No state is older than one before it, or than that of `start_from`, within a cluster and epoch.
 * A large value outside the prefix delays nothing, and the first wait has a time limit.
 * Only names and versions are in memory. `read_values` reads exactly these versions [I9].
@@ -20,8 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvp2p.cli.bulk.reads import copy_value, read_versions
-from kvp2p.cli.output import say
-from kvp2p.cli.reserved_keys import ROLLOUT_KEY, is_reserved, marks_incomplete
+from kvp2p.cli.reserved_keys import ROLLOUT_KEY, holds_back, is_reserved
 from kvp2p.client import Change, RequestFailed, Unavailable
 
 if TYPE_CHECKING:
@@ -138,7 +137,7 @@ class FollowedKeys:
         if namespace in self._catch_ups:
             return True
         if namespace not in self._mirrors:
-            # Only one watch of both shows the reserved keys and the others in their order.
+            # A node of 0.3.0 shows marks only to a watch of the whole namespace.
             watched = self._prefix if namespace in self._narrowed else ""
             follow = self._client._follow_names  # noqa: SLF001  not for programs
             position = self._start_positions.get(namespace, "")
@@ -161,10 +160,6 @@ class FollowedKeys:
             raise error
         self._narrowed.add(namespace)
         self._mirrors.pop(namespace).close()
-        say(
-            f"Warning: a large change of {namespace} may arrive in parts, and a rollout gets "
-            f"no answer, because only the keys with the prefix can be watched: {error}"
-        )
 
     def wait_for_first(
         self, attempt: Callable[[], str | None], *, has_last_state: bool
@@ -246,7 +241,7 @@ class FollowedKeys:
         for namespace in self._namespaces:
             for put in self._mirrors[namespace].find_all():
                 if is_reserved(put.key):
-                    if marks_incomplete(put.metadata):
+                    if holds_back(put.key, put.metadata, self._prefix):
                         self._incomplete = f"{put.key} marks a change of {namespace} as incomplete"
                         return None
                     if put.key == ROLLOUT_KEY:
