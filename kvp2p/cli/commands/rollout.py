@@ -351,7 +351,7 @@ def _require_free(client: Client, stages: Sequence[Stage]) -> None:
                 + _take_over_advice([stage.title])
             )
             raise Failure(REFUSED, "rollout_in_progress", message, advice)
-        for mark in client.list_page(stage.id, IMPORT_PREFIX, linearizable=True).keys:
+        for mark in client.list(stage.id, IMPORT_PREFIX, linearizable=True):
             advice = f"Complete that import, or delete its key {mark.name}."
             raise Failure(REFUSED, "incomplete", f"{stage.title} has a part of an import", advice)
 

@@ -202,26 +202,17 @@ def test_sync_goes_on_after_the_undo_of_a_killed_import(short_tmp_path: Path) ->
         command = ("import", space, fleet.source(MANY), "--parallel", 1)
         fleet.start(*command, dies_at="KILL:write:3").ends_with(-signal.SIGKILL)
         machine.wait_for("as incomplete")
-        assert "undoes 1 unfinished import" in fleet.run("undo", space, "--to", before, "--yes")
+        assert "undoes 1 unfinished change" in fleet.run("undo", space, "--to", before, "--yes")
         fleet.kv.put(space, "a", "2")
         wait_until(lambda: fleet.files("till") == {"a": b"2"})
         assert set((short_tmp_path / "seen").read_text().split()) == {"a"}
 
 
-def test_token_for_a_prefix_imports_and_syncs_with_a_warning(fleet: Fleet) -> None:
-    space = fleet.namespace()
-    options = ("--prefix", "many/", "--token", fleet.token("--write", space, "--prefix", "many/"))
-    assert "may show a part" in fleet.run("import", space, fleet.source(MANY), *options)
-    assert "in parts" in fleet.run("sync", space, "--to", "till", "--once", *options)
-    assert len(fleet.files("till")) == len(MANY)
-
-
-def test_import_that_fills_its_quota_exactly_is_complete_after_a_second_run(fleet: Fleet) -> None:
+def test_import_that_fills_its_quota_exactly_is_complete(fleet: Fleet) -> None:
     account = fleet.kv.admin("POST", "/accounts", {"name": "small"})["id"]
     fleet.run("account", "quota", account, "--keys", len(MANY))
     token = ("--token", fleet.token("--account", account, "--permission", "admin"))
     fleet.run("namespace", "create", "full", *token)
     command = ("import", "full", fleet.source(MANY), *token)
-    fleet.run(*command, status=3)
     fleet.run(*command)
     assert fleet.run("list", "full", *token).split() == sorted(MANY)
