@@ -21,7 +21,7 @@ from kvp2p.cli.bulk.import_run import (
 from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.cli.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally
 from kvp2p.cli.failures import usage
-from kvp2p.cli.options.files import DASH, file_or_dash
+from kvp2p.cli.options.files import DASH, SaveOld, file_or_dash
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.wait import Site, Timeout, Waits, plan_wait
 from kvp2p.cli.parameters import Argument, Option
@@ -68,6 +68,7 @@ def import_file(
     replaces: Annotated[
         bool, Option("--replace", help="Also delete the keys that the file lacks.")
     ] = False,
+    old_values_file: SaveOld = None,
     is_dry_run: DryRun = False,
     fails_on_difference: Annotated[
         bool, Option("--exit-code", help="With --dry-run: exit with 1 if a key differs.")
@@ -98,7 +99,7 @@ def import_file(
       expiration      unix time in seconds; an entry that has expired counts as absent
       expiration_ttl  seconds; overrides expiration
 
-    Two more fields delete keys, without a question. Cloudflare lacks them.
+    Two more fields delete keys, after a question. Cloudflare lacks them.
       delete             true, in place of a value
       delete_if_expired  true: if the entry has expired, delete its key and do not skip it
 
@@ -117,6 +118,9 @@ def import_file(
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
     command asks before it deletes keys, and deletes them only after all entries are stored.
     It never deletes the key of a link or a lease that was skipped.
+
+    --replace refuses an input that has no value to store. If the history cannot hold the values
+    that an import replaces or deletes, it needs --save-old.
 
     The whole file is checked and sorted before the first write. That needs up to twice its size in
     TMPDIR, and 100 bytes for each key.
@@ -179,6 +183,7 @@ def import_file(
                         overwrites=overwrites,
                         yes=yes,
                         parallel=parallel,
+                        old_values_file=old_values_file,
                     )
                     move(session, namespace, source, options, wait)
                     return
@@ -198,6 +203,7 @@ def import_file(
             fails_on_difference=fails_on_difference,
             yes=yes,
             parallel=parallel,
+            old_values_file=old_values_file,
         )
         result = import_writes(session, namespace, writes, spool, skipped, import_options)
     if result is not None:

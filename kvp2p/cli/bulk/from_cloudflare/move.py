@@ -21,12 +21,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import groupby, islice
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvp2p.cli.bulk.from_cloudflare.pass_record import PassRecord, PassState
 from kvp2p.cli.bulk.from_cloudflare.source import CloudflareSource, ListedKey
 from kvp2p.cli.bulk.import_changes import ChangeKind, is_stored, kind_of
 from kvp2p.cli.bulk.import_mark import ImportMark
+from kvp2p.cli.bulk.old_values import history_bytes, require_way_back, save_old_values
 from kvp2p.cli.bulk.reads import name_groups
 from kvp2p.cli.bulk.spool import Spool, SpooledList, open_spool
 from kvp2p.cli.bulk.writes import RETRY_S, KeyWrite, Tally, report_tally, say_first_keys, write_all
@@ -52,6 +54,7 @@ class MoveOptions:
     overwrites: bool
     yes: bool
     parallel: int
+    old_values_file: Path | None = None
 
 
 @dataclass(slots=True)
@@ -62,7 +65,10 @@ class _Survey:
     unread: SpooledList[ListedKey]  # those that a continued pass must still read
     unlisted: SpooledList[str]
     foreign_keys: SpooledList[str]
+    stored: SpooledList[str]
     newest_version: str = ""
+    stored_bytes: int = 0  # as the history counts them
+    unlisted_bytes: int = 0
 
 
 def read_all(source: CloudflareSource, spool: Spool) -> Iterator[KeyWrite]:
@@ -138,6 +144,13 @@ class _MoveRun:
             if not options.overwrites:
                 raise _in_use("nothing was imported, because the namespace may be in use")
             self._continued = None
+        # A copy that is overwritten has only a value that Cloudflare itself has replaced.
+        old_bytes = survey.unlisted_bytes if options.replaces else 0
+        require_way_back(
+            self._client.find_namespace(self._namespace),
+            survey.stored_bytes if survey.foreign_keys else old_bytes,
+            options.old_values_file,
+        )
         if options.replaces and (count := len(survey.unlisted)):
             if not survey.listed:
                 message = "nothing was imported, because --replace would delete all keys"
@@ -146,6 +159,7 @@ class _MoveRun:
             say_first_keys(survey.unlisted, count)
             if not options.yes:
                 confirm("Import from Cloudflare, and delete these keys?", "nothing was imported")
+        save_old_values(self._session, self._namespace, survey.stored, options.old_values_file)
         earlier = self._continued
         self._record.store(
             PassState(
@@ -164,9 +178,13 @@ class _MoveRun:
 
     def _survey(self, spool: Spool) -> _Survey:
         listed = self._source.list_keys(spool)
-        survey = _Survey(listed, SpooledList(spool), SpooledList(spool), SpooledList(spool))
+        survey = _Survey(
+            listed, SpooledList(spool), SpooledList(spool), SpooledList(spool), SpooledList(spool)
+        )
         done = self._continued.done if self._continued else ""
-        stored = self._client.list(self._namespace, self._source.prefix, linearizable=True)
+        stored = self._client.list(
+            self._namespace, self._source.prefix, values=True, linearizable=True
+        )
         both: Iterable[ListedKey | KeyInfo] = heapq.merge(listed, stored, key=_name_of)
         for name, found in groupby(both, _name_of):
             first, *others = found
@@ -174,10 +192,13 @@ class _MoveRun:
                 continue
             if isinstance(key := others[0] if others else first, KeyInfo):
                 survey.newest_version = max(survey.newest_version, key.version)
+                survey.stored.append(name)
+                survey.stored_bytes += history_bytes(name, key)
                 if not self._record.is_copy(key):
                     survey.foreign_keys.append(name)
             if isinstance(first, KeyInfo):
                 survey.unlisted.append(name)
+                survey.unlisted_bytes += history_bytes(name, first)
             elif name > done or not others:
                 survey.unread.append(first)
         return survey
