@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import starmap, takewhile
 
 from kvp2p.core.data.admission import Credentials
+from kvp2p.core.data.cluster_version import SHARES_CLUSTER_VERSION
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
@@ -29,6 +30,7 @@ from kvp2p.core.ids import (
     AccountId,
     DiskId,
     NamespaceId,
+    Stamp,
     Version,
 )
 from kvp2p.core.state.lost_ranges import is_lost
@@ -45,6 +47,7 @@ from kvp2p.core.state.store_port import (
     Usage,
 )
 from kvp2p.store.tables import backlog, history, layout, meta
+from kvp2p.store.tables.history_shares import Share, stored_share
 from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, scan_rows, split_key
 from kvp2p.store.tables.meta import Decoded, Field, cached_field
 from kvp2p.store.tables.store_format import format_in
@@ -220,6 +223,19 @@ class StoreReadTransaction:
     @property
     def history_bytes(self) -> int:
         return self.history_totals.kept
+
+    @property
+    def divides_history(self) -> bool:
+        """Whether each namespace has its own share of the history."""
+        return format_in(self.tables).version >= SHARES_CLUSTER_VERSION
+
+    def history_share(self, namespace: NamespaceId) -> Share:
+        """Return what a namespace has in the history. It is empty before format 4."""
+        return stored_share(self.tables, namespace)
+
+    def history_start(self, namespace: NamespaceId) -> Stamp:
+        """Return the stamp from which on the history has each state of a namespace."""
+        return max(self.history_totals.start, self.history_share(namespace).start)
 
     def replaced_rows(self, row_key: RowKey, newest: Version) -> Iterator[bytes]:
         full_key = row_key[0] + row_key[1]

@@ -59,6 +59,7 @@ from kvp2p.core.state.store_port import (
 )
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import backlog, history, layout, meta
+from kvp2p.store.tables.history_shares import Share, Shares, size_after_drop
 from kvp2p.store.tables.layout import (
     LOG,
     MARKER_BYTES,
@@ -71,14 +72,14 @@ from kvp2p.store.tables.layout import (
 from kvp2p.store.tables.meta import Field, decode_field
 from kvp2p.store.tables.store_format import begin_upgrade, write_first_format
 
-# A full history drops this much more than it must. Then most small transactions drop nothing, and
-# do not change the pages at its start. Guess.
-_HISTORY_SPARE_BYTES: Final = 16 * 1024
+# On a full disk, the history shrinks to this part of its limit. That is too little to be of use for
+# other data, and enough for the mistakes in small namespaces. Guess.
+_FULL_DISK_DIVISOR: Final = 64
 
 
 @dataclass(slots=True)
 class WriteCache:
-    """The decoded values of the table `meta`, the tail, and the totals of the namespaces.
+    """The decoded values of the table `meta`, the tail, and the totals and shares of namespaces.
 
     Each write transaction passes them to the next one. When a transaction fails, the store drops
     the cache, because it may hold uncommitted changes.
@@ -88,6 +89,8 @@ class WriteCache:
     totals: dict[NamespaceId, NamespaceTotals] | None = None
     tail: Tail | None = None
     state_hash: int = 0  # the sum of the hashes in `totals`
+    shares: Shares | None = None
+    divides_history: bool = False  # the format never falls, so only True is remembered
 
 
 _NEVER_CACHED: Final = (SESSIONS_PREFIX, USED_PREFIX)  # system rows; see STEADY_GENERATION
@@ -300,52 +303,84 @@ class StoreWriteTransaction(StoreReadTransaction):
         self.tables.delete_many(table, stale)
         return len(stale), entries[-1][0] if len(entries) == count_max else None
 
+    def _shares(self) -> Shares:  # remembers them
+        if self._cache.shares is None:
+            self._cache.shares = Shares(self.tables, self.history_bytes)
+        return self._cache.shares
+
+    @property
+    def divides_history(self) -> bool:  # remembers it
+        self._cache.divides_history = self._cache.divides_history or super().divides_history
+        return self._cache.divides_history
+
+    def history_share(self, namespace: NamespaceId) -> Share:
+        return self._shares().of(namespace)
+
+    def _owner_of(self, full_key: bytes) -> bytes:
+        return full_key[:ID_BYTES] if self.divides_history else history.UNDIVIDED
+
     def keep_replaced(self, replacements: Sequence[Replacement]) -> None:
-        if self._history_bytes_max:
+        if not self._history_bytes_max:
+            self.note_history_gap(max(row_version(new) for _, _, new in replacements))
+            return
+        owner_bytes = len(self._owner_of(replacements[0][0]))
+        by_owner: dict[bytes, list[Replacement]] = {}
+        for replacement in replacements:
+            by_owner.setdefault(replacement[0][:owner_bytes], []).append(replacement)
+        for owner, owned in by_owner.items():
             totals = history.add_replaced(
                 tables=self.tables,
                 chunks=ChunkRows(self),
                 totals=self.history_totals,
-                replacements=replacements,
+                owner=owner,
+                replacements=owned,
+                has_undivided=self._shares().has_undivided,
             )
-            self._set_history(totals)
-        else:
-            self.note_history_gap(max(row_version(new) for _, _, new in replacements))
+            self._grow_history(owner, totals)
 
     def keep_late(self, full_key: bytes, row: bytes) -> None:
         if self._history_bytes_max:
-            stored = self._row_at(full_key)
-            stamp = self._stamp_now(row)
+            owner = self._owner_of(full_key)
             totals = history.add_loose(
                 tables=self.tables,
                 chunks=ChunkRows(self),
                 totals=self.history_totals,
+                owner=owner,
                 full_key=full_key,
-                stored=stored,
+                stored=self._row_at(full_key),
                 row=row,
-                stamp=stamp,
+                stamp=self._stamp_now(row),
             )
-            self._set_history(totals)
+            self._grow_history(owner, totals)
 
     def keep_purged(self, full_key: bytes, row: bytes) -> None:
         if self._history_bytes_max:
-            stamp = self._stamp_now(row)
+            owner = self._owner_of(full_key)
             totals = history.add_purged(
                 tables=self.tables,
                 chunks=ChunkRows(self),
                 totals=self.history_totals,
+                owner=owner,
                 full_key=full_key,
                 row=row,
-                stamp=stamp,
+                stamp=self._stamp_now(row),
             )
-            self._set_history(totals)
+            self._grow_history(owner, totals)
         else:
             self.note_history_gap(row_version(row))
+
+    def _grow_history(self, owner: bytes, totals: history.HistoryTotals) -> None:
+        if added_bytes := totals.kept - self.history_bytes:
+            self._shares().grow(owner, added_bytes)
+        self._set_history(totals)
 
     def _stamp_now(self, row: bytes) -> Stamp:
         return version_stamp(max(self.position, self.uncovered, row_version(row)))
 
-    def note_history_gap(self, upto: Version) -> None:
+    def note_history_gap(self, upto: Version, namespace: NamespaceId | None = None) -> None:
+        if namespace is not None and self.divides_history:
+            self._shares().note_gap(namespace, version_stamp(upto))
+            return
         totals = self.history_totals
         self._set_history(structs.replace(totals, start=max(totals.start, version_stamp(upto))))
 
@@ -353,18 +388,23 @@ class StoreWriteTransaction(StoreReadTransaction):
         totals = self.history_totals
         self._set_history(history.detach(self.tables, totals, full_key, row_version(row)))
 
-    def trim_history(self, older_than: Stamp) -> bool:
-        return self._drop_history(self._history_bytes_max, older_than, HISTORY_TRIM_ROWS_MAX)
-
-    def _drop_history(self, bytes_max: int, older_than: Stamp, rows_max: int) -> bool:
-        totals, has_more = history.drop_oldest(
+    def trim_history(self, older_than: Stamp, *, is_full: bool = False) -> bool:
+        bytes_max = self._history_bytes_max
+        if is_full:
+            bytes_max = bytes_max // _FULL_DISK_DIVISOR if self.divides_history else 0
+        shares, chunks = self._shares(), ChunkRows(self)
+        totals, has_more = shares.drop_old(
             tables=self.tables,
-            chunks=ChunkRows(self),
+            chunks=chunks,
             totals=self.history_totals,
-            bytes_max=bytes_max,
             older_than=older_than,
-            rows_max=rows_max,
+            rows_max=HISTORY_TRIM_ROWS_MAX,
+            exists=self._all_totals().__contains__,
         )
+        if not has_more:
+            totals, has_more = shares.shrink(
+                self.tables, chunks, totals, bytes_max, HISTORY_TRIM_ROWS_MAX
+            )
         self._set_history(totals)
         return has_more
 
@@ -377,8 +417,14 @@ class StoreWriteTransaction(StoreReadTransaction):
         bytes_max = max(self._history_bytes_max, self._history_bytes_before)
         kept = self.history_bytes
         if kept > bytes_max:
-            spare = min(bytes_max // 1_000, _HISTORY_SPARE_BYTES)
-            self._drop_history(bytes_max - spare, Stamp(0), rows_max=kept)
+            totals, _ = self._shares().shrink(
+                tables=self.tables,
+                chunks=ChunkRows(self),
+                totals=self.history_totals,
+                bytes_max=size_after_drop(bytes_max),
+                rows_max=kept,
+            )
+            self._set_history(totals)
 
     def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None:
         self.tables.put_many(LOG, [(at, namespace + key) for at, (namespace, key) in positions])
@@ -515,12 +561,12 @@ class StoreWriteTransaction(StoreReadTransaction):
     def set_lost_ranges(self, ranges: tuple[LostRange, ...]) -> None:
         self._set_fact(meta.LOST_RANGES, ranges)
 
-    def set_sizes(self, history_bytes: int, backlog_bytes: int) -> None:
+    def set_sizes(self, history_sizes: Mapping[bytes, int], backlog_bytes: int) -> None:
         """Store the sizes that a salvage has counted."""
         newest = max(self.history_totals.unordered_upto, self.position, self.uncovered)
-        self._set_history(
-            structs.replace(self.history_totals, kept=history_bytes, unordered_upto=newest)
-        )
+        kept = sum(history_sizes.values())
+        self._shares().set_sizes(history_sizes)
+        self._set_history(structs.replace(self.history_totals, kept=kept, unordered_upto=newest))
         self._set_fact(meta.BACKLOG_BYTES, backlog_bytes)
 
     def set_bootstrapped(self, bootstrapped: bool) -> None:
@@ -594,6 +640,8 @@ class StoreWriteTransaction(StoreReadTransaction):
             self._flush_tail(self._stored_tail)
             self._stored_tail = None
         self._limit_history()
+        if self._cache.shares is not None:
+            self._cache.shares.flush(self.tables)
         for name, fact in self._changed_facts.items():
             self.tables.put(META, name, fact.encode(self._cache.facts[name]))
         for namespace in self._changed_totals:

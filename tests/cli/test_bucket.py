@@ -110,7 +110,7 @@ def test_status_shows_the_bucket_and_its_namespaces(kvp2p: Run, bucketed: Bucket
     assert b"keep       7 days\n" in shown.out
     assert b"'assets': bucket above 16 KiB" in shown.out
     assert (bucketed.folder / "values" / bucketed.status()["folder"]).is_dir()
-    assert b"\tassets\tbucket above 16 KiB\n" in kvp2p("namespace", "list").out
+    assert b"\tassets\tbucket above 16 KiB\t" in kvp2p("namespace", "list").out
     lines = map(json.loads, (bucketed.node.directory / "audit.log").read_text().splitlines())
     logged = {(line["operation"], line.get("subject")) for line in lines}
     assert {("bucket.set", bucketed.url), ("namespace.storage", "bucket")} <= logged

@@ -42,7 +42,7 @@ from kvp2p.client.documents import Namespace, SiteAccess
 from kvp2p.client.status.bucket import shown_storage
 from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.quotas import used_of_quota
-from kvp2p.client.status.wording import counted, shown_duration, shown_size
+from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MAX,
@@ -262,7 +262,9 @@ def list_namespaces(
         bool, Option("--deleted", help="List those that can be undeleted instead.")
     ] = False,
 ) -> None:
-    """List the namespaces that the token may see, and where they store their values.
+    """List the namespaces that the token may see, with their storage and history.
+
+    HISTORY SINCE is the earliest time that `kvp2p undo` can reach at the member that has answered.
 
     Examples:
       kvp2p namespace list
@@ -274,7 +276,7 @@ def list_namespaces(
     with session.client() as client:
         found = client.namespaces()
     if session.as_json:
-        fields = ("id", "title", "bucket_threshold", "has_flags")
+        fields = ("id", "title", "bucket_threshold", "has_flags", "history_since_ms")
         print_json(
             {
                 "namespaces": [
@@ -288,10 +290,17 @@ def list_namespaces(
                 namespace.id,
                 namespace.title,
                 shown_storage(namespace.bucket_threshold) + ", flags" * namespace.has_flags,
+                _shown_history(namespace.history_since_ms),
             )
             for namespace in found
         ]
-        print_table(("ID", "TITLE", "STORAGE"), rows, folds="TITLE")
+        print_table(("ID", "TITLE", "STORAGE", "HISTORY SINCE"), rows, folds="TITLE")
+
+
+def _shown_history(since_ms: int | None) -> str:
+    if since_ms is None:
+        return "-"  # an edge has answered
+    return shown_time(-(-since_ms // 1_000) * 1_000).replace(".000", "") if since_ms else "creation"
 
 
 def _list_deleted(session: Session) -> None:

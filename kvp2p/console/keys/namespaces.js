@@ -51,6 +51,7 @@ export function namespacesPage(root, signal) {
       Storage:
         namespaces.some((namespace) => namespace.bucket_threshold || namespace.is_moving) &&
         storageOf,
+      "History since": !session.node.is_edge && historyOf,
       ID: ({ id }) => el("span.id", {}, id),
       "": may.delete_namespaces && removeButton,
     };
@@ -163,6 +164,11 @@ function firstRows(name, rows, columns) {
 function storageOf({ bucket_threshold: threshold, is_moving: isMoving }) {
   const storage = threshold ? `bucket above ${size(threshold)}` : "local";
   return [storage, " ", isMoving && badge("moving", "accent")];
+}
+
+function historyOf({ history_since_ms: sinceMs }) {
+  if (sinceMs === undefined) return "unknown"; // an older member has answered
+  return sinceMs ? dateTime(Math.ceil(sinceMs / 1000) * 1000) : "its creation";
 }
 
 function hrefOf(title) {

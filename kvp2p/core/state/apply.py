@@ -65,7 +65,6 @@ from kvp2p.core.limits import (
     CHUNKS_SWEPT_MAX,
     JOURNAL_SLICE_ROWS_MAX,
     SNAPSHOT_ROWS_COMPARED_MAX,
-    STAMP_MAX,
     STORE_CURRENT_MS,
 )
 from kvp2p.core.state import batches
@@ -258,17 +257,16 @@ def _rows_between(
     )
 
 
-def _skipped_upto(written: Sequence[KeyedRow], position: Version) -> Version:
-    """Return the newest row of a client that a pull has brought in place of an earlier one.
+def _rows_out_of_place(written: Sequence[KeyedRow], position: Version) -> list[KeyedRow]:
+    """Return the rows of clients that a pull has brought in place of earlier ones.
 
     Such a row occurs twice in the entry, or its version is beyond the entry's end.
     """
-    versions = (
-        row_version(row)
-        for (namespace, _, row), count in Counter(written).items()
+    return [
+        (namespace, key, row)
+        for (namespace, key, row), count in Counter(written).items()
         if namespace not in RESERVED_NAMESPACES and (count > 1 or row_version(row) > position)
-    )
-    return max(versions, default=VERSION_ZERO)
+    ]
 
 
 class _BatchApplier:
@@ -338,13 +336,13 @@ class _BatchApplier:
             if newest > entry.position:
                 txn.set_uncovered(max(txn.uncovered, newest))
             if newest > entry.position or len(entry.positions) > len(rows):
-                txn.note_history_gap(_skipped_upto(written, entry.position))
+                for namespace, _, row in _rows_out_of_place(written, entry.position):
+                    txn.note_history_gap(row_version(row), namespace)
         txn.set_tail(txn.tail.advanced(entry.position))
 
     def trim(self, batch: batches.LogTrim) -> None:
         has_old_positions = trim_log(self.txn, batch) == batch.count_max
-        older_than = Stamp(STAMP_MAX + 1) if self.is_full else batch.older_than
-        if self.txn.trim_history(older_than) or has_old_positions:
+        if self.txn.trim_history(batch.older_than, is_full=self.is_full) or has_old_positions:
             self.rest = batch
 
     # --- snapshots

@@ -42,6 +42,7 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.ids import (
+    ID_BYTES,
     IDEMPOTENCY_NAMESPACE,
     RESERVED_NAMESPACES,
     SYSTEM_NAMESPACE,
@@ -291,7 +292,7 @@ class RowJoiner:
         else:
             for full_key, stored, row in replaced:
                 self._txn.detach_history(full_key, stored)
-                self._txn.note_history_gap(row_version(row))
+                self._txn.note_history_gap(row_version(row), NamespaceId(full_key[:ID_BYTES]))
 
     def purge(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove a tombstone or an expired row, and keep the history of its key."""
@@ -301,7 +302,7 @@ class RowJoiner:
         if self._keeps_history:
             self._txn.keep_purged(namespace + key, row)
         else:
-            self._txn.note_history_gap(row_version(row))
+            self._txn.note_history_gap(row_version(row), namespace)
 
     def remove(self, namespace: NamespaceId, key: bytes, row: bytes) -> None:
         """Remove the stored row of a key."""

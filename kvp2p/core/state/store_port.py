@@ -461,8 +461,8 @@ class WriteTransaction(ReadTransaction, Protocol):
     def keep_purged(self, full_key: bytes, row: bytes) -> None:
         """Add a row to the history that a Purge has removed."""
 
-    def note_history_gap(self, upto: Version) -> None:
-        """Store that the history may lack states from before a version.
+    def note_history_gap(self, upto: Version, namespace: NamespaceId | None = None) -> None:
+        """Store that the history may lack states from before a version, of one namespace or all.
 
         Call this whenever rows of clients change in another way than by the next write of the log,
         or a replaced row is not kept. Rows that the store itself drops need no call.
@@ -471,10 +471,10 @@ class WriteTransaction(ReadTransaction, Protocol):
     def detach_history(self, full_key: bytes, row: bytes) -> None:
         """Keep the history of a key readable, although its stored row goes and is not kept."""
 
-    def trim_history(self, older_than: Stamp) -> bool:
+    def trim_history(self, older_than: Stamp, *, is_full: bool = False) -> bool:
         """Drop some rows that were replaced before a stamp, or that exceed the size limit.
 
-        Return whether more such rows are left.
+        The limit is much lower if the disk `is_full`. Return whether more such rows are left.
         """
 
     def put_positions(self, positions: Iterable[tuple[Version, RowKey]]) -> None: ...

@@ -51,6 +51,7 @@ from kvp2p.http.api.cloudflare_rest.route_table import cloudflare_routes
 from kvp2p.http.api.contacts import ContactCollector
 from kvp2p.http.api.endpoints import Endpoints
 from kvp2p.http.api.guard import ApiGuard
+from kvp2p.http.api.history_metrics import history_samples
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, TOKEN_EXPIRY, exposition
 from kvp2p.http.api.namespace_sites import SitesRoute
@@ -324,8 +325,11 @@ class Api:
         self._permissions.require_for_node(request, Permission.METRICS)
         samples = await self._query_node("metrics", dict[str, Any])
         samples |= await self.edges.samples()
+        namespaces = self._replica.namespaces()
         with self._replica.view() as view:
-            samples |= {} if view.is_edge else archive_samples(view.transaction)
+            if not view.is_edge:
+                samples |= archive_samples(view.transaction)
+                samples |= history_samples(view.transaction, namespaces)
             if not view.is_edge and counted_since_ms(view.transaction) is not None:
                 expiring = expiring_tokens(view.transaction, time.time())
                 samples[TOKEN_EXPIRY] = expiring[0].expires_at if expiring else 0

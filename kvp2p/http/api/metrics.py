@@ -26,6 +26,11 @@ _ESCAPED: Final = {r"\\": "\\", r"\"": '"', r"\n": "\n"}
 _HISTOGRAM_PARTS: Final = ("_bucket", "_count", "_sum")
 
 
+def label_text(text: str) -> str:
+    """Escape any text for the value of a label."""
+    return text.translate({ord(plain): escape for escape, plain in _ESCAPED.items()})
+
+
 def parse_sample(sample: str) -> tuple[str, dict[str, str]]:
     """Split a sample into its name and labels. Raises RemoteProtocolError if it is invalid."""
     found = _SAMPLE.fullmatch(sample)
@@ -96,6 +101,8 @@ def exposition(samples: Mapping[str, float]) -> bytes:
 
 TOKEN_EXPIRY: Final = "kvp2p_cluster_token_expiry_timestamp_seconds"
 CERTIFICATE_EXPIRY: Final = "kvp2p_node_certificate_expiry_timestamp_seconds"
+HISTORY_START: Final = "kvp2p_namespace_history_start_timestamp_seconds"
+HISTORY_BYTES: Final = "kvp2p_namespace_history_bytes"
 
 # All metrics of a node. The help says what an operator learns from the metric. Names follow the
 # conventions of Prometheus, and `promtool check metrics` finds no fault. A test compares this table
@@ -392,6 +399,16 @@ METRIC_HELP: Final = {
         " arrived. NaN if that is unknown for one of them."
     ),
     "kvp2p_cluster_forgotten_edges_total": "Silent edges that this node has removed as the leader.",
+    # --- the history of each namespace
+    HISTORY_START: (
+        "The earliest time to which `kvp2p undo` can take a namespace at this member, or 0 for any"
+        " time. The labels are its `id` and `title`. Of over 1 000 namespaces, those with the"
+        " shortest history are reported."
+    ),
+    HISTORY_BYTES: (
+        "What the replaced and deleted values of a namespace take of `history_bytes_max`. Those"
+        " from before cluster version 4 do not count."
+    ),
     # --- the archive
     "kvp2p_archive_enabled": "1 if the cluster has an archive.",
     "kvp2p_archive_age_seconds": (

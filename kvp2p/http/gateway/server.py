@@ -165,7 +165,7 @@ class Gateway:
             submitter,
             ReadRouter(
                 view,
-                GetHandler(view, values),
+                GetHandler(view, values, config.store.history_bytes_max),
                 self._history,
                 BindingHandler(view, values, node, Freshness(view), delayed),
                 self._key_waits,

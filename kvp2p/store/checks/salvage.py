@@ -114,10 +114,17 @@ def require_own_state(store: LmdbStore) -> None:
     """Raise StoreBeyondRepair if a value is damaged that no peer has, such as the vote."""
     for record in store.damaged_records([META]):
         name = _name_of(record)
-        is_usage = name is None and len(record.key) == len(layout.USAGE_PREFIX) + ID_BYTES
-        if not is_usage and name not in [field.name for field in _REPLACEABLE]:
+        prefixes = (layout.USAGE_PREFIX, layout.SHARE_PREFIX)
+        is_counted = any(_is_record_of(prefix, record) for prefix in prefixes)
+        if not is_counted and name not in [field.name for field in _REPLACEABLE]:
             shown = (name or record.key).decode("ascii", "replace")
             raise StoreBeyondRepair(f"this node's own state ({shown!r})")
+
+
+def _is_record_of(prefix: bytes, record: DamagedRecord) -> bool:
+    """Return whether a record had the key `prefix` ‖ id in `meta`. The key may be damaged."""
+    has_length = len(record.key) == len(prefix) + ID_BYTES
+    return record.table == META and has_length and _name_of(record) is None
 
 
 def _name_of(record: DamagedRecord) -> bytes | None:
@@ -137,8 +144,9 @@ def rebuild(writer: StoreWriteTransaction, removed: Sequence[DamagedRecord], dis
     _count_chunks(writer)
     if layout.LOG in tables or meta.LOG_START.name in names:
         writer.set_log_start(writer.position)
-    writer.set_sizes(history.size_of(writer.tables), backlog.size_of(writer.tables))
-    if tables & _HISTORY_TABLES or meta.HISTORY_TOTALS.name in names:
+    writer.set_sizes(history.sizes_of(writer.tables), backlog.size_of(writer.tables))
+    has_lost_share = any(_is_record_of(layout.SHARE_PREFIX, record) for record in removed)
+    if tables & _HISTORY_TABLES or meta.HISTORY_TOTALS.name in names or has_lost_share:
         writer.note_history_gap(max(writer.position, writer.uncovered))
     _recount(writer, gaps, has_lost_totals=layout.HASHES in tables)
     if tables.intersection(OutboxTable) or meta.OUTBOX_TOTALS.name in names:

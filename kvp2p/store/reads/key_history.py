@@ -10,7 +10,7 @@ In and out: a read transaction and a key or a prefix in, rows out.
 
 import heapq
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import groupby, islice, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -39,6 +39,7 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables import history
+from kvp2p.store.tables.history_shares import Room, size_after_drop
 
 ROWS_PER_VERSION: Final = 5  # guess: the cost of a lookup in the history, in listed rows
 
@@ -103,6 +104,21 @@ def require_whole_log(txn: ReadTransaction) -> None:
         raise RequestError("not_caught_up", "this node is still catching up with the log")
 
 
+def history_since_ms(txn: StoreReadTransaction, namespace: NamespaceId) -> int:
+    """Return the earliest time at which the state of a namespace is known, or 0 for any time."""
+    return stamp_wall_ms(txn.history_start(namespace))
+
+
+def history_rooms(
+    txn: StoreReadTransaction, namespaces: Iterable[NamespaceId], bytes_max: int
+) -> Iterator[int]:
+    """Yield how many bytes each namespace can have in the history now, if its limit is this."""
+    if not txn.divides_history:
+        return (size_after_drop(bytes_max) for _ in namespaces)
+    room = Room(txn.tables, txn.history_bytes, bytes_max)
+    return (room.for_share(space, txn.history_share(space).kept) for space in namespaces)
+
+
 def keys_at(
     txn: StoreReadTransaction,
     namespace: NamespaceId,
@@ -117,10 +133,10 @@ def keys_at(
     Raises RequestError `not_caught_up` and `history_too_short`, and StoreCorrupt.
     """
     require_whole_log(txn)
-    if stamp < (start := txn.history_totals.start):
+    if stamp < (start := txn.history_start(namespace)):
         seconds, ms = divmod(stamp_wall_ms(start), 1_000)
         since = time.strftime(f"%Y-%m-%dT%H:%M:%S.{ms:03}Z", time.gmtime(seconds))
-        message = f"the history of this node reaches back only to {since}"
+        message = f"in this namespace, the history of this node reaches back only to {since}"
         raise RequestError("history_too_short", message)
     last = version_stamp(txn.position)
 

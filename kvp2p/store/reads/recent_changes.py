@@ -66,7 +66,7 @@ class ChangePage(NamedTuple):
 def changes_upto(txn: StoreReadTransaction, namespace: NamespaceId, newest: Version) -> ChangePage:
     """Return the page that begins at the version `newest`. Raises RequestError and StoreError."""
     require_whole_log(txn)
-    start = txn.history_totals.start
+    start = txn.history_start(namespace)
     keys = islice(known_keys(txn, namespace, b"", None), CHANGES_MERGED_KEYS_MAX + 1)
     stored = {key: row and row_version(row) for key, row in keys}
     if len(stored) <= CHANGES_MERGED_KEYS_MAX:
@@ -182,7 +182,7 @@ def _is_written_at(
 def _change(
     txn: StoreReadTransaction, namespace: NamespaceId, version: Version, rows: dict[bytes, bytes]
 ) -> PastWrite:
-    is_before_unknown = version_stamp(version) <= txn.history_totals.start
+    is_before_unknown = version_stamp(version) <= txn.history_start(namespace)
     keys = [
         KeyChange(
             key=key,

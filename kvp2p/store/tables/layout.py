@@ -32,6 +32,7 @@ length in bytes. In the file, checksums follow each value (`records.py`).
     meta     name → value that describes the whole store (`meta.py`)
              'usage/' ‖ account → the five numbers of its `Usage`, 8 each. They are in this table
              because each commit changes it anyway
+             'history/' ‖ namespace → its share of the history (`history_shares.py`)
     chunks   chunk id 32 ‖ 'c' → content, at most 256 KiB
              chunk id 32 ‖ 'r' → number of rows that refer to the chunk 8 ‖ is stored 1
     staging  chunk id 32 → empty, for a chunk that an unfinished write keeps
@@ -94,6 +95,7 @@ LONG_KEY_BYTES_MIN: Final = MARKER_BYTES - ID_BYTES  # 495
 HASH_BYTES = 16
 TOTALS_BYTES = 48  # the totals of a namespace
 USAGE_PREFIX: Final = b"usage/"
+SHARE_PREFIX: Final = b"history/"
 # Sizes have a sign: when a damaged row is replaced, more may be subtracted than was added.
 _SIZES = struct.Struct(">2q")
 _USAGE = struct.Struct(">5q")

@@ -286,9 +286,10 @@ async def test_invalid_list_parameters_are_rejected(
 
 async def test_token_lists_only_the_namespaces_that_it_sees(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
+        whole_history = {"history_since_ms": 0, "history_room_bytes": 2**26 - 2**14}
         words, other = (
-            {"id": NAMESPACE.hex(), "title": TITLE},
-            {"id": OTHER_NAMESPACE.hex(), "title": "other"},
+            {"id": NAMESPACE.hex(), "title": TITLE, **whole_history},
+            {"id": OTHER_NAMESPACE.hex(), "title": "other", **whole_history},
         )
         r.writer.add_token("stranger", Permission.ADMIN, account=AccountId(b"b" * 16))
         assert (await r.ask("GET", "/v1")).json == {"namespaces": [words, other]}

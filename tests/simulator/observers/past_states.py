@@ -1,7 +1,7 @@
 """Asks stores for earlier states of their keys, as `kvp2p undo` does.
 
-Decides: when a store is asked, and for which stamps: the first that its history claims to reach,
-and one between that and its position.
+Decides: when a store is asked, and for which stamps: for each namespace, the first that its history
+claims to reach, and one between that and its position.
 Keeps true: C19. An answer must equal the state that follows from the committed log. The rows of
 that log are those that the leaders have written, whatever a store has received.
 In and out: the batches that disks have stored in; texts of violations and a count out.
@@ -15,7 +15,7 @@ from typing import Final
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
 from kvp2p.core.data.row import is_tombstone, row_expires_at, row_version
 from kvp2p.core.errors import RequestError, StoreCorrupt
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp, Version, version_stamp, with_stamp
+from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, Stamp, Version, version_stamp, with_stamp
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, Batch
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.key_history import keys_at
@@ -60,42 +60,47 @@ class PastStates:
                 yield from self._compare(txn)
 
     def _compare(self, txn: StoreReadTransaction) -> Iterator[str]:
-        start = txn.history_totals.start
         last = version_stamp(txn.position)
         log = [self._written[at] for at in self._ledger.branch(txn.position) if at in self._written]
-        stamps = [
-            at for _, _, row in log if start <= (at := version_stamp(row_version(row))) <= last
-        ]
-        for stamp in (start, stamps[self._batches % len(stamps)]) if stamps else ():
-            try:
-                found = _answer(txn, stamp)
-            except RequestError:  # the node is catching up
-                return
-            self.compared += 1
-            expected = _state(txn, log, stamp)
-            for row_key in sorted(found.keys() | expected.keys()):
-                if found.get(row_key) != expected.get(row_key):
-                    yield f"has a wrong state of the key {row_key[1][:24]!r} at the stamp {stamp}"
+        written = [at for _, _, row in log if (at := version_stamp(row_version(row))) <= last]
+        by_start: dict[Stamp, list[NamespaceId]] = {}
+        for namespace, _ in txn.all_totals():
+            if namespace != SYSTEM_NAMESPACE:
+                by_start.setdefault(txn.history_start(namespace), []).append(namespace)
+        for start, namespaces in by_start.items():
+            stamps = [at for at in written if start <= at]
+            for stamp in (start, stamps[self._batches % len(stamps)]) if stamps else ():
+                try:
+                    found = _answer(txn, namespaces, stamp)
+                except RequestError:  # the node is catching up
                     return
+                self.compared += 1
+                expected = _state(namespaces, log, stamp)
+                for row_key in sorted(found.keys() | expected.keys()):
+                    if found.get(row_key) != expected.get(row_key):
+                        key = row_key[1][:24]
+                        yield f"has a wrong state of the key {key!r} at the stamp {stamp}"
+                        return
 
 
-def _answer(txn: StoreReadTransaction, stamp: Stamp) -> dict[RowKey, bytes]:
+def _answer(
+    txn: StoreReadTransaction, namespaces: list[NamespaceId], stamp: Stamp
+) -> dict[RowKey, bytes]:
     """Return what the history says, as if all values with an expiry had expired."""
     return {
         (namespace, past_key.key): past_key.then
-        for namespace, _ in txn.all_totals()
-        if namespace != SYSTEM_NAMESPACE
+        for namespace in namespaces
         for past_key in keys_at(txn, namespace, b"", None, stamp, math.inf)
         if past_key.then is not None
     }
 
 
-def _state(txn: StoreReadTransaction, log: list[KeyedRow], stamp: Stamp) -> dict[RowKey, bytes]:
+def _state(namespaces: list[NamespaceId], log: list[KeyedRow], stamp: Stamp) -> dict[RowKey, bytes]:
     """Return what the log says. It has the newest row first."""
-    live = {namespace for namespace, _ in txn.all_totals()} - {SYSTEM_NAMESPACE}
+    wanted = set(namespaces)
     rows = {
         (namespace, key): row
         for namespace, key, row in reversed(log)
-        if namespace in live and version_stamp(row_version(row)) <= stamp
+        if namespace in wanted and version_stamp(row_version(row)) <= stamp
     }
     return {at: row for at, row in rows.items() if not (is_tombstone(row) or row_expires_at(row))}

@@ -138,6 +138,7 @@ def test_status_describes_each_node(cluster: Cluster) -> None:
 
 
 def test_metrics_follow_the_conventions_and_match_the_documents(cluster: Cluster) -> None:
+    assert cluster.node("n1").ask("PUT", "/v1/measured").status in (200, 201)
     need_edges = ("kvp2p_edge_", "kvp2p_site_")
     of_members = {name for name in METRIC_HELP if not name.startswith(need_edges)}
 

@@ -70,6 +70,7 @@ from kvp2p.runtime.tokens.inheritance import child_of, require_could_create
 from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, last_used_at
 from kvp2p.runtime.tokens.signed_in import require_room
 from kvp2p.runtime.tokens.token_limits import parse_addresses
+from kvp2p.store.reads.key_history import history_since_ms
 from kvp2p.store.reads.replica import Replica, View
 
 _REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
@@ -450,6 +451,8 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
             }
             shown = {"id": namespace.namespace.hex(), "title": namespace.title, "keys": keys}
             shown |= {"has_flags": True} if namespace.has_flags else {}
+            if not view.is_edge:
+                shown["history_since_ms"] = history_since_ms(view.transaction, namespace.namespace)
             namespaces.append(shown | storage if any(storage.values()) else shown)
         own_account = view.transaction.identity.account
         uses_keys = may_read or token.has(Permission.WRITE)  # a token for flags may be public

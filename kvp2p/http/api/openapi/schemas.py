@@ -297,6 +297,8 @@ NAMESPACE: Final = record(
         "bucket_threshold": int,
         "is_moving": bool,
         "has_flags": bool,
+        "history_since_ms": int,
+        "history_room_bytes": int,
     },
 )
 NAMESPACES: Final = record("NamespaceList", {"namespaces": _list(NAMESPACE)}, {"cursor": str})

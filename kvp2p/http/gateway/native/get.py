@@ -49,6 +49,7 @@ from kvp2p.http.json_text import ascii_json
 from kvp2p.http.value_headers import raw_lines, served_lines
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
+from kvp2p.store.reads.key_history import history_rooms, history_since_ms
 from kvp2p.store.reads.listing import page_of
 
 _LIST_PARAMETERS: Final = frozenset(
@@ -100,6 +101,7 @@ class GetHandler:
 
     view: CurrentView
     values: ValueResponses
+    history_bytes_max: int
 
     def value(self, exchange: Exchange) -> Response | None:
         """Answer GET of a key."""
@@ -191,7 +193,7 @@ class GetHandler:
             raise RequestError(
                 "forbidden", f"the token {token.name!r} does not have the permission read"
             )
-        listed = [
+        listed: list[dict[str, object]] = [
             {"id": namespace.namespace.hex(), "title": namespace.title}
             | (
                 {"bucket_threshold": namespace.bucket_threshold}
@@ -201,6 +203,12 @@ class GetHandler:
             | ({"has_flags": True} if namespace.has_flags else {})
             for namespace in seen
         ]
+        if not view.is_edge:  # an edge answers no request for an earlier state
+            txn, ids = view.transaction, [namespace.namespace for namespace in seen]
+            rooms = history_rooms(txn, ids, self.history_bytes_max)
+            for shown, namespace_id, room in zip(listed, ids, rooms, strict=True):
+                shown["history_since_ms"] = history_since_ms(txn, namespace_id)
+                shown["history_room_bytes"] = room
         document = {"namespaces": listed, **rest}
         return self.values.document(exchange, json_response(ascii_json(document)))
 
