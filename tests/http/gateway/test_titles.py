@@ -142,5 +142,6 @@ async def test_token_learns_the_id_only_of_a_namespace_that_it_may_use(
 ) -> None:
     async with rig(short_tmp_path) as r:
         reply = await r.ask("GET", "/v1?name=words", token=WRITER)
-        assert reply.json == {"namespaces": [{"id": NAMESPACE.hex(), "title": TITLE}]}
+        history = {"history_since_ms": 0, "history_room_bytes": 2**26 - 2**14}
+        assert reply.json == {"namespaces": [{"id": NAMESPACE.hex(), "title": TITLE, **history}]}
         assert (await r.ask("GET", "/v1?name=other", token=RESTRICTED)).status == 404
