@@ -249,7 +249,7 @@ class Calls:
         keyed = None
         # A key would keep a larger value out of the bucket, if its namespace uses that.
         if idempotency_key is not None or len(body) <= BUCKET_THRESHOLD_BYTES_DEFAULT:
-            keyed = _keyed_write(idempotency_key, if_version, if_exists)
+            keyed = _keyed_write(namespace, idempotency_key, if_version, if_exists)
         if keyed and isinstance(body, FileBody):  # a file may change between two attempts
             body = b"".join(body)
         target = target_of(namespace, key)
@@ -269,7 +269,7 @@ class Calls:
         Conditions and `idempotency_key` work as in `put`, but nodes reject `if_exists=False`.
         """
         headers = put_headers(None, if_version, if_exists, None, None)
-        keyed = _keyed_write(idempotency_key, if_version, if_exists)
+        keyed = _keyed_write(namespace, idempotency_key, if_version, if_exists)
         target = target_of(namespace, key)
         return _version((yield from self._write("DELETE", target, headers, keyed=keyed)))
 
@@ -334,7 +334,7 @@ class Calls:
         For 10 minutes, a repetition with the same `idempotency_key`, such as a UUID, changes
         nothing, and gets the first result. Without one, the client makes one for its own retries.
         """
-        body, keyed = _atomic_write(operations, idempotency_key, is_queued=False)
+        body, keyed = _atomic_write(namespace, operations, idempotency_key, is_queued=False)
         response = yield from self._write("POST", target_of(namespace), (), body, keyed)
         return _atomic_version(response)
 
@@ -358,7 +358,7 @@ class Calls:
         if copies < 1:
             raise ValueError(f"copies is {copies}; it must be at least 1")
         nodes, target = self._nodes, target_of(namespace)
-        body, keyed = _atomic_write(operations, idempotency_key, is_queued=True)
+        body, keyed = _atomic_write(namespace, operations, idempotency_key, is_queued=True)
         response = yield from nodes.queue(target, body, keyed)
         if response.status != 202:
             return _atomic_version(response)
@@ -924,20 +924,20 @@ def _version(response: Response) -> WrittenVersion:
 
 
 def _keyed_write(
-    key: str | None, if_version: str | None, if_exists: bool | None
+    namespace: str, key: str | None, if_version: str | None, if_exists: bool | None
 ) -> KeyedWrite | None:
     """Return None for a put or a delete that has neither an idempotency key nor a condition."""
     if key is None and if_version is None and if_exists is None:
         return None
-    return KeyedWrite(key, checks_only_versions=if_exists is None)
+    return KeyedWrite(namespace, key, checks_only_versions=if_exists is None)
 
 
 def _atomic_write(
-    operations: Iterable[KeyOperation], key: str | None, *, is_queued: bool
+    namespace: str, operations: Iterable[KeyOperation], key: str | None, *, is_queued: bool
 ) -> tuple[bytes, KeyedWrite]:
     documents = [*map(operation_document, operations)]
     only_versions = all("if_exists" not in document for document in documents)
-    keyed = KeyedWrite(key, checks_only_versions=only_versions, is_queued=is_queued)
+    keyed = KeyedWrite(namespace, key, checks_only_versions=only_versions, is_queued=is_queued)
     return json.dumps(documents).encode("ascii"), keyed
 
 

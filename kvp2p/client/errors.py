@@ -27,6 +27,7 @@ from kvp2p.core.limits import (
     WRITE_LARGE_MS_PER_MIB,
 )
 
+OTHER_NAMESPACE: Final = "other_namespace"
 _NO_IDEMPOTENCY: Final = "does not know the header 'kv-idempotency-key'"  # says a node before 0.3.0
 
 
@@ -50,10 +51,10 @@ class RequestFailed(KvError):
 
     @property
     def is_misdirected(self) -> bool:
-        """Whether an edge or an old node has refused a request that another node may serve."""
+        """Whether an edge, or an old or lagging node, has refused what another one may serve."""
         # The event that ends a watch has no status.
         codes = {"namespace_not_held", "route_not_found", "upgrade_required", "write_not_found"}
-        return self.status == 421 or self.code in codes
+        return self.status == 421 or self.code in codes or self.code == OTHER_NAMESPACE
 
     @property
     def is_missing_namespace(self) -> bool:
@@ -161,9 +162,9 @@ def failure_of(
     if code == "bad_request" and _NO_IDEMPOTENCY in message:
         code = "upgrade_required"
     applied = error.get("applied", "")
-    # Nodes say in the body whether a write was applied. A 5xx that does not say so may come from a
-    # proxy that had already forwarded the write.
-    is_refused = status != 504 and (applied == "no" or (not applied and 400 <= status < 500))
+    # Nodes say in the body whether a write was applied. Any other answer may come from a proxy that
+    # had already forwarded the write: nginx turns a 502 into 404 if its error page is missing.
+    is_refused = status != 504 and applied == "no"
     if is_write and not is_refused:
         is_settled = status == 504 and applied == "unknown"
         reason = f"{status} {code}: {message}" if error else message

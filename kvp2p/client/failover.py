@@ -20,11 +20,15 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote
 
+import msgspec
+
 from kvp2p.client import steps
 from kvp2p.client.addresses import ALTERNATIVES_S, SILENT_S, Addresses, StartProbe
+from kvp2p.client.documents import Namespace
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.idempotency import SHARE_FULL, WITHOUT_KEY_S, KeyedWrite
-from kvp2p.client.own_writes import OwnWrites
+from kvp2p.client.own_writes import NAMES_MAX, OwnWrites
+from kvp2p.client.plain_http import PlainAddresses
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
@@ -54,6 +58,10 @@ def fork_safe_lock() -> threading.RLock:
 _lock: Final = fork_safe_lock()  # guards the `OwnWrites` of each client
 
 
+class _Named(msgspec.Struct):
+    namespaces: tuple[Namespace]
+
+
 class Nodes:
     """The nodes of one client. Any number of threads or tasks may share them."""
 
@@ -77,6 +85,8 @@ class Nodes:
         self.answered_url = ""  # of the node that has answered last
         self.lag_s = 0  # of that node
         self._written = OwnWrites()
+        self._plain = PlainAddresses(urls)
+        self._ids: dict[str, str] = {}  # by title; a node refuses an id that is out of date
         self._without_key_until: dict[tuple[int, bool], float] = {}  # by node and `is_queued`
 
     def read(
@@ -152,15 +162,18 @@ class Nodes:
         """Send a write with its idempotency key, also after an unknown attempt."""
         steps.check_headers(headers)
         target = _checked_target(target)
+        has_changed_id = False
         yield from rounds.choose_node()
         while True:
             place = rounds.node, write.is_queued
             refuses_keys = time.monotonic() < self._without_key_until.get(place, 0)
             write.begin_attempt(node_refuses_keys=refuses_keys)
-            step = steps.SendRequest(
-                method, rounds.url, target, headers + write.headers, body, self.timeout_s, True
-            )
-            result = yield from self._attempt(rounds, step)
+            result: Response | RequestFailed | OutcomeUnknown | None
+            if (result := (yield from self._set_id(write, rounds))) is None:
+                step = steps.SendRequest(
+                    method, rounds.url, target, headers + write.headers, body, self.timeout_s, True
+                )
+                result = yield from self._attempt(rounds, step)
             if isinstance(result, Response):
                 return result
             if isinstance(result, OutcomeUnknown):
@@ -171,11 +184,43 @@ class Nodes:
             elif write.may_drop_key(result):
                 self._without_key_until[place] = time.monotonic() + WITHOUT_KEY_S
                 continue
+            elif write.may_change_id(result):
+                self._ids.pop(write.title, None)
+                if not has_changed_id:
+                    has_changed_id = True
+                    continue
+                # Two nodes behind one address disagree, or the title has moved again.
+                result = Unavailable("title_changed", result.message, result.status)
             try:
                 yield from rounds.move_on(result)
             except RequestFailed as refusal:
                 raise write.error_after(refusal) from None
             yield from rounds.choose_node()
+
+    def _set_id(self, write: KeyedWrite, rounds: Rounds) -> Plan[RequestFailed | None]:
+        """Give a write the id for its title. Return the failure if the present node names none.
+
+        This needs no leader: the leader checks the title of the write again.
+        """
+        if not write.follows_title:
+            return None
+        if (found := self._ids.get(write.title)) is None:
+            target = _checked_target(f"/v1?name={quote(write.title, safe='')}")
+            step = steps.SendRequest("GET", rounds.url, target, (), b"", self.timeout_s)
+            result = yield from self._attempt(rounds, step)
+            if not isinstance(result, Response):
+                assert isinstance(result, RequestFailed), "only a write can be unknown"
+                return result
+            try:
+                found = msgspec.json.decode(result.body, type=_Named).namespaces[0].id
+            except msgspec.DecodeError:
+                message = f"{rounds.url} answered {result.status}, but not like a kvp2p node"
+                return Unavailable("not_a_node", message, result.status)
+            if len(self._ids) >= NAMES_MAX:
+                self._ids.clear()
+            self._ids[write.title] = found
+        write.namespace_id = found
+        return None
 
     def queue(self, target: str, body: bytes, keyed: KeyedWrite) -> Plan[Response]:
         """Send an atomic write that an edge may queue. Raises as `write` does."""
@@ -269,23 +314,37 @@ class Nodes:
                 raise result
             yield from rounds.move_on(result)
 
+    def send(
+        self, step: steps.SendRequest, *, has_token: bool = True
+    ) -> Plan[Response | ConnectionLost]:
+        """Send a request to its address, unless that would only reveal its secrets.
+
+        Raises RequestFailed if there is no token for it, or if the node demands HTTPS.
+        """
+        if self._plain.needs_check(step) and (refusal := (yield from self._plain.check(step))):
+            return refusal
+        result: Response | ConnectionLost
+        result = (yield from self.tokens.send(self, step)) if has_token else (yield step)
+        self._plain.note(step.url, result)
+        return result
+
     def _attempt(
         self, rounds: Rounds, step: steps.SendRequest, *, has_token: bool = True
     ) -> Plan[Response | RequestFailed | OutcomeUnknown]:
         """Send a request to the present node, and record what the result shows of its address."""
-        result: Response | ConnectionLost
         try:
-            result = (yield from self.tokens.send(self, step)) if has_token else (yield step)
-        except RequestFailed as lack_of_token:
-            return lack_of_token
+            result = yield from self.send(step, has_token=has_token)
+        except RequestFailed as unsent:
+            return unsent
         if isinstance(result, Response):
             self.answered_url, self.lag_s = rounds.url, result.lag_s
             if 200 <= result.status < 300:
-                if _is_page(result):  # the call will reject it
-                    self.addresses.note_failure(rounds.node)
-                else:
+                if not _is_page(result):
                     self.addresses.note_answer(rounds.node, result.lag_s)
-                return result
+                    return result
+                if not step.is_write:  # the call will reject it
+                    self.addresses.note_failure(rounds.node)
+                    return result
         failure = failure_of(result, rounds.url, is_write=step.is_write, body_bytes=len(step.body))
         rounds.note_failure(failure, result.lag_s if isinstance(result, Response) else 0)
         return failure

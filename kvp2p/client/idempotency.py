@@ -6,6 +6,9 @@ Keeps true: I10.
 * After an unknown attempt, each further one has the same key, and is sent long before the leader
   forgets that key.
 * After an unknown attempt, a refusal counts only if that attempt can no longer be applied.
+* A key counts within one namespace. So each attempt by title also names an id, which no longer
+  changes after an unknown attempt. A key that the client makes contains that id, so a caller who
+  repeats the write with it cannot reach another namespace either.
 In and out: the failures of attempts in; headers, and the error of the call, out.
 """
 
@@ -14,8 +17,9 @@ import re
 import time
 from typing import Final
 
-from kvp2p.client.errors import OutcomeUnknown, RequestFailed
+from kvp2p.client.errors import OTHER_NAMESPACE, OutcomeUnknown, RequestFailed
 from kvp2p.client.steps import Headers
+from kvp2p.core.ids import LOOKS_LIKE_ID
 
 # Half the life of the record of a direct write. The other half is for the way of the last attempt.
 REPEAT_S_MAX: Final = 300.0
@@ -24,6 +28,7 @@ WITHOUT_KEY_S: Final = 10.0
 SHARE_FULL: Final = "too_many_idempotency_keys"
 
 _VALID_KEY: Final = re.compile("[!-~]{1,128}")
+_MADE_KEY: Final = re.compile("[0-9a-f]{32}@ns:([0-9a-f]{32})")
 # Only the leader refuses with these codes, and only after it has looked for the record of the key.
 # Of a queued write, it remembers the first two.
 _REMEMBERED: Final = ("precondition_failed", "not_a_counter")
@@ -46,12 +51,21 @@ class KeyedWrite:
     """
 
     def __init__(
-        self, key: str | None, *, checks_only_versions: bool, is_queued: bool = False
+        self,
+        namespace: str,
+        key: str | None,
+        *,
+        checks_only_versions: bool,
+        is_queued: bool = False,
     ) -> None:
         if key is not None:
             check_key(key)
         # As random as a UUID. That module would delay the start of each command.
-        self.key = key or os.urandom(16).hex()
+        self._text = key or os.urandom(16).hex()
+        self.title = "" if LOOKS_LIKE_ID.fullmatch(namespace) else namespace
+        made = _MADE_KEY.fullmatch(self._text) if self.title else None
+        self.namespace_id = made[1] if made else ""  # that the title must name
+        self._has_id_in_key = made is not None
         self.is_queued = is_queued
         self.is_sent_with_key = True  # in the present attempt
         self._is_callers = key is not None
@@ -60,9 +74,23 @@ class KeyedWrite:
         self._began = 0.0, 0.0  # the first unknown attempt, or else the present one
 
     @property
+    def key(self) -> str:
+        is_whole = self._is_callers or not self.namespace_id
+        return self._text if is_whole else f"{self._text}@ns:{self.namespace_id}"
+
+    @property
     def headers(self) -> Headers:
-        """The header of the present attempt."""
-        return ((b"KV-Idempotency-Key", self.key.encode()),) if self.is_sent_with_key else ()
+        """The headers of the present attempt."""
+        if not self.is_sent_with_key:
+            return ()
+        named = (b"KV-Idempotency-Key", self.key.encode())
+        return (named, (b"KV-Namespace", self.namespace_id.encode())) if self.title else (named,)
+
+    @property
+    def follows_title(self) -> bool:
+        """Whether the present attempt needs `namespace_id` to be what the title names now."""
+        is_fixed = self.is_unknown or self._has_id_in_key
+        return bool(self.title) and self.is_sent_with_key and not is_fixed
 
     @property
     def is_unknown(self) -> bool:
@@ -92,6 +120,10 @@ class KeyedWrite:
         is_full = refusal.code == SHARE_FULL and not self.is_queued
         is_for_key = is_full or refusal.code == "upgrade_required"
         return is_for_key and self.is_sent_with_key and not self._needs_key
+
+    def may_change_id(self, refusal: RequestFailed) -> bool:
+        """Return whether the title names another namespace now, and it is safe to write there."""
+        return refusal.code == OTHER_NAMESPACE and self.follows_title
 
     def error_after(self, refusal: RequestFailed) -> RequestFailed | OutcomeUnknown:
         """Return the error of the call, whose last attempt has ended with `refusal`."""

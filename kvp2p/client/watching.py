@@ -127,7 +127,7 @@ def _follow(
     headers = (*headers, *kept.headers)
     step = SendRequest("GET", stream.url, target, headers, b"", SILENCE_S_MAX, is_stream=True)
     try:
-        result = yield from nodes.tokens.send(nodes, step)
+        result = yield from nodes.send(step)
     except RequestFailed as failure:
         return _retried_if_foreign(failure)
     lag_s = result.lag_s if isinstance(result, Response) else 0

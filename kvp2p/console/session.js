@@ -11,6 +11,7 @@ const STORED_RULE = `${STORED} rule`;
 const TIMEOUT_MS = 15_000; // a node needs at most 6 s for a write
 const FRESH_MS_MAX = 12_000; // a member may lack a new token for so long; guess, below TIMEOUT_MS
 const FRESH_PAUSE_MS = 250;
+const PLAIN_ALLOWED_MS = 5_000; // client/plain_http.py has the reasons
 
 export const session = {
   secret: sessionStorage.getItem(STORED),
@@ -24,9 +25,10 @@ export const session = {
 };
 
 let fresh = { secret: null, until: 0 };
+let plainAllowedUntil = -Infinity;
 
 // A load balancer may choose a member that does not know a new token yet. So repeat the requests
-// that get 401: they had no effect [I10]. Replacing `fetch` also covers those of the client.
+// that a node refuses with 401 [I10]. Replacing `fetch` also covers those of the client.
 const fetchOnce = fetch;
 globalThis.fetch = async (url, options) => {
   for (;;) {
@@ -34,6 +36,8 @@ globalThis.fetch = async (url, options) => {
     if (response.status !== 401 || Date.now() >= fresh.until) return response;
     const authorization = new Headers(options.headers).get("Authorization");
     if (authorization !== `Bearer ${fresh.secret}`) return response;
+    const answer = await response.clone().json().catch(() => null);
+    if (answer?.error?.applied !== "no" && !answer?.errorCode) return response;
     await new Promise((resolve) => setTimeout(resolve, FRESH_PAUSE_MS));
   }
 };
@@ -141,28 +145,44 @@ export async function request(method, path, options = {}) {
       ? new KvError("node_unreachable", reason)
       : new KvError("outcome_unknown", reason, { applied: "unknown" });
   const isEncoded = body instanceof URLSearchParams || body instanceof Blob;
+  // Browsers call HTTPS and loopback secure. The node may have been restarted to refuse all else.
+  if (!isSecureContext && path !== "/healthz" && performance.now() >= plainAllowedUntil) {
+    await request("GET", "/healthz", { signal });
+  }
   let response, text;
   try {
     response = await fetch(BASE + path, {
       method,
       headers: secret ? { Authorization: `Bearer ${secret}` } : {},
+      redirect: "manual", // a browser would send a change again, or show a GET as its success
       body: isEncoded ? body : body && JSON.stringify(body),
       signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),
     });
     text = await response.text();
   } catch {
+    plainAllowedUntil = -Infinity;
     signal?.throwIfAborted();
     throw lost(`the node at ${location.host} does not answer`);
   }
+  if (response.ok) plainAllowedUntil = performance.now() + PLAIN_ALLOWED_MS;
+  if (response.status === 403) plainAllowedUntil = -Infinity;
   if (response.status === 204) return null;
   const isJson = response.headers.get("Content-Type") === "application/json";
-  const answer = isJson ? parse(text) : {};
-  if (response.ok && isJson) return answer;
-  if (answer.errorCode) {
+  let answer;
+  try {
+    if (isJson) answer = parse(text);
+  } catch {
+    // The page of a proxy.
+  }
+  if (response.ok && answer) return answer;
+  if (isRead && answer?.errorCode) {
     const code = response.status === 401 ? "unauthorized" : answer.errorCode;
     throw new KvError(code, answer.errorDetails);
   }
-  if (!answer.error) throw lost(`${location.host} answered ${response.status}, unlike a node`);
+  // Other programs also have an "error". They may have passed a change on.
+  if (!answer?.error?.applied) {
+    throw lost(`${location.host} answered ${response.status || "with a redirect"}, unlike a node`);
+  }
   const { code, message, ...details } = answer.error;
   throw new KvError(code, message, { ...details, status: response.status });
 }

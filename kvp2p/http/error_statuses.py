@@ -85,6 +85,7 @@ ERROR_STATUSES: Final[dict[str, ErrorStatus]] = {
     "namespace_not_empty": ErrorStatus(409, "deleting a namespace with keys needs `?recursive`"),
     "write_not_failed": ErrorStatus(409, "the queued write is neither rejected nor unknown"),
     "title_taken": ErrorStatus(409, "another namespace has this title"),
+    "other_namespace": ErrorStatus(409, "the title does not name the id in `KV-Namespace`"),
     "rule_exists": ErrorStatus(409, "another trust rule has this name"),
     "not_a_counter": ErrorStatus(
         409, "an increment finds no whole number, or would exceed 2^53 - 1"

@@ -364,13 +364,13 @@ test("a write is repeated only with proof that it was not applied", async (conte
   assert.deepEqual(asked(), ["a", "b", "a"]);
 });
 
-test("a page with which a proxy refuses a request has the code bad_response", async (context) => {
+test("the refusal of a proxy fails a read, and leaves a write unknown", async (context) => {
   const page = () => new Response("<html>", { status: 403 });
   answerWith(context, page, page);
   const client = connect(["http://a"]);
   const refused = { code: "bad_response", status: 403, applied: "no", message: /<html>/ };
   await assert.rejects(client.get(space, "k"), refused);
-  await assert.rejects(client.put(space, "k", ""), refused);
+  await assert.rejects(client.put(space, "k", ""), { applied: "unknown", status: 403 });
 });
 
 test("a request that an edge cannot serve goes to each other node once", async (context) => {

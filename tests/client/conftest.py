@@ -21,6 +21,7 @@ __all__ = ["run_command"]
 
 IS_LEFT_OUT = not has_node() and os.environ.get("CI") != "true"
 WITH_NODE = [
+    "test_counting_once.py",
     "test_event_readers.py",
     "test_exactly_once.py",
     "test_javascript.py",

@@ -127,8 +127,8 @@ class CuttingProxy:
     """Passes connections on to a node, until the node sends the bytes `stop_at`.
 
     The client does not get these bytes, nor any later ones of that connection. The proxy closes the
-    connection, or leaves it open if `stays_silent` is true. Responses to `/healthz` pass whatever
-    they contain. `rewrite` is a pattern in requests, and its replacement.
+    connection, or leaves it open if `stays_silent` is true. Responses to `/healthz` and to the
+    lookup of a title always pass. `rewrite` is a pattern in requests, and its replacement.
     While `page` is set, the proxy answers each request with these bytes.
     """
 
@@ -146,7 +146,7 @@ class CuttingProxy:
         self._stays_silent = stays_silent
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._sockets = [self._listener]
-        self._probing: set[socket.socket] = set()  # whose last request was for /healthz
+        self._probing: set[socket.socket] = set()  # whose last request was such a one
         self._threads: list[threading.Thread] = []
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         self.has_stopped = False
@@ -193,7 +193,7 @@ class CuttingProxy:
                 if page := self.page:
                     client.sendall(page)
                     continue
-                is_probe = part.startswith(b"GET /healthz ")
+                is_probe = part.startswith((b"GET /healthz ", b"GET /v1?name="))
                 (self._probing.add if is_probe else self._probing.discard)(client)
                 node.sendall(re.sub(*self._rewrite, part) if self._rewrite else part)
         _shut_down(node)

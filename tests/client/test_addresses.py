@@ -195,7 +195,7 @@ def test_node_that_passes_probes_and_loses_writes_is_tried_less_and_less(world: 
 
 
 def test_queued_writes_stay_at_an_edge_that_lags_and_leave_a_silent_one(world: World) -> None:
-    keyed = KeyedWrite(None, checks_only_versions=True, is_queued=True)
+    keyed = KeyedWrite("0" * 32, None, checks_only_versions=True, is_queued=True)
     world.lags["a"] = 60
     assert world.reads(2)[-1][0] == "b"
     assert world.run(world.nodes.queue("/", b"", keyed))[0] == "a"
@@ -207,8 +207,8 @@ def test_queued_writes_stay_at_an_edge_that_lags_and_leave_a_silent_one(world: W
 @pytest.mark.parametrize(
     "body", [b"", b"404 page not found", b'{"error": {"code": "not_found"}}', b'{"error": {}}']
 )
-@pytest.mark.parametrize("is_write", [False, True])
-def test_404_of_another_program_means_unavailable(body: bytes, is_write: bool) -> None:
-    failure = failure_of(Response(404, [], body), "a", is_write=is_write)
+def test_404_of_another_program_means_unavailable_and_refuses_no_write(body: bytes) -> None:
+    assert isinstance(failure_of(Response(404, [], body), "a", is_write=True), OutcomeUnknown)
+    failure = failure_of(Response(404, [], body), "a", is_write=False)
     assert isinstance(failure, Unavailable)
     assert failure.code == "http_404"

@@ -130,7 +130,7 @@ async def test_atomic_write_whose_response_has_no_valid_body_is_unknown() -> Non
     said = answer(200, b'{"values": {"k": 1', VERSION)
     async with fake_server(saying(said)) as url, AsyncClient(url) as client:
         with pytest.raises(OutcomeUnknown):
-            await client.increment("n", "k")
+            await client.increment("0" * 32, "k")
 
 
 async def test_answer_of_a_node_is_raised_instead_of_a_later_failed_connection() -> None:

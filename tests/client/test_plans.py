@@ -37,7 +37,7 @@ def steps_of_a_write(answers: Sequence[Response], retry_s: float = 60) -> list[s
         answer = left.pop(0) if isinstance(step, SendRequest) else None
 
 
-@pytest.mark.parametrize("refusal", [error(503, "no"), error(507, "no"), error(429, None)])
+@pytest.mark.parametrize("refusal", [error(503, "no"), error(507, "no"), error(429, "no")])
 def test_refused_write_goes_round_the_nodes_with_the_requested_pause(refusal: Response) -> None:
     assert steps_of_a_write([refusal, refusal, STORED]) == ["a", "b", 3, "a"]
     with pytest.raises(Unavailable):
@@ -54,7 +54,7 @@ def test_client_may_wait_for_a_rate_beyond_its_time_for_retries() -> None:
 
 @pytest.mark.parametrize(
     ("answer", "wait_s"),
-    [(error(504, "unknown"), 0), (error(504, None), 10), (error(503, None), 10)],
+    [(error(504, "unknown"), 0), *((error(status, None), 10) for status in (401, 429, 503, 504))],
 )
 def test_write_is_not_repeated_without_proof(answer: Response, wait_s: int) -> None:
     with pytest.raises(OutcomeUnknown) as raised:

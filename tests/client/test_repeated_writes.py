@@ -29,6 +29,10 @@ ANSWERS = {
     "lost": b"",
     "504": refusal(504, "outcome_unknown", "unknown"),
     "proxy": answer(502),
+    "missing": answer(404),
+    "page": answer(200, b"<html>", b"Content-Type: text/html"),
+    "cached": answer(304),
+    "moved": refusal(409, "other_namespace", "no"),
     "old": answer(400, json.dumps({"error": _OLD}).encode()),
     "unfinalized": refusal(421, "upgrade_required", "no"),
     "full": refusal(429, "too_many_idempotency_keys", "no"),
@@ -99,6 +103,20 @@ CASES = [
     Case("queue", "a+lost b+queued", "1 at b"),
     Case("increment", "a+504 a+leaderless a+lost a+full a+ok", "ok", "a", retry_s=60),
     Case("increment", "a+lost b+504", "unknown 10 with key"),
+    # An answer of another program proves nothing.
+    Case("put", "a-missing", "unknown 10"),
+    Case("put", "a-cached", "unknown 10"),
+    Case("increment", "a+missing b+unmet", "precondition_failed"),
+    Case("create", "a+missing b+unmet", "unknown 15 with key"),
+    Case("increment", "a+page b+page", "unknown 10 with key"),
+    Case("queue", "a+page b+queued", "1 at b"),
+    # A write follows its title only before an unknown attempt.
+    Case("increment", "a+moved a+ok", "ok"),
+    Case("increment", "a+moved a+moved b+ok", "ok"),
+    Case("increment", "a+moved a+moved", "title_changed", "a"),
+    Case("increment", "a+lost b+moved", "unknown 10 with key"),
+    Case("increment", "a+lost b+moved c+repeated", "ok", "abc"),
+    Case("copy", "a+queued b+moved", "1 at a"),
     # A key is dropped only if the client has made it, and no attempt was unknown.
     Case("increment", "a+old a-ok", "ok"),
     Case("increment", "a+unfinalized a-ok", "ok"),
@@ -167,6 +185,8 @@ class _Handler(BaseHTTPRequestHandler):
         if "/v1/" in self.path:
             nodes.awaited = self.headers["KV-Min-Version"]
             return self._send(ANSWERS["ok"])
+        if self.path.endswith("/v1?name=n"):
+            document = {"namespaces": [{"id": "0" * 32, "title": "n"}]}
         if "/outbox" in self.path:
             if address not in nodes.pages:
                 return None
@@ -206,7 +226,7 @@ _SETUP = """
 let c;
 const [realFetch, realNow] = [fetch, Date.now];
 function slowClock(now = 0) {
-  fetch = (...all) => realFetch(...all).finally(() => (now += 200_000));
+  fetch = (url, init) => realFetch(url, init).finally(() => (now += init.body ? 200_000 : 0));
   Date.now = () => now;
 }
 const described = ({ code, applied, waitSeconds, idempotencyKey }) =>
@@ -314,6 +334,18 @@ def test_page_sends_no_key_to_a_node_whose_refusal_it_could_not_read(nodes: Scri
         page.connect(nodes.urls("oa"))
         assert [page.call("increment"), page.call("named put")] == [["ok"], ["ok"]]
     assert nodes.attempts == ["o-ok", "a+ok"]
+
+
+def test_page_names_each_small_write_because_its_browser_may_repeat_it(
+    nodes: ScriptedNodes,
+) -> None:
+    setup = _SETUP + "globalThis.location = { origin: 'https://page.example' };"
+    nodes.expect("a+ok a-ok")
+    with javascript(["http://unused"], "token", setup) as evaluate:
+        page = InJavaScript(evaluate)
+        page.connect(nodes.urls("a"))
+        assert [page.call("put"), page.call("large create")] == [["ok"], ["ok"]]
+    assert nodes.attempts == ["a+ok", "a-ok"]
 
 
 def test_write_is_not_repeated_after_half_the_life_of_its_record(

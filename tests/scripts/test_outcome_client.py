@@ -133,7 +133,7 @@ async def test_conditions_metadata_and_expiry_are_sent_as_headers() -> None:
         (answer(200, b"[not json"), Acked("")),
         (refusal(412, "condition_failed", "no"), Refused(412, "condition_failed", "said so")),
         (refusal(400, "bad_key", "no"), Refused(400, "bad_key", "said so")),
-        (answer(413, b"plain text"), Refused(413, "http_413", no_node(413))),
+        (answer(413, b"plain text"), Unknown(no_node(413))),
         (
             refusal(503, "no_leader", "no", b"Retry-After: 2"),
             Refused(503, "no_leader", "said so", 2),

@@ -6,7 +6,8 @@
 // If a node does not know the newest token yet, the request is sent with the one before.
 
 import { waitUntil } from "cloudflare:workers";
-import { Addresses, KvError, OwnWrites, Rounds, healthAt, lagOf, largeMs, sleep } from "kvp2p.js";
+import { Addresses, KvError, OwnWrites, PlainAddresses, Rounds } from "kvp2p.js";
+import { errorIn, healthAt, lagOf, largeMs, sleep } from "kvp2p.js";
 
 // The defaults of the clients.
 const RETRY_MS = 10_000;
@@ -26,12 +27,14 @@ class Cluster {
   #tokens; // the newest first
   #refusedAt = []; // by node, when it has last refused the newest token
   #addresses;
+  #plain;
   #namespaces;
   #written = new OwnWrites();
 
   constructor({ urls, tokens, namespaces, versions }) {
     [this.#urls, this.#tokens, this.#namespaces] = [urls, tokens, namespaces];
     this.#addresses = new Addresses(urls, waitUntil);
+    this.#plain = new PlainAddresses(urls);
     for (const [name, version] of Object.entries(versions)) this.#written.note(version, name);
   }
 
@@ -106,6 +109,9 @@ class Cluster {
     let isSent = false;
     let response;
     try {
+      if (this.#plain.needsCheck(node)) {
+        await this.#unlessSilent(node, this.#plain.require(node, TIMEOUT_MS), TIMEOUT_MS);
+      }
       // workerd has one error for a refused connection and for a lost one. So only a probe can
       // show that a node has stopped without making the outcome of the write unknown.
       if (isWrite && !(await this.#unlessSilent(node, healthAt(url), TIMEOUT_MS))) {
@@ -115,10 +121,12 @@ class Cluster {
       const target = withLeastTtl(request.url).replace(/^\w+:\/\/[^/?]*\/?/, () => `${url}/`);
       const init = { method: request.method, headers, body: bodyOf(call), redirect: "manual" };
       const sizeMs = largeMs(call.isStreamed ? 25 * 2 ** 20 : (call.bytes?.byteLength ?? 0));
-      response = await this.#unlessSilent(node, fetchWhole(target, init), TIMEOUT_MS + sizeMs);
+      const responding = this.#plain.noting(node, fetchWhole(target, init));
+      response = await this.#unlessSilent(node, responding, TIMEOUT_MS + sizeMs);
     } catch (cause) {
       this.#addresses.noteFailure(node, { isRefusal: false });
-      const message = `no answer from ${url}: ${cause.message}`;
+      const prefix = cause instanceof KvError ? "" : `no answer from ${url}: `;
+      const message = prefix + cause.message;
       if (isWrite && isSent) throw unknown(`${MAY_BE_APPLIED}: ${message}`);
       throw new KvError("unreachable", message, { retryable: true });
     }
@@ -139,16 +147,16 @@ class Cluster {
   // Return the error for a response, and record what it shows about the address.
   async #errorOf(node, response, isWrite) {
     const { status, statusText, headers } = response;
-    // A 5xx without this header may come from a proxy that had forwarded the write. Nodes before
-    // 0.3 lack it too. A 404 is from a proxy that has lost its route.
-    const applied = headers.get("KV-Applied");
-    const isClientError = status >= 400 && status < 500;
-    const isOfNode = applied !== null || (isClientError && status !== 404 && status !== 410);
+    // A node has this header. If it has refused the request before it knew its protocol, it says
+    // that in JSON. Any other answer may come from a proxy that had forwarded the write.
+    const text = await this.#unlessSilent(node, response.text(), TIMEOUT_MS).catch(() => "");
+    const applied = headers.get("KV-Applied") ?? errorIn(text)?.applied;
+    const isOfNode = applied !== undefined;
     const retryable = !isOfNode || status === 429 || status >= 500;
-    const isUnknown = isWrite && (applied ? applied !== "no" : !isClientError);
+    const isUnknown = isWrite && applied !== "no";
     let message = `${this.#urls[node]} answered ${status} ${statusText}`;
     if (isOfNode) {
-      message = applied ? await response.text() : statusText; // a proxy may replace the phrase
+      message = errorIn(text)?.message ?? (text || statusText); // a proxy may replace the phrase
       this.#addresses.noteAnswer(node, lagOf(headers));
     }
     if (retryable) this.#addresses.noteFailure(node, { isRefusal: isOfNode && !isUnknown });

@@ -32,7 +32,10 @@ COMPATIBILITY_DATE: Final = "2025-05-01"  # bindings have bulk reads since April
 _HERE: Final = Path(__file__).parent
 _CLIENT: Final = _HERE.parents[1] / "client/js/kvp2p.js"
 # The package of the client does not export these.
-_CLIENT_PARTS: Final = "export { Addresses, OwnWrites, Rounds, healthAt, lagOf, largeMs, sleep };"
+_CLIENT_PARTS: Final = (
+    "export { Addresses, OwnWrites, PlainAddresses, Rounds };"
+    "export { errorIn, healthAt, lagOf, largeMs, sleep };"
+)
 # From the front to a release, a request keeps its whole URL and `request.cf`.
 _BETWEEN: Final = 'http = (style = proxy, cfBlobHeader = "CF-Visitor-Properties")'
 _DIRECT_READS: Final = "kvp2p:direct-reads"

@@ -74,8 +74,8 @@ export interface Repeatable {
   /**
    * A repetition with the same key, such as a UUID, changes nothing, and gets the first result: for
    * 10 minutes, or with `queue` for 30 days. The write may have 192 KiB. Without a key, the client
-   * makes one for its own retries, except for a put or a delete without a condition, and for a put
-   * of over 16 KiB.
+   * makes one for its own retries, except for a put of over 16 KiB. Outside a browser, it makes
+   * none for a put or a delete without a condition.
    */
   idempotencyKey?: string;
 }

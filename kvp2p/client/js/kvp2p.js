@@ -26,6 +26,8 @@ const WITHOUT_KEY_MS = 10_000;
 const COPY_TIMEOUT_MS = 5_000;
 const OWN_KEY_VALUE_BYTES_MAX = 16 * 1024;
 const SHARE_FULL = "too_many_idempotency_keys";
+const OTHER_NAMESPACE = "other_namespace";
+const MADE_KEY = /^[0-9a-f]{32}@ns:([0-9a-f]{32})$/;
 const REMEMBERED = ["precondition_failed", "not_a_counter"];
 const JUDGED = [...REMEMBERED, "idempotency_key_reused"];
 const NO_IDEMPOTENCY = "does not know the header 'kv-idempotency-key'"; // says a node before 0.3.0
@@ -43,6 +45,9 @@ const AVOID_MS_MAX = 60_000;
 const PROBE_DELAY_MS = 1_000; // a fetch keeps Node.js running, so a short script must end before it
 const [CURRENT, LAGGING, UNKNOWN, FAILED, SILENT] = [0, 1, 2, 3, 4];
 const WRITTEN_NAMES_MAX = 2_048;
+// For plain HTTP; plain_http.py has the reasons.
+const PLAIN_ALLOWED_MS = 5_000;
+const LOOPBACK = /^(localhost|127(\.\d+){3}|\[::1\])$/;
 // For a token file; tokens/sources.py has the reasons.
 const ARRIVAL_MS = 10_000;
 const LOOK_EVERY_MS = 1_000;
@@ -173,22 +178,38 @@ function later(version, other = "") {
 class KeyedWrite {
   node; // of the present attempt
   isSentWithKey = true; // in that attempt
+  namespaceId; // that the title must name
+  #text;
+  #hasIdInKey;
   #isCallers;
   #checksOnlyVersions;
   #unknown = [];
   #began;
 
-  constructor(key, conditions, { isQueued = false } = {}) {
+  constructor(namespace, key, conditions, { isQueued = false } = {}) {
     if (key != null && !(typeof key === "string" && /^[!-~]{1,128}$/.test(key))) {
       const rule = "it must have 1 to 128 printable ASCII characters, and no space. Use a UUID";
       throw new TypeError(`invalid idempotency key ${JSON.stringify(key)}; ${rule}`);
     }
     // A page without HTTPS lacks `randomUUID`.
     const hex = (byte) => byte.toString(16).padStart(2, "0");
-    this.key = key ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), hex).join("");
+    this.#text = key ?? Array.from(crypto.getRandomValues(new Uint8Array(16)), hex).join("");
+    this.title = /^[0-9a-f]{32}$/i.test(namespace) ? "" : namespace;
+    if (this.title) this.namespaceId = MADE_KEY.exec(this.#text)?.[1];
+    this.#hasIdInKey = this.namespaceId !== undefined;
     this.isQueued = isQueued;
     this.#isCallers = key != null;
     this.#checksOnlyVersions = conditions.every(({ ifExists }) => ifExists == null);
+  }
+
+  get key() {
+    const isWhole = this.#isCallers || !this.namespaceId;
+    return isWhole ? this.#text : `${this.#text}@ns:${this.namespaceId}`;
+  }
+
+  // Whether the present attempt needs `namespaceId` to be what the title names now.
+  get followsTitle() {
+    return this.title !== "" && this.isSentWithKey && !this.isUnknown && !this.#hasIdInKey;
   }
 
   get isUnknown() {
@@ -251,6 +272,8 @@ export class Client {
   #addresses;
   #queuing = 0; // the index of the node for queued writes; failover.py has the reason
   #written = new OwnWrites();
+  #plain;
+  #ids = new Map(); // by title; a node refuses an id that is out of date
   #withoutKeyUntil = new Map(); // by node and `isQueued`
   #newer = new Set(); // in a page: the nodes that have shown a release with idempotency keys
 
@@ -261,6 +284,7 @@ export class Client {
     if (tokenFile) this.#tokenFile = new TokenFile(tokenFile);
     else if (!token) throw new TypeError("token is missing; pass a token, or a function for one");
     this.#addresses = new Addresses(this.#urls);
+    this.#plain = new PlainAddresses(this.#urls);
     this.#token = token || "";
     this.#timeoutMs = timeoutSeconds * 1000;
     this.#retryMs = retrySeconds * 1000;
@@ -296,13 +320,13 @@ export class Client {
     const body = value instanceof Blob ? value : bytesOf(value);
     const request = { method: "PUT", path: keyPath(namespace, key), headers, body };
     const isSmall = (body.size ?? body.length) <= OWN_KEY_VALUE_BYTES_MAX;
-    return this.#write(request, options, keyedWriteOf(options, isSmall));
+    return this.#write(request, options, keyedWriteOf(namespace, options, isSmall));
   }
 
   async delete(namespace, key, options = {}) {
     const headers = conditionHeaders(options);
     const request = { method: "DELETE", path: keyPath(namespace, key), headers };
-    return this.#write(request, options, keyedWriteOf(options, true));
+    return this.#write(request, options, keyedWriteOf(namespace, options, true));
   }
 
   async putMany(namespace, puts, options = {}) {
@@ -390,8 +414,8 @@ export class Client {
   async write(namespace, operations, { acknowledge, idempotencyKey, signal } = {}) {
     const body = bytesOf(JSON.stringify(operations.map(operationJson)));
     const request = { method: "POST", path: namespacePath(namespace), body, isWrite: true };
-    request.headers = { "KV-Acknowledge": acknowledge };
-    const keyed = new KeyedWrite(idempotencyKey, operations);
+    Object.assign(request, { hasVersion: true, headers: { "KV-Acknowledge": acknowledge } });
+    const keyed = new KeyedWrite(namespace, idempotencyKey, operations);
     return { values: {}, ...documentOf(await this.#repeat(keyed, request, signal)) };
   }
 
@@ -404,8 +428,8 @@ export class Client {
     if (!(copies >= 1)) throw new TypeError(`copies is ${copies}; it must be at least 1`);
     const body = bytesOf(JSON.stringify(operations.map(operationJson)));
     const request = { method: "POST", path: namespacePath(namespace), body, isWrite: true };
-    request.headers = { Prefer: "respond-async" };
-    const keyed = new KeyedWrite(idempotencyKey, operations, { isQueued: true });
+    Object.assign(request, { hasVersion: true, headers: { Prefer: "respond-async" } });
+    const keyed = new KeyedWrite(namespace, idempotencyKey, operations, { isQueued: true });
     const response = await this.#repeat(keyed, request, signal, this.#queuing).catch((error) => {
       if (error?.applied === "unknown") this.#queuing = (keyed.node + 1) % this.#urls.length;
       throw error;
@@ -493,7 +517,7 @@ export class Client {
 
   async retryQueued(id, { signal } = {}) {
     const request = { method: "POST", path: `${writePath(id)}/retry`, isWrite: true };
-    return documentOf(await this.#askOutbox(request, signal));
+    return documentOf(await this.#askOutbox({ ...request, hasVersion: true }, signal));
   }
 
   async dropQueued(id, { signal } = {}) {
@@ -596,7 +620,7 @@ export class Client {
 
   async createNamespace(title, { signal } = {}) {
     const request = { method: "PUT", path: namespacePath(title), isWrite: true, mayExist: true };
-    return this.#json(request, signal);
+    return this.#json({ ...request, hasVersion: true }, signal);
   }
 
   async deleteNamespace(namespace, { signal } = {}) {
@@ -773,6 +797,7 @@ export class Client {
     let lagSeconds = 0;
     let isLeaving = false;
     try {
+      await this.#plain.require(node, this.#timeoutMs, signal);
       timer.start(SILENCE_MS_MAX);
       const response = await this.#fetch(node, target, timer.signal);
       lagSeconds = lagOf(response.headers);
@@ -831,10 +856,12 @@ export class Client {
 
   // Send a write with its idempotency key, also after an unknown attempt.
   async #repeat(keyed, request, signal, first) {
+    let hasChangedId = false;
     const attempt = async (node, { prolong }) => {
       const place = `${node} ${keyed.isQueued}`;
       keyed.beginAttempt(node, performance.now() < this.#withoutKeyUntil.get(place));
       try {
+        if (keyed.followsTitle) keyed.namespaceId = await this.#idOf(keyed.title, node, signal);
         return await this.#sendKeyed(node, keyed, request, signal);
       } catch (error) {
         if (!(error instanceof KvError)) throw error;
@@ -842,6 +869,14 @@ export class Client {
           if (!keyed.isUnknown) prolong(); // this attempt may have used up the time
           keyed.noteUnknown(error);
           throw new KvError("outcome_unknown", error.message, { retryable: true });
+        }
+        if (error.code === OTHER_NAMESPACE && keyed.followsTitle) {
+          this.#ids.delete(keyed.title);
+          // The second time, two nodes behind one address disagree, or the title has moved again.
+          const details = { status: error.status, retryable: true };
+          if (hasChangedId) throw new KvError("title_changed", error.message, details);
+          hasChangedId = true;
+          return attempt(node, { prolong });
         }
         if (!keyed.mayDropKey(error)) throw error;
         this.#withoutKeyUntil.set(place, performance.now() + WITHOUT_KEY_MS);
@@ -852,6 +887,22 @@ export class Client {
       signal?.throwIfAborted();
       throw keyed.errorAfter(error);
     });
+  }
+
+  // This needs no leader: the leader checks the title of a write again.
+  async #idOf(title, node, signal) {
+    if (this.#ids.has(title)) return this.#ids.get(title);
+    const request = { path: "/v1", query: { name: title }, ignoresOwnWrites: true };
+    const { status, bytes } = await this.#sendTo(node, request, signal);
+    const id = jsonIn(decodeText(bytes))?.namespaces?.[0]?.id;
+    if (typeof id !== "string") {
+      const message = `${this.#urls[node]} answered ${status}, but not like a kvp2p node`;
+      const details = { status, retryable: true };
+      throw this.#noteError(node, new KvError("bad_response", message, details));
+    }
+    if (this.#ids.size >= WRITTEN_NAMES_MAX) this.#ids.clear();
+    this.#ids.set(title, id);
+    return id;
   }
 
   // A node before 0.3.0 refuses the key without the headers of CORS. To a page of another origin,
@@ -867,8 +918,8 @@ export class Client {
       }
       if (release) this.#newer.add(node);
     }
-    const headers = { ...request.headers, "KV-Idempotency-Key": keyed.key };
-    return this.#sendTo(node, { ...request, headers }, signal);
+    const own = { "KV-Idempotency-Key": keyed.key, "KV-Namespace": keyed.namespaceId };
+    return this.#sendTo(node, { ...request, headers: { ...request.headers, ...own } }, signal);
   }
 
   async #json(request, signal) {
@@ -920,7 +971,7 @@ export class Client {
     const headers = { ...request.headers };
     if (linearizable) headers["KV-Consistency"] = "linearizable";
     const earlier = this.#written.newest;
-    const own = this.#written.versionFor(namespaceIn(request.path));
+    const own = request.ignoresOwnWrites ? "" : this.#written.versionFor(namespaceIn(request.path));
     const isLocalRead = !request.method && !linearizable;
     const awaitsOwnWrite =
       isLocalRead && !headers["KV-Min-Version"] && own > (request.minVersion ?? "");
@@ -929,6 +980,10 @@ export class Client {
     const lineSeconds = Math.min(Math.floor(bodyBytes / 3_000), LINE_SECONDS_MAX);
     const settleSeconds = SETTLE_SECONDS + lineSeconds + Math.floor(bodyBytes / 2 ** 20);
     const target = await this.#target(node, { ...request, headers }, signal);
+    await this.#plain.require(node, timeoutMs, signal).catch((error) => {
+      signal?.throwIfAborted();
+      throw this.#noteError(node, error);
+    });
     const timer = new Timer(signal);
     let response, bytes;
     try {
@@ -943,8 +998,7 @@ export class Client {
       timer.close();
     }
     this.lagSeconds = lagOf(response.headers);
-    const lacksVersion = request.hasVersion && !response.headers.has("KV-Version");
-    if (response.status !== 304 && (!response.ok || lacksVersion)) {
+    if (!isSuccessOfNode(request, response, bytes)) {
       const error = responseError(response, decodeText(bytes), isWrite, settleSeconds);
       this.#noteError(node, error, this.lagSeconds);
       if (error.code !== "version_lost" || !awaitsOwnWrite) throw error;
@@ -969,7 +1023,7 @@ export class Client {
   #fetch(node, { url, init }, signal) {
     const send = (token) => {
       if (token) init.headers.set("Authorization", `Bearer ${token}`);
-      return fetch(url, { ...init, signal });
+      return this.#plain.noting(node, fetch(url, { ...init, signal }));
     };
     return this.#tokenFile ? this.#tokenFile.send(node, send, signal) : send();
   }
@@ -1009,6 +1063,65 @@ export class Client {
   }
 }
 
+// Keeps secrets off the wire to another machine that refuses plain HTTP. The same rules as in
+// plain_http.py.
+class PlainAddresses {
+  #urls;
+  #allowedUntil; // by node; Infinity if it needs no check
+
+  constructor(urls) {
+    const isExposed = ({ protocol, hostname }) => protocol === "http:" && !LOOPBACK.test(hostname);
+    this.#urls = urls;
+    this.#allowedUntil = urls.map((url) => (isExposed(new URL(url)) ? -Infinity : Infinity));
+  }
+
+  needsCheck(node) {
+    return performance.now() >= this.#allowedUntil[node];
+  }
+
+  // Throw KvError unless a request may be sent to the node.
+  async require(node, timeoutMs, signal) {
+    if (!this.needsCheck(node)) return;
+    const [url, timer] = [this.#urls[node], new Timer(signal)];
+    let response, text;
+    try {
+      timer.start(timeoutMs);
+      const init = { cache: "no-store", redirect: "manual", signal: timer.signal };
+      response = await fetch(`${url}/healthz`, init);
+      text = await response.text();
+    } catch (cause) {
+      throw connectionError(url, cause);
+    } finally {
+      timer.close();
+    }
+    if (response.status === 200) return this.#setAllowed(node, PLAIN_ALLOWED_MS);
+    if (errorIn(text)?.code === "https_required") {
+      const message = `${url} answers only HTTPS, so nothing was sent; use https://`;
+      throw new KvError("https_required", message, { status: response.status });
+    }
+    if (errorIn(text)) throw responseError(response, text, false);
+    const answered = `${url} answered ${response.status} to GET /healthz`;
+    const advice = "use https://, or let the proxy pass this path on";
+    const message = `${answered}, so it gets no token without encryption; ${advice}`;
+    throw new KvError("unreachable", message, { retryable: true });
+  }
+
+  // Return the response to a request, and record what it shows.
+  async noting(node, responding) {
+    let response;
+    try {
+      return (response = await responding);
+    } finally {
+      if (response?.ok) this.#setAllowed(node, PLAIN_ALLOWED_MS);
+      else if (!response || response.status === 403) this.#setAllowed(node, -Infinity);
+    }
+  }
+
+  #setAllowed(node, ms) {
+    if (this.#allowedUntil[node] < Infinity) this.#allowedUntil[node] = performance.now() + ms;
+  }
+}
+
 // The token in a file, and the one before it. The same rules as in tokens/sources.py.
 class TokenFile {
   #fs = globalThis.process?.getBuiltinModule?.("node:fs");
@@ -1038,7 +1151,7 @@ class TokenFile {
     }
   }
 
-  // Call `send` with one token after the other, until the response is no 401.
+  // Call `send` with one token after the other, until the response is not the 401 of a node.
   async send(node, send, signal) {
     const began = performance.now();
     if (began >= this.#lookedAt + LOOK_EVERY_MS) this.#read();
@@ -1047,7 +1160,7 @@ class TokenFile {
     let token = this.#tokens.at(began < this.#refusedAt[node] + LOOK_EVERY_MS ? -1 : 0);
     for (;;) {
       const response = await send(token);
-      if (response.status !== 401) return response;
+      if (response.status !== 401 || !errorIn(await response.clone().text())) return response;
       refused.add(token);
       if (token === this.#tokens[0]) this.#refusedAt[node] = performance.now();
       if (!untried().length) this.#read();
@@ -1719,10 +1832,12 @@ function writePath(id) {
 }
 
 // Return null for a put or a delete without an idempotency key, unless the client makes one.
-function keyedWriteOf(options, mayMakeKey) {
+function keyedWriteOf(namespace, options, mayMakeKey) {
   const { idempotencyKey, ifVersion, ifExists } = options;
-  const hasKey = idempotencyKey != null || (mayMakeKey && (ifVersion ?? ifExists) != null);
-  return hasKey ? new KeyedWrite(idempotencyKey, [options]) : null;
+  // A browser repeats a request by itself when a connection that it has reused breaks.
+  const needsKey = (ifVersion ?? ifExists) != null || Boolean(globalThis.location);
+  const hasKey = idempotencyKey != null || (mayMakeKey && needsKey);
+  return hasKey ? new KeyedWrite(namespace, idempotencyKey, [options]) : null;
 }
 
 function requireSameEdge({ edge }, page) {
@@ -1764,17 +1879,33 @@ function textField(bytes) {
   }
 }
 
-function responseError({ status, headers }, text, isWrite, settleSeconds) {
-  let error;
+// Return undefined for the page of a proxy.
+function jsonIn(text) {
   try {
-    error = JSON.parse(text).error;
+    return JSON.parse(text);
   } catch {
-    // The page of a proxy.
+    return undefined;
   }
-  if (!error?.applied) error = undefined; // other programs also have an "error" with a "code"
-  // A redirect, or a 5xx without "applied", may come from a proxy that had forwarded the write.
-  const isRefused = error?.applied ? error.applied === "no" : status >= 400 && status < 500;
-  const isUnknown = isWrite && (status === 504 || !isRefused);
+}
+
+// Return the error document of a node. Other programs also have an "error" with a "code".
+function errorIn(text) {
+  const error = jsonIn(text)?.error;
+  return error?.applied ? error : undefined;
+}
+
+// With `hasVersion`, a node's answer has a version, or else the id of a queued write.
+function isSuccessOfNode({ isWrite, hasVersion }, { ok, status, headers }, bytes) {
+  if (!ok) return status === 304 && !isWrite;
+  if (headers.has("KV-Version")) return true;
+  if (hasVersion) return isWrite && status === 202 && Boolean(jsonIn(decodeText(bytes))?.edge);
+  return !(isWrite && headers.get("Content-Type")?.startsWith("text/"));
+}
+
+function responseError({ status, headers }, text, isWrite, settleSeconds) {
+  const error = errorIn(text);
+  // Any other answer than that of a node may come from a proxy that had forwarded the write.
+  const isUnknown = isWrite && (status === 504 || error?.applied !== "no");
   // In a browser, a redirect has the status 0.
   const isRedirect = status === 0 || (status >= 300 && status < 400);
   const page = isRedirect ? "a redirect; use the final address" : text.slice(0, 200);
@@ -1823,12 +1954,7 @@ function splitOperations(operations) {
 
 // Return a version or an error for each key of a batch.
 function batchOutcomes({ status, headers, bytes }, batch) {
-  let results;
-  try {
-    results = JSON.parse(decodeText(bytes)).results;
-  } catch {
-    // The page of a proxy.
-  }
+  const results = jsonIn(decodeText(bytes))?.results;
   if (results?.length !== batch.length) {
     const message = `the answer (${status}) is not from a kvp2p node; the keys may be stored`;
     const details = { status, applied: "unknown", waitSeconds: SETTLE_SECONDS + LINE_SECONDS_MAX };
@@ -1849,7 +1975,7 @@ function keyError(error, signal) {
 // Whether another node may serve the request. The event that ends a watch has no status.
 function isMisdirected({ status, code }) {
   const codes = ["namespace_not_held", "route_not_found", "upgrade_required", "write_not_found"];
-  return status === 421 || codes.includes(code);
+  return status === 421 || codes.includes(code) || code === OTHER_NAMESPACE;
 }
 
 // Whether an error is the response of another program than a node, such as a proxy.

@@ -72,10 +72,10 @@ class Submitter:
             if exchange.route is _KEY:
                 namespace = operation.namespace
                 exchange.name_line = name_lines.get(namespace) or checker.name_line(namespace)
-            if exchange.fields.idempotency_key is not None:
-                assert isinstance(operation, Put | Delete), "the router refuses the others"
-                self._submit_idempotent(exchange, (operation,))
-                return
+                if exchange.fields.idempotency_key is not None:
+                    assert isinstance(operation, Put | Delete), "this is the route of a key"
+                    self._submit_idempotent(exchange, (operation,))
+                    return
             acknowledge = exchange.fields.acknowledge()
             upload = exchange.upload
             if upload is not None or exchange.value_bytes > BUCKET_THRESHOLD_BYTES_MIN:

@@ -8,6 +8,8 @@ import pytest
 
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
+from tests.client.fake_server import refusal
+from tests.client.rig import CuttingProxy
 from tests.system.cluster.rig import running_cluster
 from tests.system.workers.relay import Fault, Relay, relay_to
 from tests.system.workers.rig import Machine, Site, WorkerError, release
@@ -59,7 +61,7 @@ def test_first_call_after_a_node_has_stopped_may_be_a_write(
 
 
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize("status", sample([0, 200, 503], in_ci=[0, 200]))
+@pytest.mark.parametrize("status", sample([0, 200, 401, 404, 503], in_ci=[0, 200, 404]))
 def test_write_that_may_have_arrived_is_not_sent_again(site: Site, write: str, status: int) -> None:
     machine, first, second = behind_relays(site)
     machine.call("list")  # workerd repeats some requests by itself, on a connection that it reuses
@@ -76,6 +78,21 @@ def test_write_that_a_node_has_refused_goes_to_the_next_one(site: Site) -> None:
     machine.call("put", "key", "new")
     assert (first.count("PUT"), second.count("PUT")) == (1, 1)
     assert site.keys(site.data) == {"key": b"new"}
+
+
+def test_token_does_not_go_to_an_address_that_refuses_plain_http(site: Site) -> None:
+    first = site.stack.enter_context(relay_to(site.urls[0]))
+    last = site.stack.enter_context(CuttingProxy(site.urls[0], b"never"))
+    # The Worker does not know this spelling of loopback, so it stands for another machine.
+    machine = site.serve(urls=[first.url, last.url.replace("127.0.0.1", "[::ffff:127.0.0.1]")])
+    last.page = refusal(403, "https_required", "no")
+    refusals = iter([REFUSED_BY_NODE] * 4)
+    first.fault_for = lambda _: next(refusals, None)
+    last.targets.clear()
+    assert machine.call("list") == ["key"]
+    assert set(last.targets) == {b"/healthz"}
+    last.page, first.fault_for = b"", lambda _: REFUSED_BY_NODE
+    assert machine.call("list") == ["key"]
 
 
 def test_node_says_that_a_refused_write_was_not_applied(site: Site, cluster: Cluster) -> None:

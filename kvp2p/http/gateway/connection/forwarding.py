@@ -114,7 +114,7 @@ class Forwarding:
 
     def begin(self) -> None:
         """Start to send the request. All earlier responses must be in the sender."""
-        if self._exchange.fields.idempotency_key is not None:
+        if self._exchange.has_idempotency_key:
             self._exchange.fields.require_idempotency_key(has_effect=False)
         if outage := self._api.outage():
             raise RequestError("unavailable", f"{outage}; nothing was changed")

@@ -237,5 +237,13 @@ def as_atomic(
             f"key, value and metadata. Split the value, or {advice}",
             ATOMIC_BYTES_MAX,
         )
+    # The record of an earlier attempt is in the namespace that had the title then.
+    expected = exchange.fields.expected_namespace() if exchange.has_idempotency_key else None
+    if expected is not None and expected != operations[0].namespace:
+        raise RequestError(
+            "other_namespace",
+            f"this write is for the namespace {expected.hex()}, but its title names another one "
+            "now. To repeat the write, use this id in place of the title",
+        )
     first = structs.replace(operations[0], is_atomic=True, by_title=title_in(exchange.namespace))
     return first, *operations[1:]

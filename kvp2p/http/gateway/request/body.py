@@ -74,7 +74,7 @@ class BodyRules:
         permission = WRITE
         if exchange.method == b"PUT" and exchange.key:
             is_queued = exchange.fields.prefers_async and is_for_outbox(self.view, exchange)
-            is_atomic = is_queued or exchange.fields.idempotency_key is not None
+            is_atomic = is_queued or exchange.has_idempotency_key
             bytes_max = ATOMIC_BYTES_MAX if is_atomic else INLINE_VALUE_BYTES_MAX
         elif exchange.route in EVALUATIONS:
             bytes_max = FLAG_CONTEXT_BYTES_MAX

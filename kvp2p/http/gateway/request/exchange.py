@@ -79,6 +79,7 @@ EVENT_STREAMS: Final = frozenset({Route.WATCH, Route.FLAG_EVENTS})
 NATIVE_WRITES: Final = frozenset({Route.KEY, Route.NAMESPACE, Route.BATCH})
 FORWARDED_WITH_CORS: Final = frozenset({Route.WAIT, Route.OUTBOX})
 FORWARDED: Final = FORWARDED_WITH_CORS | {Route.REST_OTHER, Route.ADMIN}  # to the api process
+_OF_OTHER_STANDARDS: Final = BINDING | REST | EVALUATIONS | {Route.PROXY}
 
 
 class BodySink(Protocol):
@@ -227,6 +228,13 @@ class Exchange:
     def address(self) -> str:
         """The client's IP address."""
         return self.sender.client_of(self.head)
+
+    @property
+    def has_idempotency_key(self) -> bool:
+        """The protocols of Cloudflare and OpenFeature lack Idempotency-Key, so they ignore it."""
+        return self.fields.idempotency_key is not None and (
+            self.route not in _OF_OTHER_STANDARDS or b"kv-idempotency-key" in self.fields.values
+        )
 
     def value(self) -> bytes:
         """Return the body, or b"" if it is uploaded in chunks. Raises one of REFUSALS."""

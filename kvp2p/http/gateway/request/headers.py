@@ -6,7 +6,8 @@ Keeps true: no request can be understood in two ways: this module rejects
 `Transfer-Encoding: gzip, chunked` and a repeated Host, which llhttp accepts.
 In and out: header lines that llhttp has checked in; a `HeaderFields` out. It never changes, so a
 connection reuses it while only unknown headers change, such as `traceparent`.
-Source: RFC 9112 (2022) sections 3.2 and 6; RFC 9110 sections 10.1.1 and 13.
+Source: RFC 9112 (2022) sections 3.2 and 6; RFC 9110 sections 10.1.1 and 13; *The
+Idempotency-Key HTTP Header Field* (IETF draft, 2020 to 2025).
 """
 
 import re
@@ -19,7 +20,7 @@ from typing import Final
 from kvp2p.core.data.operations import ACKNOWLEDGE_NAMES, Acknowledge
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import Version, parse_version
+from kvp2p.core.ids import LOOKS_LIKE_ID, NamespaceId, Version, parse_version
 from kvp2p.core.limits import (
     EXPIRES_AT_MAX,
     EXPIRES_IN_MAX,
@@ -74,11 +75,12 @@ _KNOWN: Final = (
     | _RANGES
     | _OPTIONS
     | {b"transfer-encoding", b"expect", b"origin", b"prefer", *_UNSUPPORTED}
+    | {b"idempotency-key", b"kv-namespace"}
 )
 # Any other header that begins with `KV-` is rejected: in a later release it may restrict a request.
 # Clients that pass a response on may send these, which only responses or gateways have.
 _IGNORED: Final = frozenset(
-    b"kv-version kv-headers kv-lag kv-visible kv-namespace kv-repeated kv-client-address".split()
+    b"kv-version kv-headers kv-lag kv-visible kv-repeated kv-client-address".split()
 )
 # The first four bytes of the names that must be read, in every mix of upper and lower case.
 KNOWN_STARTS: Final = frozenset(
@@ -98,6 +100,7 @@ _LISTS: Final = _CONDITIONS | _RANGES | {b"connection", b"cache-control", b"pref
 _SECONDS_DIGITS_MAX: Final = 32
 _IDEMPOTENCY_KEY: Final = re.compile(rb"[!-~]{1,%d}" % IDEMPOTENCY_KEY_BYTES_MAX)
 _QUOTED: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?')
+_STRING: Final = re.compile(rb'"((?:[^"\\]|\\["\\])*+)"')  # RFC 8941 (2021), section 3.3.3
 _ENTITY_TAG: Final = re.compile(rb'(?:W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
 
 
@@ -124,6 +127,12 @@ def _unknown_header(name: bytes) -> RequestError:
 
 def _quoted_version(text: bytes) -> Version | None:
     return parse_version(text[1:-1]) if text[:1] == text[-1:] == b'"' else None
+
+
+def _unquoted(text: bytes) -> bytes:
+    """The standard has the value of Idempotency-Key in quotes, and most programs send none."""
+    string = _STRING.fullmatch(text)
+    return re.sub(rb"\\(.)", rb"\1", string[1]) if string else text
 
 
 class HeaderFields:
@@ -173,6 +182,8 @@ class HeaderFields:
         self.has_range = b"range" in values
         self.prefers_async = b"prefer" in values and _prefers_async(values[b"prefer"])
         self.idempotency_key = values.get(b"kv-idempotency-key")
+        if self.idempotency_key is None and b"idempotency-key" in values:
+            self.idempotency_key = _unquoted(values[b"idempotency-key"])
         self.keeps_alive &= b"close" not in values.get(b"connection", b"").lower()
         if self.is_chunked and values[b"transfer-encoding"].lower() != b"chunked":
             raise RequestError("not_implemented", "the only supported transfer coding is chunked")
@@ -196,20 +207,33 @@ class HeaderFields:
             self.reject_conditions(_NATIVE_ONLY, "has no effect here; it is for keys under /v1")
 
     def require_idempotency_key(self, *, has_effect: bool) -> None:
-        """Raise RequestError if KV-Idempotency-Key is invalid, or would be ignored."""
+        """Raise RequestError if the idempotency key is invalid, or would be ignored."""
+        name = "KV-Idempotency-Key" if b"kv-idempotency-key" in self.values else "Idempotency-Key"
         if not has_effect:
             raise RequestError(
                 "bad_request",
-                "KV-Idempotency-Key has no effect here; it is for the PUT and the DELETE of a key "
+                f"{name} has no effect here; it is for the PUT and the DELETE of a key "
                 "under /v1, and for an atomic write",
             )
         if not _IDEMPOTENCY_KEY.fullmatch(self.idempotency_key or b""):
             raise RequestError(
                 "bad_request",
-                f"KV-Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII "
+                f"{name} must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII "
                 "characters, and no space; use a UUID",
                 IDEMPOTENCY_KEY_BYTES_MAX,
             )
+
+    def expected_namespace(self) -> NamespaceId | None:
+        """Return the id in KV-Namespace, or None. That of a response, passed on, also has a title.
+
+        Raises RequestError `bad_namespace`.
+        """
+        text = self.values.get(b"kv-namespace")
+        if text is None or b" " in text:
+            return None
+        if not LOOKS_LIKE_ID.fullmatch(digits := text.decode("latin-1")):
+            raise RequestError("bad_namespace", "KV-Namespace must be an id: 32 hex digits")
+        return NamespaceId(bytes.fromhex(digits))
 
     def unsupported_lines(self) -> list[bytes]:
         """Return the header lines for which a Workers binding must refuse a write."""
