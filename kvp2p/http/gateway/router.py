@@ -79,7 +79,7 @@ _PREFLIGHT: Final = (
     b"Access-Control-Allow-Headers: Authorization, Cache-Control, Content-Type, If-Match, "
     b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Consistency, KV-Expires-At, KV-Expires-In, "
     b"KV-Idempotency-Key, KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, "
-    b"If-Range, *\r\n"
+    b"If-Range, Idempotency-Key, KV-Namespace, *\r\n"
     b"Access-Control-Max-Age: 600\r\n\r\n"
 )
 
@@ -193,7 +193,7 @@ class Router:
                     is_native=exchange.route in _WITH_CONDITIONS,
                     stores_headers=exchange.route is Route.KEY,
                 )
-                if exchange.fields.idempotency_key is not None:
+                if exchange.has_idempotency_key:
                     has_effect = (exchange.route, exchange.method) in _IDEMPOTENT
                     exchange.fields.require_idempotency_key(has_effect=has_effect)
             try:
