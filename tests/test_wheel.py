@@ -81,7 +81,7 @@ for command in 'list settings --long' 'history settings theme' status access 'to
 done
 echo '{{ keys.theme }}' > page.j2
 kvp2p sync settings --to files --once --template page.j2 && grep -q light files/page || exit 1
-kvp2p run settings --prefix colours/ -- true
+kvp2p run settings -- true
 kvp2p rollout files --stage settings --bake 0 --check true
 export ARCHIVE=file://$PWD/archive
 kvp2p archive start $ARCHIVE --key file:archive.key --append-only >&2
