@@ -119,10 +119,8 @@ def _of_gateway(rest: Rest) -> Iterator[Example]:
         target = _TARGETS[route]
         if route in BINDING:
             yield Example(method.decode(), target, {"X-KV-Namespace": "{namespace}"})
-            envelope = {"MF-URL": f"https://fake-host{target}"}
-            yield Example(method.decode(), "/proxy/{secret}/{namespace}", envelope)
-            named = {**envelope, "MF-Binding": "KV"}
-            yield Example(method.decode(), "/proxy/{secret}?KV={namespace}", named)
+            envelope = {"MF-URL": f"https://fake-host{target}", "MF-Binding": "KV"}
+            yield Example(method.decode(), "/proxy/{secret}?KV={namespace}", envelope)
         else:
             yield Example(method.decode(), target)
 

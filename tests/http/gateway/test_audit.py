@@ -141,13 +141,15 @@ async def test_log_never_contains_tokens_values_or_metadata(short_tmp_path: Path
         r.writer.add_token(secret, Permission.ADMIN)  # the text of the token is also its name
         hidden = {"KV-Metadata": '"my metadata"', "X-Auth-Key": secret}
         envelope = {"MF-URL": f"https://fake-host/{secret}", "MF-Header-cf-kv-metadata": '"my"'}
+        envelope["MF-Binding"] = "KV"
         for token in (ADMIN, secret, "wrong"):
             for method, target, headers in (
                 ("PUT", f"/v1/words/{secret}", hidden),
                 ("GET", f"/v1/{secret}/key", {}),
                 ("PUT", f"/v1/{secret}", {}),
                 ("DELETE", f"/v1/{secret}", {}),
-                ("PUT", f"/proxy/{secret}/words", envelope),
+                ("PUT", f"/proxy/{secret}?KV=words", envelope),
+                ("GET", f"/proxy/{secret}?KV={secret}", envelope),
                 ("GET", f"/proxy/{secret}/{secret}", envelope),
                 ("GET", f"/proxy/{secret}/words", {}),
                 ("GET", f"/{secret}", {"X-KV-Namespace": secret}),

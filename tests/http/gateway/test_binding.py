@@ -559,7 +559,7 @@ def enveloped(
 ) -> bytes:
     return request(
         method,
-        f"/proxy/{ADMIN}/{TITLE}",
+        f"/proxy/{ADMIN}?NS={TITLE}",
         body,
         token=None,
         headers={"MF-Binding": "NS", "MF-URL": f"https://fake-host{url}", **(headers or {})},
@@ -617,7 +617,6 @@ async def test_header_of_miniflare_chooses_a_namespace_of_the_query(short_tmp_pa
         ("?KV=", "no"),
         (f"?kv={TITLE}&KV2={TITLE}", "no"),
         (f"?KV={TITLE}&KV=other", "2"),
-        (f"/{TITLE}?KV=other", "2"),
     ],
 )
 async def test_binding_of_miniflare_needs_exactly_one_namespace(
@@ -631,11 +630,22 @@ async def test_binding_of_miniflare_needs_exactly_one_namespace(
         assert (await wire.ask(request(GET, f"/v1/{TITLE}/k"))).status == 404
 
 
+async def test_namespace_in_the_path_of_miniflare_is_refused_with_the_right_form(
+    short_tmp_path: Path,
+) -> None:
+    async with rig(short_tmp_path) as r, await r.connect() as wire:
+        for after_token in (f"/{TITLE}", f"/{TITLE}?KV={TITLE}"):
+            status, text = error_text(await wire.ask(of_binding("KV", after_token, PUT, b"v")))
+            assert status == 400
+            assert text.endswith(": /proxy/TOKEN?BINDING=NAMESPACE&BINDING=NAMESPACE")
+        assert (await wire.ask(of_binding("KV", f"/?KV={TITLE}", GET))).status == 404
+
+
 async def test_websocket_of_miniflare_is_rejected(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         upgrade = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Key": "eA=="}
         reply = await wire.ask(
-            request(GET, f"/proxy/{ADMIN}/{TITLE}?MF-Binding=NS", token=None, headers=upgrade)
+            request(GET, f"/proxy/{ADMIN}?NS={TITLE}&MF-Binding=NS", token=None, headers=upgrade)
         )
         assert (reply.status, reply.code) == (400, "bad_request")
 

@@ -270,7 +270,8 @@ async def test_upgrade_of_a_request_with_a_body_is_ignored(short_tmp_path: Path)
     java = b"Connection: Upgrade, HTTP2-Settings\r\nHTTP2-Settings: AAEAAEAA\r\nUpgrade: h2c\r\n"
     websocket = b"Upgrade: websocket\r\nConnection: upgrade\r\n"
     bulk = b"POST /bulk/get HTTP/1.1\r\nX-KV-Namespace: words\r\n" + AUTH
-    proxy = b"PUT /proxy/%b/words HTTP/1.1\r\nHost: a\r\nMF-URL: http://a/k\r\n" % ADMIN.encode()
+    proxy = b"PUT /proxy/%b?KV=words HTTP/1.1\r\nHost: a\r\n" % ADMIN.encode()
+    proxy += b"MF-URL: http://a/k\r\nMF-Binding: KV\r\n"
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         for upgrade in (java, websocket, b"Connection: upgrade\r\nUpgrade: TLS/1.0\r\n"):
             for head in (PUT_HEAD, PUT_HEAD.replace(b"PUT", b"GET"), proxy):

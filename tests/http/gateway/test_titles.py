@@ -32,7 +32,11 @@ WRITES = {
     "put of a Worker": request("PUT", "/k", b"v", headers=BINDING),
     "delete of a Worker": request("DELETE", "/k", headers=BINDING),
     "put of Miniflare": request(
-        "PUT", f"/proxy/{WRITER}/words", b"v", token=None, headers={"MF-URL": "http://kv/k"}
+        "PUT",
+        f"/proxy/{WRITER}?KV=words",
+        b"v",
+        token=None,
+        headers={"MF-URL": "http://kv/k", "MF-Binding": "KV"},
     ),
 }
 

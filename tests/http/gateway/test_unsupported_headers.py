@@ -22,7 +22,12 @@ OTHERS: list[Write] = [
     ("PUT", f"{REST}/bulk", b'[{"key":"k","value":"v"}]', {}),
     ("POST", "/admin/v1/accounts", b'{"name":"shop"}', {}),
 ]
-MINIFLARE: Write = ("PUT", f"/proxy/{ADMIN}/words", b"v", {"MF-URL": "https://fake-host/k"})
+MINIFLARE: Write = (
+    "PUT",
+    f"/proxy/{ADMIN}?KV=words",
+    b"v",
+    {"MF-URL": "https://fake-host/k", "MF-Binding": "KV"},
+)
 
 
 @pytest.mark.parametrize(

@@ -143,9 +143,10 @@ def running_miniflare(
 def running_miniflare_4(
     modules: Path, folder: Path, port: int, places: Mapping[str, Place]
 ) -> AbstractContextManager[str]:
-    """Run the Worker in Miniflare 4, with a URL for each binding, as kvp2p 0.2 documented it."""
+    """Run the Worker in Miniflare 4, which has a URL for each binding."""
     urls = {
-        name: f"http://127.0.0.1:{place.data_port}/proxy/{place.token}/{place.namespace}"
+        name: f"http://127.0.0.1:{place.data_port}/proxy/{place.token}?"
+        + urlencode({name: place.namespace})
         for name, place in places.items()
     }
     return _miniflare(modules / "miniflare-4", folder, port, urls)

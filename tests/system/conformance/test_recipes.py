@@ -211,6 +211,22 @@ def test_binding_that_the_url_of_miniflare_does_not_name_throws(
     assert theme == "dark"
 
 
+@pytest.mark.long
+def test_url_of_miniflare_with_a_namespace_in_its_path_throws_and_shows_the_right_form(
+    conformance_cluster: Cluster, project: Path
+) -> None:
+    variables = environment(conformance_cluster)
+    run_shell("kvp2p put recipes theme light", project, variables)
+    code = recipe("Miniflare", "js").replace("?KV=settings&TEXTS=texts", "/recipes")
+    code = re.sub(r'("dark"|"Farbe")\)', r"\1).catch((error) => console.log(error.message))", code)
+    code = re.sub(r".*dispatchFetch.*", "", code)
+    errors = run_miniflare(conformance_cluster, project, code).splitlines()
+    assert [error.rpartition(" ")[2] for error in errors] == 2 * [
+        "/proxy/TOKEN?BINDING=NAMESPACE&BINDING=NAMESPACE"
+    ]
+    assert run_shell("kvp2p get recipes theme", project, variables) == "light"
+
+
 @pytest.mark.exhaustive
 def test_documented_wrangler_commands_write_to_a_node(
     conformance_cluster: Cluster, project: Path

@@ -68,6 +68,7 @@ _FLAGS: Final = re.compile(
     rb"(?:/flags/([^/]++)|(?=//?ofrep/))//?(?:ofrep/v1/evaluate/flags(?:/(.*))?|(events))"
 )
 _FLAG_TRIAL: Final = re.compile(rb"/flags/([^/]++)/try/(.*)")
+_PROXY_URL: Final = "/proxy/TOKEN?BINDING=NAMESPACE&BINDING=NAMESPACE"
 _LOCAL_HOST: Final = re.compile(rb"(|fake-host|localhost|127\.0\.0\.1)(:\d+)?", re.IGNORECASE)
 
 
@@ -201,19 +202,22 @@ def _unwrap(method: bytes, path: bytes, query: bytes, fields: HeaderFields) -> E
 def _namespace_of(binding: bytes, in_path: bytes, query: bytes) -> bytes:
     """Return the namespace that the URL of Miniflare names for a binding. Raises RequestError.
 
-    Miniflare 5 has one URL for all bindings of a Worker, so its query is `BINDING=NAMESPACE&...`.
-    Miniflare 4 has a URL for each binding, which may have the namespace in its path instead. Both
-    send the same bytes, and two bindings may share a namespace on purpose. So a namespace in the
-    path counts for every binding.
+    The query is `BINDING=NAMESPACE&...`. A namespace in the path is refused: Miniflare 5 sends the
+    requests of all bindings of a Worker to one of their URLs, so they would share that namespace.
     """
+    if in_path:
+        raise RequestError(
+            "bad_request",
+            "the proxy URL has a namespace in its path, which all bindings would share; "
+            f"name one for each binding in the query: {_PROXY_URL}",
+        )
     pairs = (part.partition(b"=") for part in query.replace(b"+", b"%20").split(b"&"))
-    named = [in_path, *(value for name, _, value in pairs if unquote_to_bytes(name) == binding)]
-    namespaces = [namespace for namespace in named if namespace]
+    namespaces = [value for name, _, value in pairs if value and unquote_to_bytes(name) == binding]
     if len(namespaces) != 1:
         raise RequestError(
             "bad_request",
             f"the proxy URL names {len(namespaces) or 'no'} namespaces for the binding "
             f"{binding[:80].decode(errors='replace')!r}; it must name one for each binding: "
-            "/proxy/TOKEN?BINDING=NAMESPACE&BINDING=NAMESPACE",
+            f"{_PROXY_URL}",
         )
     return namespaces[0]
