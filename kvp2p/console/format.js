@@ -33,10 +33,19 @@ export function duration(ms) {
   return `${Math.floor(ms / length)} ${unit}`;
 }
 
-// In the browser's time zone: 2026-11-05 14:03:59. Swedish dates follow ISO 8601.
+// In the browser's time zone: 2026-11-05 14:03:59-08:00. Only UTC has no offset. So a command
+// that gets this text means the same moment on every machine. Swedish dates follow ISO 8601.
 export function dateTime(ms) {
   const date = new Date(ms);
-  return Number.isNaN(date.getTime()) ? "after the year 275760" : date.toLocaleString("sv-SE");
+  if (Number.isNaN(date.getTime())) return "after the year 275760";
+  const east = -date.getTimezoneOffset();
+  const offset = new Date(Math.abs(east) * 60_000).toISOString().slice(11, 16);
+  return date.toLocaleString("sv-SE") + (east ? `${east > 0 ? "+" : "-"}${offset}` : "");
+}
+
+// 14:03:59, in the browser's time zone.
+export function timeOfDay(ms) {
+  return new Date(ms).toLocaleTimeString("sv-SE");
 }
 
 export function fromNow(ms) {

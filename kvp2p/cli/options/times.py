@@ -1,6 +1,7 @@
 """Times that a user types, such as '10 minutes ago'.
 
-Decides: a time without a zone is in UTC, as all times that the commands print.
+Decides: a time without a zone is accepted only if this machine's zone and UTC agree about it. The
+user may have read it from a clock on the wall, or from a log in UTC.
 Keeps true: `parse_time` accepts what `shown_time` returns, and loses no millisecond.
 In and out: text in, unix milliseconds out.
 """
@@ -29,21 +30,21 @@ _UNIT_MS: Final = {
     for name in names.split()
 }
 _DURATION: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?) *([a-z]+) *")
-# `fromisoformat` would also read a plain number as a date.
-_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+# `fromisoformat` would also read a plain number as a date, and a zone after a date as an hour.
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?:[t _]|\Z)")
 
 
 def parse_time(text: str, now_ms: int) -> int:
     """Return a time in unix milliseconds. It may be in the future.
 
-    `text` is 'now', like '10 minutes ago', or in ISO 8601. Raises Failure for any other text, and
-    for a time before 1970 or after 9999.
+    `text` is 'now', like '10 minutes ago', or in ISO 8601. Raises Failure for any other text, for
+    an ambiguous time, and for a time before 1970 or after 9999.
     """
     time_ms = _parsed(text.strip().lower(), now_ms)
     if time_ms is None:
         usage(
             f"invalid time {text!r}; write it like '10 minutes ago', '2 hours ago' or "
-            f"{shown_time(now_ms // 1_000 * 1_000).replace('.000', '')} (without a zone it is UTC)"
+            f"{shown_time(now_ms // 1_000 * 1_000).replace('.000', '')}"
         )
     if time_ms < 0:
         usage(f"the time {text!r} is before 1970; use a later one")
@@ -58,8 +59,8 @@ def parse_past_time(text: str) -> int:
     time_ms = parse_time(text, now_ms)
     if time_ms > now_ms:
         usage(
-            f"{shown_time(time_ms)} is in the future; it is {shown_time(now_ms)} now. A time "
-            "without a zone is UTC. Use an earlier time"
+            f"{shown_time(time_ms)} is in the future; it is {shown_time(now_ms)} now. "
+            "Use an earlier time"
         )
     return time_ms
 
@@ -99,4 +100,19 @@ def _parsed(text: str, now_ms: int) -> int | None:
         moment = datetime.fromisoformat(text.upper().replace(" UTC", "Z"))
     except ValueError:
         return None
-    return (moment.replace(tzinfo=moment.tzinfo or UTC) - _START) // _MILLISECOND
+    return ((moment if moment.tzinfo else _only_reading(moment)) - _START) // _MILLISECOND
+
+
+def _only_reading(moment: datetime) -> datetime:
+    """Return a time without a zone as UTC. Raises Failure if it can also mean another time."""
+    in_utc = moment.replace(tzinfo=UTC)
+    try:
+        local = moment.astimezone()
+    except ValueError, OverflowError:  # at the ends of the calendar, where no zone matters
+        return in_utc
+    if local != in_utc:
+        usage(
+            f"the time {moment.isoformat()} has no zone, and this machine is not in UTC. Write "
+            f"{local.isoformat()} for the time of this machine, or {moment.isoformat()}Z for UTC"
+        )
+    return in_utc

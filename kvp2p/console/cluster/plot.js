@@ -1,7 +1,7 @@
 // A plot over time. The pointer or the arrow keys choose the moment whose values are shown.
 
 import { el, fill, patch } from "../dom.js";
-import { dateTime } from "../format.js";
+import { timeOfDay } from "../format.js";
 
 const HEIGHT = 100;
 
@@ -39,7 +39,7 @@ export function plot(title, names, format) {
     chosen = index === null ? null : Math.max(0, Math.min(index, points.length - 1));
     const point =
       points[chosen] ?? points.findLast((candidate) => candidate.values) ?? points.at(-1);
-    const time = dateTime(point.end * 1000).slice(-8);
+    const time = timeOfDay(point.end * 1000);
     const texts = names.map((name, line) => {
       const value = point.values ? format(point.values[line]) : "-";
       return names.length > 1 ? `${name} ${value}` : value;

@@ -301,10 +301,11 @@ def _parse_expires_at(value: object) -> int:
         return 0
     try:
         moment = datetime.fromisoformat(value if isinstance(value, str) else "")
-        expires_at = int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
-    except (ValueError, OverflowError) as error:
+        # Without a zone, the subtraction raises TypeError. A node cannot know the caller's zone.
+        expires_at = int((moment - datetime.fromtimestamp(0, UTC)).total_seconds())
+    except (ValueError, OverflowError, TypeError) as error:
         raise RequestError(
-            "bad_request", "expires_on must be a time such as 2030-01-01T00:00:00Z"
+            "bad_request", "expires_on must be a time with a zone, such as 2030-01-01T00:00:00Z"
         ) from error
     if expires_at <= time.time():
         raise RequestError("bad_request", "expires_on must be in the future")

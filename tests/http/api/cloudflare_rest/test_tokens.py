@@ -164,6 +164,7 @@ async def test_policies_that_a_token_cannot_express_are_rejected(short_tmp_path:
             {"policies": [good], "requests_per_second": 5},
             {"policies": [good], "expires_on": "2000-01-01T00:00:00Z"},
             {"policies": [good], "expires_on": "soon"},
+            {"policies": [good], "expires_on": "2100-01-01T00:00:00"},
             {"policies": [good], "name": ""},
         ]
         for fields in rejected:
