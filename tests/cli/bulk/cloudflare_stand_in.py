@@ -56,6 +56,7 @@ class StandIn:
 
     keys: dict[str, Stored] = field(default_factory=dict)
     before_read: Callable[[list[str]], Answer | None] = lambda _names: None
+    unreadable: set[str] = field(default_factory=set)  # listed, but no read finds them
     refuses_binary: bool = True  # otherwise a bulk read replaces invalid bytes
     has_expiry_in_bulk: bool = True
     has_limit_headers: bool = False
@@ -111,6 +112,8 @@ class StandIn:
             assert request["withMetadata"]
             return self.before_read(request["keys"]) or self._read_bulk(request["keys"])
         name = unquote(route.removeprefix("values/"))
+        if ".." in name:  # as in cloudflare/workers-sdk#7669, for writes
+            return Answer(403, b"<!DOCTYPE html>")
         return self.before_read([name]) or self._read(name)
 
     def _list(self, query: dict[str, str]) -> Answer:
@@ -127,10 +130,13 @@ class StandIn:
         fields = {"metadata": metadata, "expiration": expiration if has_expiry else None}
         return {name: value for name, value in fields.items() if value is not None}
 
+    def _finds(self, name: str) -> bool:
+        return name in self.keys and name not in self.unreadable
+
     def _read_bulk(self, names: list[str]) -> Answer:
         if len(names) > 100:
             return error(400, 10029, "You can request a maximum of 100 keys")
-        found = {name: self.keys[name].value for name in names if name in self.keys}
+        found = {name: self.keys[name].value for name in names if self._finds(name)}
         if sum(map(len, found.values())) > self.bulk_bytes_max:
             return error(413, 10029, "Total size of request exceeds the limit of 25MB")
         values: dict[str, object] = dict.fromkeys(names)
@@ -145,7 +151,7 @@ class StandIn:
 
     def _read(self, name: str) -> Answer:
         self.names_read.append(name)
-        if name not in self.keys:
+        if not self._finds(name):
             return error(404, 10009, "get: 'key not found'")
         value, _, expiration = self.keys[name]
         return Answer(200, value, (("expiration", expiration),) if expiration else ())

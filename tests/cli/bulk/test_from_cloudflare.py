@@ -259,6 +259,78 @@ def test_keys_may_end_or_be_renewed_after_the_list(
     assert run.stored() == kept
 
 
+@pytest.mark.parametrize("mode", ["--yes", "--exact"])
+def test_listed_key_that_no_read_finds_is_kept_and_fails_the_cut_over(
+    run: Move, cloudflare: StandIn, mode: str
+) -> None:
+    cloudflare.keys = texts(151)
+    run()
+    cloudflare.keys, cloudflare.unreadable = texts(150, b"new"), {"k00007"}
+    result = run("--replace", "--yes", mode, status=3)
+    assert ("\n  k00007\n" in result.err, result.document["unreadable"]) == (True, ["k00007"])
+    assert run.stored() == cloudflare.keys | {"k00007": Stored(b"old")}
+    assert run("--dry-run", status=3).document["unreadable"] == ["k00007"]
+    cloudflare.unreadable = set()
+    run("--replace", "--continue", mode)
+    assert (cloudflare.names_read, run.stored(), run.reserved()) == (
+        ["k00007"],
+        cloudflare.keys,
+        [],
+    )
+
+
+def test_name_that_the_firewall_refuses_stops_no_other_key(run: Move, cloudflare: StandIn) -> None:
+    cloudflare.keys = texts(150) | {"a..txt": Stored(b"text"), "b..png": Stored(b"\xff")}
+    result = run(status=3)
+    assert result.document["unreadable"] == ["b..png"]
+    assert "CLOUDFLARE_API_TOKEN" not in result.err
+    assert run.stored() == texts(150) | {"a..txt": Stored(b"text")}
+    assert run("--exact", status=3).document["unreadable"] == ["a..txt", "b..png"]
+
+
+@pytest.mark.parametrize("mode", ["--yes", "--dry-run"])
+def test_reads_and_lists_get_a_minute_to_agree(
+    run: Move, cloudflare: StandIn, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    cloudflare.keys, cloudflare.unreadable = texts(3), {"k00000", "k00001"}
+    answer = cloudflare.answer
+
+    def answer_after_the_caches(target: str, authorization: str, body: bytes) -> Answer:
+        if cloudflare.now_s > 60 and cloudflare.unreadable:
+            cloudflare.unreadable = set()
+            del cloudflare.keys["k00001"]
+        return answer(target, authorization, body)
+
+    monkeypatch.setattr(cloudflare, "answer", answer_after_the_caches)
+    assert run("--replace", mode).document["create"] == 2
+    assert run.stored() == ({} if mode == "--dry-run" else cloudflare.keys)
+
+
+@pytest.mark.parametrize("count", [1, 150])
+def test_continued_pass_reads_the_keys_that_an_interrupted_run_could_not(
+    run: Move, cloudflare: StandIn, count: int
+) -> None:
+    cloudflare.keys = texts(250)
+    run()
+    cloudflare.keys, cloudflare.unreadable = texts(250, b"new"), set(texts(count))
+    run.interrupt_at("k00200", "--replace")
+    cloudflare.unreadable = set()
+    run("--replace", "--continue")
+    assert run.stored() == cloudflare.keys
+
+
+@pytest.mark.parametrize("is_still_listed", [False, True])
+def test_source_that_returns_no_value_deletes_nothing(
+    run: Move, cloudflare: StandIn, is_still_listed: bool
+) -> None:
+    cloudflare.keys = texts(2)
+    run()
+    cloudflare.keys, cloudflare.unreadable = texts(1), set(texts(1))
+    cloudflare.before_read = lambda _names: None if is_still_listed else cloudflare.keys.clear()
+    run("--replace", "--yes", status=3)
+    assert run.stored() == texts(2)
+
+
 def test_prefix_limits_reads_and_deletes(run: Move, cloudflare: StandIn) -> None:
     run.kv.put(run.space, "own", "key")
     cloudflare.keys = {name: Stored(b"v") for name in ("a b/1", "a b/2", "b")}

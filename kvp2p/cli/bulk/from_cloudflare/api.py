@@ -93,7 +93,7 @@ class CloudflareApi:
             if attempts >= self._attempts_max:
                 message = f"{attempts} attempts have failed: {problem}"
                 raise Failure(REFUSED, "cloudflare_unavailable", message, "")
-            self._postpone(wait_s, problem)
+            self.postpone(wait_s, problem)
 
     def _send(self, step: SendRequest) -> Response | ConnectionLost:
         sleep(max(self._next_call_at - monotonic(), 0))
@@ -104,10 +104,11 @@ class CloudflareApi:
             self._attempts_max = _ATTEMPTS_MAX
             for left, reset_s in _LIMIT_STATE.findall(header_of(response, b"ratelimit")):
                 if int(left) <= _CALLS_RESERVED and response.status != 429:
-                    self._postpone(int(reset_s), f"Cloudflare's limit has only {left} calls left")
+                    self.postpone(int(reset_s), f"Cloudflare's limit has only {left} calls left")
         return response
 
-    def _postpone(self, wait_s: int, reason: str) -> None:
+    def postpone(self, wait_s: int, reason: str) -> None:
+        """Let the next call wait, and say why."""
         wait_s = min(wait_s, _WAIT_S_MAX)
         say(f"Waiting for {wait_s} s: {reason}")
         self._next_call_at = max(self._next_call_at, monotonic() + wait_s)

@@ -7,7 +7,10 @@ Keeps true:
 * With `--replace`, only `--continue` skips keys, and only those of a pass with the same options.
 * A run that skips keys says so at its start and its end, with the age of their values.
 * Without `--overwrite`, a run stops when it finds a key that is no copy.
-* Keys that Cloudflare does not list are deleted last, and only if all others are stored.
+* A listed key that cannot be read stays as it is, and stops no other. If a second list has it and
+  a second read fails too, the pass is not complete.
+* Keys that Cloudflare does not list are deleted last, and only if all keys that could be read are
+  stored, and if there is such a key.
 * Lists of keys wait in a spool, and so do the values of one group [I9].
 In and out: `move` prints the result, and raises Failure.
 """
@@ -17,7 +20,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import groupby, islice
@@ -25,7 +28,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvp2p.cli.bulk.from_cloudflare.pass_record import PassRecord, PassState
-from kvp2p.cli.bulk.from_cloudflare.source import CloudflareSource, ListedKey
+from kvp2p.cli.bulk.from_cloudflare.source import (
+    CloudflareSource,
+    ListedKey,
+    unread_among,
+    unreadable,
+)
 from kvp2p.cli.bulk.import_changes import ChangeKind, is_stored, kind_of
 from kvp2p.cli.bulk.import_mark import ImportMark
 from kvp2p.cli.bulk.old_values import history_bytes, require_way_back, save_old_values
@@ -72,9 +80,20 @@ class _Survey:
 
 
 def read_all(source: CloudflareSource, spool: Spool) -> Iterator[KeyWrite]:
-    """Yield all keys with their values in order, as from a file. This is for a dry run."""
-    for group in source.groups(source.list_keys(spool)):
-        yield from (write for write in source.read(group, spool) if write.value is not None)
+    """Yield all keys with their values, as from a file, but not in order. This is for a dry run."""
+
+    def read(keys: SpooledList[ListedKey]) -> Generator[KeyWrite, None, SpooledList[str]]:
+        unread: SpooledList[str] = SpooledList(spool)
+        for group in source.groups(keys):
+            writes = source.read(group, spool)
+            yield from (write for write in writes if write.value is not None)
+            for name in unread_among(group, writes):
+                unread.append(name)
+        return unread
+
+    existing, _ = source.settle((yield from read(source.list_keys(spool))), spool)
+    if unread := (yield from read(existing)):
+        raise unreadable(unread)
 
 
 def move(
@@ -87,7 +106,7 @@ def move(
     """Begin or continue a pass into the namespace with this id."""
     with session.client(RETRY_S) as client, open_spool() as spool:
         run = _MoveRun(session, client, namespace, source, options)
-        run.copy(*run.prepare(spool))
+        run.copy(*run.prepare(spool), spool)
     run.report(wait)
 
 
@@ -167,6 +186,7 @@ class _MoveRun:
                 replaces=options.replaces,
                 is_exact=source.is_exact,
                 done=earlier.done if earlier else "",
+                unread=earlier.unread if earlier else (),
                 accepted=survey.newest_version,
             )
         )
@@ -181,7 +201,6 @@ class _MoveRun:
         survey = _Survey(
             listed, SpooledList(spool), SpooledList(spool), SpooledList(spool), SpooledList(spool)
         )
-        done = self._continued.done if self._continued else ""
         stored = self._client.list(
             self._namespace, self._source.prefix, values=True, linearizable=True
         )
@@ -199,16 +218,15 @@ class _MoveRun:
             if isinstance(first, KeyInfo):
                 survey.unlisted.append(name)
                 survey.unlisted_bytes += history_bytes(name, first)
-            elif name > done or not others:
+            elif not (others and self._continued and self._continued.has_read(name)):
                 survey.unread.append(first)
         return survey
 
-    def copy(self, keys: SpooledList[ListedKey], unlisted: Iterable[str]) -> None:
+    def copy(self, keys: SpooledList[ListedKey], unlisted: Iterable[str], spool: Spool) -> None:
         """Copy the keys, and delete the unlisted ones. Record a failure in the tally."""
         tally = self._tally
         try:
-            if self._copy_keys(keys) and self._delete(unlisted):
-                self._record.update(is_complete=True)
+            self._complete(keys, unlisted, spool)
         except Failure as failure:
             tally.cut_short = failure
         except (RequestFailed, OutcomeUnknown) as error:
@@ -219,18 +237,49 @@ class _MoveRun:
         if self._options.replaces and self._is_well():
             self._record.remove()
 
-    def _copy_keys(self, keys: SpooledList[ListedKey]) -> bool:
+    def _complete(
+        self, keys: SpooledList[ListedKey], unlisted: Iterable[str], spool: Spool
+    ) -> None:
+        doubtful: SpooledList[str] = SpooledList(spool)
+        unread: SpooledList[str] = SpooledList(spool)
+        if not self._copy_keys(keys, doubtful):
+            return
+        existing, gone = self._source.settle(doubtful, spool)
+        self._gone += len(gone)
+        if not self._copy_keys(existing, unread):
+            return
+        deleted = heapq.merge(unlisted, gone) if self._options.replaces else iter(())
+        if self._gone + len(unread) < self._listed:
+            if not self._delete(deleted):
+                return
+        elif not unread and any(map(self._exists, deleted)):
+            message = "Cloudflare has returned no value, so --replace would delete all keys"
+            raise Failure(REFUSED, "refused", message, "Check the id, and --prefix.")
+        if unread:
+            raise unreadable(unread)
+        self._record.update(is_complete=True)
+
+    def _exists(self, name: str) -> bool:
+        found = self._client.get_many(
+            self._namespace, [name], large_values=False, linearizable=True
+        )
+        return name in found
+
+    def _copy_keys(self, keys: SpooledList[ListedKey], unread: SpooledList[str]) -> bool:
+        """Return whether all that was read is stored. Add the other keys to `unread`."""
         with closing(self._source.groups(keys)) as groups:
             for group in groups:
                 with open_spool() as spool:
                     writes = self._source.read(group, spool)
+                    failed = unread_among(group, writes)
                     self._gone += sum(write.value is None for write in writes)
                     if not self._options.replaces:
                         writes = [write for write in writes if write.value is not None]
                     if not self._write(writes, spool):
                         return False
-                assert self._record.state is not None
-                self._record.update(done=max(self._record.state.done, group[-1][0]), writing=None)
+                self._record.advance(group[-1][0], failed)
+                for name in failed:
+                    unread.append(name)
         return True
 
     def _delete(self, names: Iterable[str]) -> bool:
@@ -313,6 +362,7 @@ class _MoveRun:
             "read_before": self._read_before,
             "gone": self._gone,
             "calls": source.api.calls,
+            **(tally.cut_short.document if tally.cut_short else {}),
         }
         how = " with --continue" if self._options.replaces else ""
         advice = f"Run the command again{how} for the other keys."

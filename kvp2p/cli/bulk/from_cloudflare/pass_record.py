@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
 _FORMAT: Final = 1
+_UNREAD_MAX: Final = 100  # names in the record, which is written for each group; guess
 
 
 class PassState(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +38,12 @@ class PassState(msgspec.Struct, frozen=True, kw_only=True):
     done: str = ""  # the pass has handled all keys up to this one
     accepted: str = ""  # the latest run has accepted all keys up to this version as copies
     writing: tuple[str, str] | None = None  # the first and the last key of the writes in flight
+    unread: tuple[str, ...] = ()  # the first keys for which a read has failed
+
+    def has_read(self, name: str) -> bool:
+        """Return whether the pass has certainly read a key, so that a later run may skip it."""
+        is_beyond = len(self.unread) >= _UNREAD_MAX and name > self.unread[-1]
+        return name <= self.done and name not in self.unread and not is_beyond
 
 
 class PassRecord:
@@ -90,6 +97,12 @@ class PassRecord:
     def update(self, **fields: object) -> None:
         assert self.state is not None
         self.store(msgspec.structs.replace(self.state, **fields))
+
+    def advance(self, done: str, unread: list[str]) -> None:
+        """Record that a group of keys is stored, apart from those that could not be read."""
+        assert self.state is not None
+        first = tuple(sorted({*self.state.unread, *unread})[:_UNREAD_MAX])
+        self.update(done=max(self.state.done, done), unread=first, writing=None)
 
     def remove(self) -> None:
         """Delete the record, and those of longer prefixes. Then no key counts as a copy."""

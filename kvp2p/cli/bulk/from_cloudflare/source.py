@@ -4,19 +4,22 @@ Decides: which values are read in bulk, and which singly. A bulk read returns te
 a value is binary or all are too large, may replace invalid bytes by U+FFFD, and drops a byte order
 mark. The last loss is invisible, so only the exact mode avoids it.
 Keeps true:
-* A key counts as gone only if Cloudflare says so, or if it has expired.
+* A listed key counts as gone only if it has expired, or if a later list lacks it too. A read may
+  miss a key that exists, and Cloudflare's firewall refuses some names in a URL, such as `a..b`.
 * One page of the list, or one response with values, is in memory [I9].
 In and out: `ListedKey` and `KeyWrite` out. The functions raise Failure.
 """
 
+import heapq
 import json
+import math
 import sys
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby, islice
 from operator import itemgetter
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
 from kvp2p.cli.bulk.from_cloudflare.api import (
@@ -30,22 +33,24 @@ from kvp2p.cli.bulk.from_cloudflare.api import (
 from kvp2p.cli.bulk.spool import Spool, SpooledList, sorted_on_disk
 from kvp2p.cli.bulk.writes import KeyWrite, expires_too_soon
 from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.output import count_progress, say, text_progress
+from kvp2p.cli.output import count_progress, say, shown, text_progress
 from kvp2p.cli.reserved_keys import RESERVED_PREFIX, is_reserved
 from kvp2p.client.status.wording import counted, shown_duration
 from kvp2p.core.limits import BULK_GET_KEYS_MAX
 
 ListedKey = tuple[str, Any, int | None]  # its name, metadata and expiry
 
-_BULK_REFUSALS: Final = (400, 413, 414, 422)
+_BULK_REFUSALS: Final = (400, 403, 413, 414, 422)
 # A refused read is split into groups of this size first. Then one binary value among 100 costs 21
 # calls and not 101, and 100 of them cost 111.
 _SMALL_GROUP_KEYS: Final = 10
+_LIST_AGE_S_MAX: Final = 65  # Cloudflare documents 60 s, until lists and reads show a change
+_NAMES_IN_JSON_MAX: Final = 1_000  # stderr has all
 _REMARK_INTERVAL_S: Final = 60  # for a log, which gets no progress line; guess
 
 
 class CloudflareSource:
-    """The keys with a prefix. `keys_read` counts those that `read` has handled."""
+    """The keys with a prefix. `keys_read` counts those that have a value or are gone."""
 
     def __init__(
         self, api: CloudflareApi, namespace_id: str, prefix: str, *, is_exact: bool
@@ -55,6 +60,7 @@ class CloudflareSource:
         self.prefix = prefix
         self.is_exact = is_exact
         self.keys_read = 0
+        self._missed_at = -math.inf  # the last read that has not found a listed key
 
     def list_keys(self, spool: Spool) -> SpooledList[ListedKey]:
         """Return all keys but the reserved ones, in order, and each once."""
@@ -111,18 +117,53 @@ class CloudflareSource:
                     said_at = now
 
     def read(self, keys: Sequence[ListedKey], spool: Spool) -> list[KeyWrite]:
-        """Return a write for each of up to 100 keys, in order. A missing key gets a delete."""
+        """Return the writes for up to 100 keys, in order. An expired key gets a delete.
+
+        A key that cannot be read gets no write. Pass it to `settle` later.
+        """
         found = self._read_singly(keys, spool) if self.is_exact else self._read_bulk(keys, spool)
         writes = [
             KeyWrite(each.key) if expires_too_soon(each.expires_at) else each for each in found
         ]
-        self.keys_read += len(keys)
+        self.keys_read += len(writes)
         return sorted(writes, key=itemgetter(0))
 
-    def _read_bulk(self, keys: Sequence[ListedKey], spool: Spool) -> Iterator[KeyWrite]:
+    def settle(
+        self, unread: SpooledList[str], spool: Spool
+    ) -> tuple[SpooledList[ListedKey], SpooledList[str]]:
+        """List again. Return those of the sorted `unread` keys that exist, and the gone ones."""
+        existing: SpooledList[ListedKey] = SpooledList(spool)
+        gone: SpooledList[str] = SpooledList(spool)
+        if not unread:
+            return existing, gone
+        say(f"Listing again, because {counted(len(unread), 'key')} could not be read.")
+        if (wait_s := self._missed_at + _LIST_AGE_S_MAX - monotonic()) > 0:
+            self.api.postpone(math.ceil(wait_s), "a list may still show a deleted key")
+        # Of equal names, the merge yields the unread one first.
+        both = heapq.merge(((name,) for name in unread), self.list_keys(spool), key=itemgetter(0))
+        for name, (first, *listed) in groupby(both, itemgetter(0)):
+            if len(first) == 1 and listed:
+                existing.append(cast("ListedKey", listed[0]))
+            elif len(first) == 1:
+                gone.append(name)
+        self.keys_read += len(gone)
+        return existing, gone
+
+    def _missing(self, key: ListedKey) -> Iterator[KeyWrite]:
+        """Yield a delete for a key that a read has not found, but only if it has expired."""
+        if expires_too_soon(key[2]):
+            yield KeyWrite(key[0])
+        else:
+            self._missed_at = monotonic()
+
+    def _read_bulk(
+        self, keys: Sequence[ListedKey], spool: Spool, *, is_last_try: bool = False
+    ) -> Iterator[KeyWrite]:
         request = {"keys": [key[0] for key in keys], "type": "text", "withMetadata": True}
         response = self.api.call("/bulk/get", request, expected=_BULK_REFUSALS)
         if response.status != 200:
+            if is_last_try:
+                return
             if len(keys) <= _SMALL_GROUP_KEYS:
                 yield from self._read_singly(keys, spool)
                 return
@@ -137,7 +178,7 @@ class CloudflareSource:
             with _parsing():
                 match values.get(name, "missing"):
                     case None | {"value": None}:
-                        yield KeyWrite(name)
+                        yield from self._missing(key)
                     case {"value": str(text), **fields} if _is_intact(text):
                         # Cloudflare may leave the expiry out here. The list has it too.
                         expires_at = _seconds(fields.get("expiration")) or listed_expiry
@@ -145,20 +186,47 @@ class CloudflareSource:
                         yield KeyWrite(name, value, fields.get("metadata"), expires_at)
                     case _:
                         doubtful.append(key)
-        yield from self._read_singly(doubtful, spool)
+        if not is_last_try:
+            yield from self._read_singly(doubtful, spool)
 
     def _read_singly(self, keys: Sequence[ListedKey], spool: Spool) -> Iterator[KeyWrite]:
         """The metadata comes from the list, because it would take a second call."""
-        for name, metadata, listed_expiry in keys:
-            response = self.api.call(f"/values/{quote(name, safe='')}", expected=(404,))
+        for key in keys:
+            name, metadata, listed_expiry = key
+            response = self.api.call(f"/values/{quote(name, safe='')}", expected=(403, 404))
+            code, _ = (None, "") if response.status == 200 else error_of(response)
             if response.status == 200:
                 with _parsing():
                     expires_at = _seconds(header_of(response, b"expiration")) or listed_expiry
                 yield KeyWrite(name, spool.add(response.body), metadata, expires_at)
-            elif error_of(response)[0] == KEY_NOT_FOUND:
-                yield KeyWrite(name)
-            else:
-                raise refusal_of(response)
+            elif code == KEY_NOT_FOUND:
+                yield from self._missing(key)
+            elif response.status != 403 or (code is not None and ".." not in name):
+                raise refusal_of(response)  # the firewall sends a page, and no code
+            elif not self.is_exact:  # a bulk read has the name in its body
+                yield from self._read_bulk([key], spool, is_last_try=True)
+
+
+def unread_among(keys: Sequence[ListedKey], writes: Sequence[KeyWrite]) -> list[str]:
+    """Return the names of the keys for which `read` has returned no write."""
+    read = {write.key for write in writes}
+    return [name for name, _, _ in keys if name not in read]
+
+
+def unreadable(names: SpooledList[str]) -> Failure:
+    """Name the keys that a second read has not returned either, and return the failure."""
+    count = len(names)
+    say("Cloudflare lists these keys, but answers their reads with 404 or 403:")
+    for name in names:
+        say(f"  {shown(name)}")
+    return Failure(
+        REFUSED,
+        "cloudflare_unreadable",
+        f"{counted(count, 'key')} at Cloudflare cannot be read",
+        "Cloudflare's API refuses some names, such as those with two dots in a row. A Worker can "
+        "read them. Save such a value, delete its key at Cloudflare, and put it here at the end.",
+        {"unreadable": list(islice(names, _NAMES_IN_JSON_MAX))},
+    )
 
 
 @contextmanager
