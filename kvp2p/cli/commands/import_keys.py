@@ -10,17 +10,13 @@ import time
 from pathlib import Path
 from typing import Annotated
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys
+from kvp2p.cli.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.cli.bulk.formats.entries import DumpFormat, read_items
-from kvp2p.cli.bulk.import_run import (
-    ImportOptions,
-    import_writes,
-    writes_of_directory,
-    writes_with_prefix,
-)
+from kvp2p.cli.bulk.import_run import ImportOptions, import_writes, writes_with_prefix
 from kvp2p.cli.bulk.spool import open_spool
-from kvp2p.cli.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally
+from kvp2p.cli.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally, sorted_writes
 from kvp2p.cli.failures import usage
+from kvp2p.cli.options.directories import Exclude, Include
 from kvp2p.cli.options.files import DASH, SaveOld, file_or_dash
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.wait import Site, Timeout, Waits, plan_wait
@@ -65,6 +61,8 @@ def import_file(
         int, Option(help="Requests in flight: batches, or large values.", min=1, max=64)
     ] = PARALLEL_DEFAULT,
     prefix: Prefix = "",
+    exclude: Exclude = None,
+    include: Include = None,
     replaces: Annotated[
         bool, Option("--replace", help="Also delete the keys that the file lacks.")
     ] = False,
@@ -86,7 +84,8 @@ def import_file(
     During a larger import, a reserved key makes `kvp2p sync` wait.
 
     In a directory, each path is a key, and its name gives the content type. .git and links that
-    leave the directory are never read. --dry-run prints a diff.
+    leave the directory are never read. --dry-run prints a diff. If git ignores some of the files,
+    such as .env, the command refuses until --exclude or --include decides about each.
 
     A flat JSON object has a key in each field: {"theme": "dark", "port": 8080}.
 
@@ -117,7 +116,7 @@ def import_file(
 
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
     command asks before it deletes keys, and deletes them only after all entries are stored.
-    It never deletes the key of a link or a lease that was skipped.
+    It never deletes the key of a link or a lease that was skipped, or one that --exclude matches.
 
     --replace refuses an input that has no value to store. If the history cannot hold the values
     that an import replaces or deletes, it needs --save-old.
@@ -133,6 +132,7 @@ def import_file(
     Examples:
       kvp2p import settings ./config --replace
       kvp2p import settings ./config --replace --dry-run --exit-code
+      kvp2p import settings ./config --replace --exclude .env --include '*.min.js'
       kvp2p import settings dump.json
       kvp2p import settings dump.json --replace --dry-run
       kvp2p import prices prices.json --wait --timeout 300
@@ -152,6 +152,9 @@ def import_file(
             is_directory and has_format
         ),
         "--format and --leases are only for a file": file is None and has_format,
+        "--exclude and --include are only for a directory": (
+            not is_directory and bool(exclude or include)
+        ),
         "--exact, --continue and --overwrite are only for --from-cloudflare": (
             file is not None and (is_exact or continues or overwrites)
         ),
@@ -165,7 +168,7 @@ def import_file(
     }.items():
         if is_wrong:
             usage(message)
-    skipped = SkippedKeys()
+    skipped = SkippedKeys(excluded=patterns_of(exclude))
     with open_spool() as spool:
         if file is None:
             from kvp2p.cli.bulk.from_cloudflare.move import MoveOptions, move, read_all
@@ -187,9 +190,10 @@ def import_file(
                     )
                     move(session, namespace, source, options, wait)
                     return
-                writes = WriteList(spool, read_all(source, spool))
+                writes = WriteList(spool, sorted_writes(read_all(source, spool), spool))
         elif is_directory:
-            writes = writes_of_directory(file, prefix, spool, skipped)
+            files = read_directory(file, spool, skipped, include, prefix)
+            writes = WriteList(spool, sorted_writes(files, spool))
         else:
             items = read_items(file, dump_format, leases, prefix, time.time(), spool, skipped)
             writes = writes_with_prefix(items, prefix, spool)

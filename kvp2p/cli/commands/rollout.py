@@ -11,7 +11,6 @@ Keeps true:
 from __future__ import annotations
 
 import secrets
-import shlex
 import signal
 import sys
 import time
@@ -23,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec.structs import replace
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.cli.bulk.writes import RETRY_S
 from kvp2p.cli.delivery.hooks import require_unix
@@ -35,7 +34,7 @@ from kvp2p.cli.delivery.rollout.records import (
     StageRecord,
     is_tolerance,
 )
-from kvp2p.cli.delivery.rollout.report_scope import possible_forgers, sites_of
+from kvp2p.cli.delivery.rollout.report_scope import require_own_prefixes
 from kvp2p.cli.delivery.rollout.stage import RulesChange, Stage, StageLost
 from kvp2p.cli.delivery.rollout.stage_health import StageFailed, StageHealth
 from kvp2p.cli.delivery.rollout.status import StatusReader, describe_status, undo_command
@@ -53,6 +52,7 @@ from kvp2p.cli.delivery.rollout.takeover import (
     undo_scope,
 )
 from kvp2p.cli.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
+from kvp2p.cli.options.directories import Exclude, Include
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.cli.output import say, shown, text_progress
@@ -60,9 +60,7 @@ from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.reserved_keys import IMPORT_PREFIX
 from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.wording import shown_duration
-from kvp2p.core.data.sites import SITE_MARK
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
@@ -86,12 +84,14 @@ def rollout(
     directory: Annotated[
         Path | None, Argument(parser=path_only, help="The files; not with --undo or --status.")
     ] = None,
+    exclude: Exclude = None,
+    include: Include = None,
     reports: Annotated[
         str | None, Option(metavar="NAMESPACE", help="Where `kvp2p sync --reports` writes.")
     ] = None,
     requires_sites: Annotated[
         bool,
-        Option("--require-sites", help="Count only reports that members can trace to a site."),
+        Option("--require-sites", help="Ignore the machines whose reports have no site."),
     ] = False,
     bake: Annotated[
         str, Option(metavar="DURATION", help="How long to watch each stage, such as 30s or 5m.")
@@ -145,13 +145,16 @@ def rollout(
     --check runs before the change, every 10 seconds of the bake, and at its end for each stage so
     far. If it fails before the change, the stage stays as it is. $KVP2P_PHASE is then `waiting`.
 
+    If git ignores some of the files, such as .env, the command refuses until --exclude or
+    --include decides about each. Keys that --exclude matches stay as they are.
+
     All stages so far are undone if a machine refuses the change or falls silent, if the check
     fails, or if another writer changes a key. That key is left alone. A machine that runs the
     change and is then shut down counts for --closed-max. One machine must finish the bake.
 
     A report under the key SITE/NAME counts only for the stages that this site holds. Other reports
-    count for all stages, unless you pass --require-sites. That also refuses to start if a site may
-    write reports outside SITE/.
+    count for all stages. The command refuses to start while a site may write reports outside
+    SITE/, and prints the commands that mend this.
 
     With --repair, a check that fails before the change cannot fail that stage. Any other failure
     stops the rollout, and undoes nothing.
@@ -165,7 +168,7 @@ def rollout(
     Exit codes: 0 done; 3 refused, and no stage has changed; 8 failed, and undone; 9 unfinished.
 
     Examples:
-      kvp2p rollout ./config --stage canary --stage rest --reports health --require-sites --bake 5m
+      kvp2p rollout ./config --stage canary --stage rest --reports health --bake 5m
       kvp2p rollout ./config --stage eu --stage us --check ./error-rate-is-low --closed-max 5%
       kvp2p rollout ./earlier --stage eu --stage us --check ./error-rate-is-low --repair
       kvp2p rollout --status
@@ -201,8 +204,8 @@ def rollout(
     with open_spool() as spool, session.client(RETRY_S) as client:
         files = None
         if directory is not None and not undoes:
-            skipped = SkippedKeys()
-            files = RolloutFiles(read_directory(directory, spool, skipped), skipped)
+            skipped = SkippedKeys(excluded=patterns_of(exclude))
+            files = RolloutFiles(read_directory(directory, spool, skipped, include), skipped)
         with _progress_of(stages) as show:
             open_stage = partial(Stage, client, spool=spool, show=show)
             stages += [open_stage(_find_stage(client, title)) for title in titles]
@@ -217,9 +220,8 @@ def rollout(
                     _require_free(client, stages)
             health = StageHealth(client, timeout, show)
             if record.reports is not None:
-                kept = any(stage.rules.requires_sites for stage in stages)
-                if (requires_sites or kept) and not undoes:
-                    _require_own_prefixes(client, record.reports)
+                if not undoes:
+                    require_own_prefixes(client, record.reports)
                 _follow_reports(health, record.reports, stages, options, undoes=undoes)
             steps = Rollout(stages, health, options, show)
             claim = take_over if undoes or continues else _claim
@@ -279,19 +281,6 @@ def _progress_of(stages: Sequence[Stage]) -> Iterator[Callable[[str], None]]:
 def _find_stage(client: Client, title: str) -> Namespace:
     client.arrival(title)  # an edge refuses this
     return client.find_namespace(title, linearizable=True)
-
-
-def _require_own_prefixes(client: Client, reports: str) -> None:
-    """Refuse unless members check that each site writes only its own reports."""
-    if (sites := sites_of(client, reports)) is None:
-        message = "--require-sites needs members of 0.3.0 or later"
-        raise Failure(REFUSED, "upgrade_required", message, "Upgrade them, and finalize.")
-    if forgers := possible_forgers(sites):
-        names = some_of(forgers, len(forgers))
-        message = f"sites may write reports outside their own prefix: {names}"
-        option = shlex.quote(f"{client.find_namespace(reports).title}={SITE_MARK}/")
-        advice = f"Give each of them --write-prefix {option}, and no other prefix there."
-        raise Failure(REFUSED, "rollout_not_begun", message, advice)
 
 
 def _follow_reports(

@@ -1,7 +1,8 @@
 """Turns what wrangler would upload into a release.
 
 Decides: which parts of a project kvp2p can serve. Each other one stops the build, unless the user
-leaves it out by its name.
+leaves it out by its name. A folder of assets is public on purpose, and often has generated files
+that git ignores. But if it is the project itself, such files are local ones, and stop the build.
 Keeps true: a release has no file that Cloudflare would not get, and no file with local secrets.
 The same project gives the same bytes, so an import writes only what has changed.
 In and out: a `WranglerUpload` in; the files of `release.py` out. Raises Failure.
@@ -12,16 +13,18 @@ import json
 import posixpath
 import re
 import shutil
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from kvp2p.cli.bulk.formats.git_ignored import GitCannotAnswer, ignored_among
 from kvp2p.cli.delivery.safe_names import why_no_path
 from kvp2p.cli.failures import REFUSED, Failure
+from kvp2p.cli.options.ignore_patterns import IgnorePatterns
 from kvp2p.cli.output import say
-from kvp2p.cli.workers.ignore_patterns import IgnorePatterns
 from kvp2p.cli.workers.release import (
     ASSETS,
     MODULES,
@@ -35,6 +38,7 @@ from kvp2p.cli.workers.release import (
     write_manifest,
 )
 from kvp2p.cli.workers.wrangler import WranglerUpload
+from kvp2p.client.status.edges import some_of
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.path_checks import is_dir, is_file
 
@@ -64,7 +68,7 @@ _FOREIGN_KINDS: Final = {
 _SITE_BINDING: Final = "__STATIC_CONTENT"
 _SITE_MANIFEST: Final = "__STATIC_CONTENT_MANIFEST"
 _NOT_IN_SITE: Final = ("node_modules", ".*", "!.well-known")
-_NOT_IN_ASSETS: Final = ("/.assetsignore", ".wrangler")
+_NOT_IN_ASSETS: Final = ("/.assetsignore", ".wrangler", ".git")
 _HAS_SECRETS: Final = re.compile(r"(\.dev\.vars|\.env)(\.(?!example$|sample$).*)?")
 
 
@@ -85,11 +89,11 @@ def build_release(
     base = Path(config["configPath"]).parent
     routing = None
     if assets := config.get("assets"):
-        _write_assets(base / assets["directory"], folder, not_assets)
+        _write_assets(base / assets["directory"], base, folder, not_assets)
         known = {name: assets.get(name) for name in AssetRouting.__struct_fields__}
         routing = msgspec.convert(known, AssetRouting)
     if site := config.get("site"):
-        _write_site(base / site["bucket"], site, folder, not_assets)
+        _write_site(base / site["bucket"], base, site, folder, not_assets)
         bindings[_SITE_BINDING] = WorkerBinding("site")
         if "body_part" in metadata:
             bindings[_SITE_MANIFEST] = WorkerBinding("text_file", _SITE_MANIFEST)
@@ -195,12 +199,16 @@ def _write_modules(upload: WranglerUpload, folder: Path) -> list[WorkerModule]:
     return modules
 
 
-def _write_assets(source: Path, folder: Path, not_assets: Sequence[Path]) -> None:
+def _write_assets(source: Path, project: Path, folder: Path, not_assets: Sequence[Path]) -> None:
     rules = source / ".assetsignore"
     lines = rules.read_text("utf-8-sig", "replace").splitlines() if is_file(rules) else []
     # Cloudflare reads these two files even if they are ignored.
     ignored = IgnorePatterns([*_NOT_IN_ASSETS, *lines, "!/_headers", "!/_redirects"])
-    for name, path in _files_in(source, ignored, not_assets):
+    files = dict(_files_in(source, ignored, not_assets))
+    included = IgnorePatterns(line[1:] for line in lines if line.startswith("!"))
+    advice = f"Add a line for each to {rules}: its name to leave it out, or !NAME to publish it."
+    _refuse_ignored(source, project, filterfalse(included.matches, files), advice)
+    for name, path in files.items():
         if _HAS_SECRETS.fullmatch(path.name):
             message = f"{path} may have secrets, but would become a public asset"
             raise Failure(REFUSED, "bad_asset", message, f"Add {name} to {rules}.")
@@ -208,12 +216,20 @@ def _write_assets(source: Path, folder: Path, not_assets: Sequence[Path]) -> Non
 
 
 def _write_site(
-    source: Path, settings: Mapping[str, Any], folder: Path, not_assets: Sequence[Path]
+    source: Path,
+    project: Path,
+    settings: Mapping[str, Any],
+    folder: Path,
+    not_assets: Sequence[Path],
 ) -> None:
     """Write each file under a key that changes with its content, and the manifest of these keys."""
     include, exclude = IgnorePatterns(settings["include"]), IgnorePatterns(settings["exclude"])
     keys = {}
-    for name, path in _files_in(source, IgnorePatterns(_NOT_IN_SITE), not_assets):
+    files = dict(_files_in(source, IgnorePatterns(_NOT_IN_SITE), not_assets))
+    if not settings["include"]:
+        advice = "Add each to site.exclude, or name the public files in site.include."
+        _refuse_ignored(source, project, filterfalse(exclude.matches, files), advice)
+    for name, path in files.items():
         if (include.matches(name) or not settings["include"]) and not exclude.matches(name):
             content = path.read_bytes()
             # The handler takes the media type from the end of the key.
@@ -221,6 +237,23 @@ def _write_site(
             _place(folder / SITE, keys[name], len(content)).write_bytes(content)
     manifest = json.dumps(keys).encode()
     _place(folder / MODULES, _SITE_MANIFEST, len(manifest)).write_bytes(manifest)
+
+
+def _refuse_ignored(source: Path, project: Path, names: Iterable[str], advice: str) -> None:
+    """Refuse the files that git ignores, if the folder of the assets contains the project."""
+    root = source.resolve()
+    if not project.resolve().is_relative_to(root):
+        return
+    try:
+        ignored = ignored_among(root, (root / name for name in names))
+    except GitCannotAnswer as error:
+        message = f"cannot find out which assets git ignores: {error}"
+        advice = "Make `git status` work in the project, or move the assets into a folder."
+        raise Failure(REFUSED, "bad_asset", message, advice) from error
+    if ignored:
+        named = some_of(ignored, len(ignored))
+        message = f"git ignores these paths, but they would become public assets: {named}"
+        raise Failure(REFUSED, "bad_asset", message, advice)
 
 
 def _files_in(

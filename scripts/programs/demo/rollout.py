@@ -49,7 +49,7 @@ def _roll_out(directory: Path, member: Node, text: str, expected_status: int) ->
     (source := directory / "config").mkdir(exist_ok=True)
     (source / FILE).write_text(text)
     options = [word for stage in STAGE_OF_SHOP.values() for word in ("--stage", stage)]
-    options += ["--reports", "health", "--require-sites", "--bake", "1s"]
+    options += ["--reports", "health", "--bake", "1s"]
     console.print(f"  $ echo '{text}' > config/{FILE}")
     console.print(f"  $ kvp2p rollout config {' '.join(options)}")
     with member.running("rollout", source, *options, output=subprocess.PIPE) as rollout:

@@ -70,8 +70,7 @@ def test_shop_can_neither_pass_nor_block_the_canary(fleet: Fleet, cluster: EdgeC
     tokens = follow_guide(fleet)
     berlin, paris = (cluster.join_edge(f"{shop}-1", site=shop) for shop in ("berlin", "paris"))
     at_berlin = ("--url", berlin.url, "--token", tokens["berlin"], "--report-lifetime", 600)
-    safety = re.findall("--require-sites", GUIDE.partition("## Roll it out")[2].split("```")[1])
-    job = ("--token", tokens["ci"], *safety)
+    job = ("--token", tokens["ci"])
 
     def change_that_kills_the_canary_is_undone() -> None:
         till = fleet.machine("till", CANARY, *at_berlin)
@@ -79,7 +78,7 @@ def test_shop_can_neither_pass_nor_block_the_canary(fleet: Fleet, cluster: EdgeC
         with (
             Client(paris.url, tokens["paris"], retry_s=WAIT_S) as through_edge,
             Client(cluster.member.url, tokens["paris"], retry_s=WAIT_S) as at_member,
-            forging(fleet, [through_edge, at_member], [key, "paris/ghost"]),
+            forging(fleet, [through_edge, at_member], [key, "paris/ghost", "ghost"]),
         ):
             running = fleet.held_in_check(*fleet.rollout(NEW, CANARY, REST), *job)
             till.process.kill()
@@ -93,20 +92,32 @@ def test_shop_can_neither_pass_nor_block_the_canary(fleet: Fleet, cluster: EdgeC
         fleet.machine("till", CANARY, *at_berlin)
         wait_until(lambda: fleet.kv.get("health", "paris/ghost"))
         fleet.run("site", "remove", "paris", "--with-edges", "--yes")
-        fleet.kv.put("health", "without-site", msgspec.json.encode(SyncReport({CANARY: None})))
         assert "has passed on 1 machine" in fleet.run(*fleet.rollout(NEW, CANARY), *job)
         assert fleet.files("till") == NEW
         status = fleet.run("rollout", "--status", "--reports", "health", "--stage", CANARY, *job)
-        assert "reports that do not count: paris/ghost and without-site" in status
+        assert "reports that do not count: paris/ghost" in status
 
-    def site_that_could_forge_reports_is_named() -> None:
-        fleet.kv.set_site("rome", write_only=["heal*"])
-        assert "own prefix: rome" in fleet.run(*fleet.rollout(OLD, CANARY), *job, status=3)
-        assert fleet.keys(CANARY) == NEW
+    def site_that_could_forge_reports_is_refused_with_the_cure() -> None:
+        fleet.kv.set_site("rome", read=[REST], write_only=["heal*"])
+        rome = cluster.join_edge("rome-1", site="rome")
+        forged = msgspec.json.encode(SyncReport({CANARY: None}))
+        with Client(rome.url, rome.token, retry_s=WAIT_S) as through_edge:
+            through_edge.put("health", "-ghost; \x1b", forged)
+            printed = fleet.run(*fleet.rollout(OLD, CANARY), *job, status=3)
+            assert "own prefix: rome" in printed
+            assert fleet.keys(CANARY) == NEW
+            for command in re.findall(r"^  kvp2p (.*)", printed, re.MULTILINE):
+                fleet.run(*shlex.split(command))
+            with pytest.raises(RequestFailed, match="only keys that begin with"):
+                through_edge.put("health", "ghost", forged)
+        assert "has passed on 1 machine" in fleet.run(*fleet.rollout(OLD, CANARY), *job)
+        fleet.kv.grant_to_site("rome", write_prefixes={"health": ["berlin/"]})
+        assert "kvp2p site set rome" in fleet.run(*fleet.rollout(NEW, CANARY), *job, status=3)
+        fleet.kv.set_site("rome", read=[REST])
 
     change_that_kills_the_canary_is_undone()
     reports_of_other_and_removed_shops_block_nothing()
-    site_that_could_forge_reports_is_named()
+    site_that_could_forge_reports_is_refused_with_the_cure()
 
 
 def refusal_of(fleet: Fleet, stage: str) -> bytes:

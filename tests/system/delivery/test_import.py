@@ -13,6 +13,7 @@ from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
 from kvp2p.cli.bulk.spool import open_spool
 from kvp2p.cli.failures import Failure
 from tests.system.delivery.rig import Files, Fleet, write_files
+from tests.system.delivery.test_ignored_files import checkout
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
@@ -42,7 +43,7 @@ def test_directory_becomes_keys_and_only_differences_are_written(fleet: Fleet) -
 
 def test_git_and_links_that_leave_the_directory_are_not_read(fleet: Fleet) -> None:
     write_files(fleet.folder, {"secret": b"secret"})
-    source = fleet.source({"a/b": b"1", ".git/config": b"secret", "a/.git": b"secret"})
+    source = checkout(fleet.source({"a/b": b"1", "a/.Git": b"secret"}))
     for name, target in {
         "out": "../secret",
         "up": "..",

@@ -114,7 +114,8 @@ def test_closed_shop_is_listed_and_counts_once(fleet: Fleet, cluster: EdgeCluste
     edges = {}
     for shop in ("berlin", "oslo"):
         token = fleet.token("--read", space, "--write-only", fleet.health)
-        fleet.kv.set_site(shop, read=[space], write_only=[fleet.health])
+        prefixes = {fleet.health: ["{site}/"]}
+        fleet.kv.set_site(shop, read=[space], write_only=[fleet.health], write_prefixes=prefixes)
         edges[shop] = edge = cluster.join_edge(f"{shop}-1", site=shop)
         fleet.machine(shop, space, "--url", edge.url, "--token", token, "--report-lifetime", 600)
     assert edges["oslo"].stop() == 0

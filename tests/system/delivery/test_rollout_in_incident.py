@@ -193,7 +193,8 @@ def test_shop_that_is_shut_down_counts_once_whichever_ends_first(
     fleet: Fleet, cluster: EdgeCluster, first: str
 ) -> None:
     tills(fleet, stage := fleet.namespace(OLD), "stays")
-    fleet.kv.grant_to_site(shop := f"{first}-shop", read=[stage], write_only=[fleet.health])
+    shop, prefixes = f"{first}-shop", {fleet.health: ["{site}/"]}
+    fleet.kv.grant_to_site(shop, read=[stage], write_only=[fleet.health], write_prefixes=prefixes)
     edge = cluster.join_edge(f"{shop}-1", site=shop)
     till = fleet.machine("till", stage, "--url", edge.url, "--report-lifetime", 600)
     running = fleet.held_in_check(*fleet.rollout(NEW, stage), "--closed-max", 1)

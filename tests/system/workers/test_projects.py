@@ -11,6 +11,7 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.third_party.installing import NPM, installed, with_node
 from tests.system.conformance.running import wrangler_variables
 from tests.system.delivery.rig import files_in, write_files
+from tests.system.delivery.test_ignored_files import checkout
 from tests.system.workers.rig import Machine, Site
 from tests.waiting import wait_until
 
@@ -116,6 +117,25 @@ def test_release_has_no_secret_and_no_ignored_file(site: Site, project: Path) ->
     assert not any(b"local-secret" in content for content in files.values())
     site.run(*build)
     assert files_in(project / "release") == files
+
+
+@pytest.mark.long
+def test_file_that_git_ignores_is_no_asset_of_a_project_that_is_its_own_folder_of_assets(
+    site: Site, project: Path
+) -> None:
+    rules = b".dev.vars\nsrc/\n*.jsonc\nnode_modules\n"
+    ignored = {"key.json": b"secret", "public/built.css": b"p {}"}
+    write_files(checkout(project), {".gitignore": b"key.json\n*.css\n", **ignored})
+    build = ("worker", "build", project, "--to", "release")
+    configure(project, assets={"directory": "public"})
+    site.run(*build)
+    configure(project, assets={"directory": "."})
+    write_files(project, {".assetsignore": rules})
+    assert "public assets: key.json and public/built.css" in site.run(*build, status=REFUSED)
+    write_files(project, {".assetsignore": rules + b".gitignore\nkey.json\n!*.css\n"})
+    site.run(*build)
+    assets = files_in(site.folder / "release/assets")
+    assert assets.keys() == {"public/about.html", "public/built.css"}
 
 
 @pytest.mark.long

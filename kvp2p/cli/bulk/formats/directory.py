@@ -5,23 +5,28 @@ machine, as in `sites-enabled` of nginx. Modes and empty folders are not kept.
 Keeps true:
 * `.git` and files outside the directory are never read, also not through a link. So a pull request
   cannot publish the secrets of the machine that imports it.
-* Each path that is reported as skipped is in `SkippedKeys`, so its keys are not deleted.
+* A file that git ignores is read only if `--include` matches its real path. So a committed link
+  cannot give it a name that is included. All paths are checked before the first file is read.
+* Each path that is excluded or reported as skipped is in `SkippedKeys`, so its keys stay.
 * The volume of a ConfigMap, or a directory of `sync`, is read as its program sees it, in one state.
 In and out: a directory in; writes out, with their values in a spool. Raises Failure.
 """
 
 import os
-from collections.abc import Iterator
+import shlex
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from io import BytesIO
 from pathlib import Path
 from typing import Final
 
+from kvp2p.cli.bulk.formats.git_ignored import GitCannotAnswer, ignored_among
 from kvp2p.cli.bulk.spool import Spool
 from kvp2p.cli.bulk.writes import KeyWrite
 from kvp2p.cli.delivery.safe_names import CURRENT_FOLDER, DATA_LINK
-from kvp2p.cli.failures import usage
+from kvp2p.cli.failures import REFUSED, Failure, usage
 from kvp2p.cli.options.content_type import guessed_type
+from kvp2p.cli.options.ignore_patterns import IgnorePatterns, pattern_of
 from kvp2p.cli.output import count_progress, say, shown
 from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.core.errors import RequestError
@@ -31,47 +36,102 @@ from kvp2p.runtime.key_validation import require_key
 
 # A few links to folders can make any number of paths [I9]. Guess.
 PATHS_MAX: Final = 1_000_000
+_NAMED_MAX: Final = 20  # --json has all
+
+
+def patterns_of(option: Sequence[str] | None) -> IgnorePatterns:
+    """Return the patterns of `--exclude` or `--include`."""
+    return IgnorePatterns(option or (), ignores_case=False)
 
 
 @dataclass(slots=True)
 class SkippedKeys:
     """The keys that a source has, but whose values were not read. They must stay as they are.
 
-    Each of `paths` may be a folder, so it also stands for the keys below it.
+    Each of `paths` may be a folder, so it also stands for the keys below it. `excluded` also
+    matches keys without a file, so a command does the same in each checkout.
     """
 
     keys: set[str] = field(default_factory=set)
     paths: set[str] = field(default_factory=set)
+    excluded: IgnorePatterns = field(default_factory=lambda: patterns_of(None))
 
     def __contains__(self, key: object) -> bool:
         path = str(key)
         while path and path not in self.paths:
             path = path.rpartition("/")[0]
-        return bool(path) or key in self.keys
+        return bool(path) or key in self.keys or self.excluded.matches(str(key))
 
 
-def read_directory(directory: Path, spool: Spool, skipped: SkippedKeys) -> list[KeyWrite]:
-    """Return a put for each file, with the type that its name suggests. Add to `skipped`."""
-    writes = []
+def read_directory(
+    directory: Path,
+    spool: Spool,
+    skipped: SkippedKeys,
+    include: Sequence[str] | None = None,
+    prefix: str = "",
+) -> list[KeyWrite]:
+    """Return a put for each file with the prefix, with the type that its name suggests.
+
+    Leave out what `skipped` excludes, and add to it.
+    """
+    files, writes = {}, []
     try:
         directory.stat()  # `resolve` would raise another error for a loop of links
         refuse_link_of_checkout(directory)
         targets = {directory: directory.resolve()}
         paths = _paths([targets[directory]], "", skipped, targets)
-        with count_progress("reading", None) as advance:
-            for count, (key, path) in enumerate(paths, start=1):
-                if count > PATHS_MAX:
-                    usage(f"{directory} has more than {PATHS_MAX} paths; import it in parts")
-                if is_file(path):
-                    writes.append(_read_file(key, path, spool))
-                    advance()
+        for count, (key, path) in enumerate(paths, start=1):
+            if count > PATHS_MAX:
+                usage(f"{directory} has more than {PATHS_MAX} paths; import it in parts")
+            if is_file(path):
+                files[key] = path
+        chosen = {key: path for key, path in files.items() if key.startswith(prefix)}
+        _refuse_ignored(directory, targets[directory], list(chosen.values()), patterns_of(include))
+        with count_progress("reading", len(chosen)) as advance:
+            for key, path in chosen.items():
+                writes.append(_read_file(key, path, spool))
+                advance()
     except OSError as error:
         usage(f"cannot read {error.filename or directory}: {error.strerror}")
     if any(Path(os.path.realpath(link)) != target for link, target in targets.items()):
         usage(f"{directory} has switched to other files while it was read; run the command again")
-    if not writes:  # such as a submodule that was not fetched
-        usage(f"{directory} has no files; check the path")
+    if not files:  # such as a submodule that was not fetched
+        excluding = " and --exclude" if skipped.excluded.lines else ""
+        usage(f"{directory} has no files; check the path{excluding}")
+    if not writes:
+        usage(f"no path in {directory} begins with {prefix!r}; --prefix only chooses among them")
+    if others := len(files) - len(writes):
+        say(f"Skipped, because they lack the prefix: {others}")
     return writes
+
+
+def _refuse_ignored(
+    directory: Path, root: Path, files: list[Path], include: IgnorePatterns
+) -> None:
+    """Refuse the files below `root` that git ignores, unless they are included."""
+    if include.lines:
+        files = [path for path in files if not include.matches(path.relative_to(root).as_posix())]
+    try:
+        ignored = ignored_among(root, files)
+    except GitCannotAnswer as error:
+        message = f"cannot find out which files of {directory} git ignores: {error}"
+        advice = (
+            "Such files may have secrets. Make `git status` work there. Or, to publish all files "
+            "that --exclude does not name, add --include '*'."
+        )
+        raise Failure(REFUSED, "ignored_files", message, advice) from error
+    if ignored:
+        named = ignored[:_NAMED_MAX]
+        lines = "".join(f"\n  {shown(name)}" for name in named)
+        lines += f"\n  and {len(ignored) - len(named)} more" if ignored != named else ""
+        options = " ".join(f"--exclude {shlex.quote(pattern_of(name))}" for name in named)
+        raise Failure(
+            REFUSED,
+            "ignored_files",
+            f"git ignores these paths in {directory}, so they may have secrets:{lines}",
+            f"To leave them out, add: {options}\nTo publish one, name it with --include instead.",
+            {"ignored": ignored},
+        )
 
 
 def refuse_link_of_checkout(path: Path) -> None:
@@ -119,9 +179,15 @@ def _paths(
         key = prefix + entry.name
         if _is_git(entry.name) or is_reserved(f"{key}/") or (has_layout and _is_of_layout(entry)):
             continue
+        # `isdir` does not raise for a link into a folder that is closed.
+        end = "/" if skipped.excluded.lines and os.path.isdir(entry) else ""  # noqa: PTH112
+        if skipped.excluded.matches(key + end):
+            continue
         path = Path(os.path.realpath(entry)) if entry.is_symlink() else entry
         # `realpath` gives up at a loop, and may then return a path that still has links.
         why = _why_skipped(entry, path, folders) if exists(entry) else "the link leads nowhere"
+        if not why and skipped.excluded.lines and _is_excluded(path, end, folders[0], skipped):
+            why = "it leads through a link to a path that is excluded"
         if why:
             say(f"Skipped {shown(key)}: {why}.")
             skipped.paths.add(key)
@@ -133,6 +199,13 @@ def _paths(
         yield key, path
         if is_dir(path):
             yield from _paths([*folders, path], f"{key}/", skipped, targets)
+
+
+def _is_excluded(path: Path, end: str, root: Path, skipped: SkippedKeys) -> bool:
+    """The folders behind `..data` are no part of a name, so a pattern such as `.*` spares them."""
+    parts = path.relative_to(root).parts
+    name = "/".join(part for part in parts if not part.startswith(("..", CURRENT_FOLDER)))
+    return bool(name) and skipped.excluded.matches(name + end)
 
 
 def _is_of_layout(entry: Path) -> bool:

@@ -5,23 +5,32 @@ Decides:
 * A report without a site counts for all stages, unless the rollout demands sites.
 * While no site has a write prefix for the reports, a key such as `eu/till-1` has a site only if
   `eu` is a site that uses them. Machines of 0.2 may have such names.
-Keeps true: only the key decides, because members check who writes it. A value can claim anything.
-In and out: the answers of `GET /sites` in. The functions raise the errors of the client.
+Keeps true:
+* Only the key decides, because members check who writes it. A value can claim anything.
+* No rollout begins or continues while a site may write a report without its own name.
+In and out: the answers of `GET /sites` in. Raises Failure, and the errors of the client.
 """
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
 
 from kvp2p.cli.delivery.reports import site_in
+from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.client import RequestFailed, SiteAccess
+from kvp2p.client.status.edges import some_of
+from kvp2p.core.data.sites import SITE_MARK
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
 _CANNOT_ANSWER: Final = ("route_not_found", "member_required")  # a member of 0.2, or an edge
+_DELETES_MAX: Final = 20  # in the advice; a forger may have written any number of reports
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,3 +87,38 @@ def possible_forgers(of_reports: Sequence[SiteAccess]) -> list[str]:
         for site in of_reports
         if site.may_write and {*map(site_in, site.write_prefixes)} != {site.name}
     ]
+
+
+def require_own_prefixes(client: Client, reports: str) -> None:
+    """Refuse unless members check that each site writes only its own reports."""
+    if (sites := sites_of(client, reports)) is None:
+        message = "--reports needs members of 0.3.0 or later"
+        raise Failure(REFUSED, "upgrade_required", message, "Upgrade them, and finalize.")
+    if not (forgers := possible_forgers(sites)):
+        return
+    found = client.find_namespace(reports)
+    pattern = found.id if {"*", "="} & set(found.title) else found.title
+    namespace, prefix = shlex.quote(pattern), shlex.quote(f"{pattern}={SITE_MARK}/")
+    names = set(forgers)
+    grants, replacements = [], []
+    for site in filter(lambda site: site.name in names, sites):
+        # A prefix needs a right with the same pattern. The site has this right already.
+        rights = (
+            f"{'--write' if site.holds else '--write-only'} {namespace} --write-prefix {prefix}"
+        )
+        if site.write_prefixes:
+            replacements.append(f"  kvp2p site set {site.name} RIGHTS {rights} --yes")
+        else:
+            grants.append(f"  kvp2p site grant {site.name} {rights} --yes")
+    lines = ["Such a site can pass or block each stage. Mend that with an admin token.", *grants]
+    if replacements:
+        lines.append("To remove another prefix, repeat the other RIGHTS from `kvp2p site list`:")
+        lines += replacements
+    without_site = (key.name for key in client.list(reports) if site_in(key.name) is None)
+    if keys := list(islice(without_site, _DELETES_MAX)):
+        lines.append("Then delete the reports without a site. Those of real machines return:")
+        lines += [
+            f"  kvp2p delete --encoded -- {namespace} {quote(key, safe='/:')}" for key in keys
+        ]
+    message = f"sites may write reports outside their own prefix: {some_of(forgers, len(forgers))}"
+    raise Failure(REFUSED, "rollout_not_begun", message, "\n".join(lines), {"sites": forgers})

@@ -65,6 +65,7 @@ class RolloutFiles:
         # Without the types, because another machine may guess other ones.
         digests = sorted((key, content.digest) for key, content in self.contents.items())
         digests += sorted((path, "skipped") for path in skipped.paths)
+        digests += [(pattern, "excluded") for pattern in skipped.excluded.lines]
         self.digest = KeyContent.of(json.dumps(digests).encode()).digest
 
 
