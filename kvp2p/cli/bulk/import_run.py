@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys, read_directory
+from kvp2p.cli.bulk.formats.directory import SkippedKeys
 from kvp2p.cli.bulk.import_changes import (
     ImportChanges,
     compare,
@@ -35,7 +35,6 @@ from kvp2p.cli.bulk.writes import (
     Tally,
     WriteList,
     say_first_keys,
-    sorted_writes,
 )
 from kvp2p.cli.failures import NOT_WELL, REFUSED, Failure, usage
 from kvp2p.cli.output import confirm, say
@@ -138,17 +137,7 @@ def _end_dry_run(
     report(session, counts, DRY_RUN_REMARK)
 
 
-def writes_of_directory(
-    directory: Path, prefix: str, spool: Spool, skipped: SkippedKeys
-) -> WriteList:
-    """Return a write for each file whose path has the prefix. Raises Failure if no path does."""
-    items = sorted_writes(read_directory(directory, spool, skipped), spool)
-    return writes_with_prefix(items, prefix, spool, f"path in {directory}")
-
-
-def writes_with_prefix(
-    items: Iterable[KeyWrite], prefix: str, spool: Spool, what: str = "key of the input"
-) -> WriteList:
+def writes_with_prefix(items: Iterable[KeyWrite], prefix: str, spool: Spool) -> WriteList:
     """Return the writes with the prefix, and count the others. Raises Failure if none has it."""
     writes = WriteList(spool)
     skipped = 0
@@ -158,7 +147,7 @@ def writes_with_prefix(
         else:
             skipped += 1
     if skipped and not writes:
-        usage(f"no {what} begins with {prefix!r}; --prefix only chooses among them")
+        usage(f"no key of the input begins with {prefix!r}; --prefix only chooses among them")
     if skipped:
         say(f"Skipped, because they lack the prefix: {skipped}")
     return writes

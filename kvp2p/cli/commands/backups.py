@@ -197,7 +197,7 @@ def restore(
 
     Examples:
       kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --host 10.0.0.1
-      kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --at 2026-03-01T12:30
+      kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --at 2026-03-01T12:30Z
       kvp2p restore n1-monday.backup ./n1
       kvp2p restore n1-monday.backup --dry-run
       kvp2p restore --lead-alone n1-monday.backup ./n1

@@ -228,7 +228,7 @@ class ArchiveReader:
             is_gone = damage[0].endswith("is missing")
             cause = damage[0] + (". Retention may have removed it just now" if is_gone else "")
         elif not missing.after_ms and self._present_ms < at_ms < NEWEST_MS:
-            cause = "this time is in the future. A time without a zone is UTC"
+            cause = "this time is in the future"
         elif missing.before_ms and not missing.after_ms and at_ms != NEWEST_MS:
             cause = (
                 f"it ends at {shown_time(missing.before_ms)}, and cannot show whether the cluster "

@@ -97,7 +97,8 @@ def test_nginx_gets_only_good_changes_and_serves_them_offline(
     repository = commit(fleet.folder / "repository", "return 200 one;", "page one")
     stages, ports = [fleet.namespace() for _ in range(3)], choose_ports(3)
     fleet.health = fleet.kv.create_namespace("health").title
-    fleet.kv.set_site("shop", read=["space-*"], write_only=["health"])
+    prefixes = {"health": ["{site}/"]}
+    fleet.kv.set_site("shop", read=["space-*"], write_only=["health"], write_prefixes=prefixes)
     edge = cluster.join_edge("shop")
     one, two = ({(200, text), (200, b"page " + text)} for text in (b"one", b"two"))
     with ExitStack() as stack:
