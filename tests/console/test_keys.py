@@ -406,7 +406,8 @@ def test_stop_waits_for_the_writes_on_their_way_and_sends_no_more(
     for route in held:
         route.continue_()
     finish_job(page, None, "4 of 20 keys copied, 16 not sent.")
-    assert len(keys_of(kv, namespace)) == 24
+    mark, *keys = keys_of(kv, namespace)
+    assert (mark.startswith(".kvp2p/import/in/copy-key."), len(keys)) == (True, 24)
 
 
 @pytest.mark.exhaustive
@@ -492,7 +493,7 @@ def test_undo_removes_only_the_marks_of_imports_that_it_undoes(
         page.get_by_label("Or go back to a version").fill(before)
         dialog(page).get_by_label("Only keys that begin with").fill(prefix)
         button(page, "Preview").click()
-        expect(dialog(page)).to_contain_text("This undoes 1 unfinished import")
+        expect(dialog(page)).to_contain_text("This undoes 1 unfinished change")
         finish_job(page, "Undo", report)
         assert [key.name.removeprefix(".kvp2p/") for key in kv.list(namespace)] == left
 
@@ -501,11 +502,11 @@ def test_undo_removes_only_the_marks_of_imports_that_it_undoes(
 def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    kv.put(namespace, "grows", "large" * 100)
+    kv.put(namespace, "grows", "large" * 50_000)
     kv.put(namespace, "shrinks", "small")
     before = fetch(node, namespace, "shrinks").headers["KV-Version"]
     kv.put(namespace, "grows", "small")
-    kv.put(namespace, "shrinks", "large" * 100)
+    kv.put(namespace, "shrinks", "large" * 50_000)
     open_keys(page, node, namespace)
     button(page, "Undo").click()
     page.get_by_label("Or go back to a version").fill(before)
@@ -515,7 +516,7 @@ def test_undo_makes_room_within_a_quota_before_it_writes_larger_values(
     page.on("request", lambda request: events.append((request.method, request.url)))
     page.on("response", lambda response: events.append((response.request.method, response.url)))
     finish_job(page, "Undo", "To undo this undo")
-    keys = [url.rpartition("/")[2] for method, url in events if method == "PUT"]
+    keys = [url.rpartition("/")[2] for method, url in events if method == "PUT"][2:]  # the mark
     assert keys == ["shrinks", "shrinks", "grows", "grows"]
 
 

@@ -117,6 +117,9 @@ def _undo(
         writes = _prepare_writes(session, past, earlier_file, spool)
         present = {key.name: key.now for key in keys if key.now}
         find_versions(session, past, present, replaced_file.add_version)
+        for key in keys:
+            if key.now is None:
+                replaced_file.add_delete(key.name)
     way_back = f"This brings them back: kvp2p import {shlex.join([namespace, str(replaced)])}"
     is_held = history_holds(found, sum(history_bytes(*key) for key in present.items()))
     if not is_held:  # say it first, because the command may be killed

@@ -65,7 +65,7 @@ export async function undoKeys(namespace, prefix) {
     }),
     keys.length > first.length && note(`And ${number(keys.length - first.length)} more.`),
     marks.undone.length > 0 &&
-      note(`This undoes ${count(marks.undone.length, "unfinished import")}, so sync goes on.`),
+      note(`This undoes ${count(marks.undone.length, "unfinished change")}, so sync goes on.`),
     expiring > 0 &&
       note(`Earlier values that expire just now, and do not return: ${number(expiring)}.`),
   ];
@@ -110,7 +110,7 @@ export async function undoKeys(namespace, prefix) {
 }
 
 function waitsFor(mark) {
-  return `Sync waits until an import is complete, or until you delete ${shown(mark.name)}.`;
+  return `Sync waits until another change is complete, or until you delete ${shown(mark.name)}.`;
 }
 
 // Write earlier values back: at once if they fit into one write, and otherwise with a mark.

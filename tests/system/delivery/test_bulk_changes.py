@@ -150,7 +150,9 @@ def test_tokens_with_prefixes_write_and_see_just_the_marks_of_their_keys(fleet: 
     assert marks_in(fleet, space) == []
 
 
-def test_site_with_a_write_prefix_imports_with_a_mark(fleet: Fleet, cluster: EdgeCluster) -> None:
+def test_site_with_a_write_prefix_imports_with_a_mark_and_exports_when_cut_off(
+    fleet: Fleet, cluster: EdgeCluster
+) -> None:
     space = fleet.kv.create_namespace("menu-of-site").title
     edge = cluster.join_edge("e1", site="berlin")
     fleet.run("site", "grant", "berlin", "--write", space, f"--write-prefix={space}=app/", "--yes")
@@ -168,7 +170,14 @@ def test_site_with_a_write_prefix_imports_with_a_mark(fleet: Fleet, cluster: Edg
     assert len(fleet.keys(space)) == len(MANY) + 1
     outside = fleet.source(dict.fromkeys(MANY, bytes(30_001)) | {"other": b"1"})
     assert "one at a time" in fleet.run("import", space, outside, *at_edge, status=3)
-    assert len(exported(fleet, space, *at_edge)["app/00"]) == 30_000
+    fleet.kv.put(space, "app/large", "x" * 100_000)
+    fleet.kv.wait(space)
+    cluster.member.stop()
+    try:
+        file = exported(fleet, space, *at_edge)
+    finally:
+        cluster.member.start()
+    assert (len(file["app/00"]), len(file["app/large"])) == (30_000, 100_000)
 
 
 def test_export_during_transfers_has_their_sum(fleet: Fleet) -> None:

@@ -257,7 +257,7 @@ def _time_commands(namespace: Namespace, numbers: Sequence[int], file: Path) -> 
         export_s = seconds_for("export", "--output", file, keys_after=keys)
         _require_keys("export", len(json.loads(file.read_bytes())), keys)
         version = client.put(name, KEY % numbers[0], templates.VALUES[0])
-        delete_s = seconds_for("delete", "--yes", keys_after=0)
+        delete_s = seconds_for("delete", "--yes", "--save-old", os.devnull, keys_after=0)
         undo_s = seconds_for("undo", "--to", version, "--yes", keys_after=keys)
     return (
         {
