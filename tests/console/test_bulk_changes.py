@@ -75,7 +75,7 @@ def test_export_has_the_large_value_of_its_moment(
         route.continue_()
 
     sign_in(page, node.url, node.token, f"keys/{namespace}")
-    page.route(re.compile("/large$"), write_first)
+    page.route(re.compile(r"/large\b"), write_first)
     with page.expect_download() as download:
         button(page, "Export all").click()
         finish_job(page, None, "2 of 2 keys read.")
