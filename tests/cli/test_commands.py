@@ -166,7 +166,7 @@ def test_missing_keys_namespaces_and_tokens_exit_with_1(kvp2p: Run) -> None:
         ["put", "settings", "k", "v", "--expires-in", "60", "--expires-at", "4000000000"],
         ["put", "settings", "k", "v", "--metadata", "{"],
         ["put", "settings", "k", "--file", "/nowhere/at/all"],
-        ["list", "settings", "--limit", "1001"],
+        ["list", "settings", "--limit", "0"],
         ["get", "settings", "k", "--url", "ftp://127.0.0.1"],
         ["get", "settings", "k", "--url", "http://127.0.0.1:1/v1"],
         ["get", "settings", "k", "--token", "bäd"],
@@ -293,17 +293,17 @@ def test_options_work_before_and_after_the_command(
     assert kvp2p("get", "settings", "k", *options).document["value"] == "v"
 
 
-def test_list_prints_one_page_unless_all_are_requested(kvp2p: Run, node: Node) -> None:
+def test_list_prints_all_pages_unless_it_gets_a_limit(kvp2p: Run, node: Node) -> None:
     node.values = {b"%03d" % number: (b"", None) for number in range(25)}
     node.page_keys_max = 10
-    first = kvp2p("list", "settings")
+    first = kvp2p("list", "settings", "--limit", "10")
     assert first.out.splitlines() == [b"%03d" % number for number in range(10)]
     assert "--cursor 009" in first.err
     assert kvp2p("list", "settings", "--cursor", "009", "--limit", "2").out.splitlines() == [
         b"010",
         b"011",
     ]
-    whole = kvp2p("list", "settings", "--all")
+    whole = kvp2p("list", "settings")
     assert whole.out.splitlines() == sorted(node.values)
     assert whole.err == ""
     document = kvp2p("list", "settings", "--prefix", "02", "--all", "--json").document

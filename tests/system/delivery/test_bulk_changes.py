@@ -150,7 +150,7 @@ def test_tokens_with_prefixes_write_and_see_just_the_marks_of_their_keys(fleet: 
     assert marks_in(fleet, space) == []
 
 
-def test_site_with_a_write_prefix_imports_with_a_mark_and_exports_when_cut_off(
+def test_edge_imports_within_its_write_prefix_and_exports_when_cut_off(
     fleet: Fleet, cluster: EdgeCluster
 ) -> None:
     space = fleet.kv.create_namespace("menu-of-site").title
