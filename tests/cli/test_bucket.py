@@ -374,7 +374,7 @@ def test_import_undo_and_restore_key_keep_values_in_the_bucket(
     assert kvp2p("import", "copy", "-", stdin=exported).status == 0
     assert all(is_object(bucketed.row("copy", key)) for key in keys)
     versions = [row_version(bucketed.row("copy", key)).hex() for key in keys]
-    assert kvp2p("import", "copy", "-", "--replace", "--yes", stdin=b"[]").status == 0
+    assert kvp2p("delete", "copy", "--all", "--yes").status == 0
     assert str(len(LARGE)).encode() in kvp2p("history", "copy", "logo", "--json").out
     assert kvp2p("restore-key", "copy", "icon", versions[0]).status == 0
     assert kvp2p("undo", "copy", "--to", max(versions), "--yes").status == 0
@@ -485,7 +485,7 @@ def test_memory_of_commands_does_not_grow_with_the_values(
     assert kvp2p("namespace", "create", "many", "--storage", "bucket").status == 0
     with bucketed.node.client() as client:
         versions = [client.put("many", f"{number}", b"%d" % number + LARGE) for number in range(40)]
-    assert kvp2p("import", "many", "-", "--replace", "--yes", stdin=b"[]").status == 0
+    assert kvp2p("delete", "many", "--all", "--yes", "--save-old", "/dev/null").status == 0
     peaks = {}
     for command in (
         f"export many --at {versions[-1]} --output before.json",

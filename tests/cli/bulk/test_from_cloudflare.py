@@ -2,21 +2,25 @@
 
 import codecs
 import itertools
+import json
 import re
 import shlex
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvp2p import Client
+from kvp2p.cli.bulk import old_values
 from kvp2p.cli.bulk.from_cloudflare import move
 from kvp2p.cli.bulk.writes import Tally, write_all
 from kvp2p.cli.reserved_keys import CLOUDFLARE_PREFIX, IMPORT_PREFIX, is_reserved
 from kvp2p.client import KeyInfo
+from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
 from scripts.programs.cluster.cluster import Cluster
 from tests.cli.bulk.cloudflare_stand_in import (
     CALLS_MAX,
@@ -430,6 +434,19 @@ def test_empty_source_deletes_nothing(run: Move, cloudflare: StandIn) -> None:
     run()
     cloudflare.keys = {}
     assert "would delete all keys" in run("--replace", "--yes", status=3).err
+    assert run.stored() == texts(1)
+
+
+def test_values_that_the_history_cannot_hold_are_overwritten_only_with_a_file(
+    run: Move, cloudflare: StandIn, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cloudflare.keys = texts(1)
+    run.kv.put(run.space, "k00000", "mine")
+    monkeypatch.setattr(old_values, "HISTORY_KEY_BYTES", HISTORY_BYTES_DEFAULT)
+    assert "--save-old FILE" in run("--overwrite", status=3).err
+    assert (run.kv.get(run.space, "k00000"), run.reserved()) == (b"mine", [])
+    run("--overwrite", "--save-old", str(file := tmp_path / "old.json"))
+    assert json.loads(file.read_text()) == [{"key": "k00000", "value": "mine"}]
     assert run.stored() == texts(1)
 
 
