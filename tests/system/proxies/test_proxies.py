@@ -25,7 +25,7 @@ import trio
 from playwright.sync_api import expect
 
 from kvp2p import AsyncClient, Client
-from kvp2p.client import OutcomeUnknown, RequestFailed
+from kvp2p.client import OutcomeUnknown
 from kvp2p.client.steps import Response, large_s
 from kvp2p.core import limits
 from kvp2p.testing.ports import choose_ports
@@ -151,7 +151,7 @@ def test_only_nginx_refuses_the_keys_that_the_document_names(
     site: Site, kv: Client, space: str, key: str
 ) -> None:
     if site.name == "nginx":
-        with pytest.raises(RequestFailed, match="answered 400"):
+        with pytest.raises(OutcomeUnknown, match="answered 400"):
             kv.put(space, key, "v")
     else:
         kv.put(space, key, "v")
