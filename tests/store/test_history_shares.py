@@ -201,7 +201,7 @@ def test_room_is_not_too_large_if_only_some_shares_are_read(
     for namespace, count in ((SPACE, 11), (BUSY, 31), (OTHER, 51)):
         overwrite(log, namespace, count)
     exact = [room_of(log, namespace) for namespace in (SPACE, BUSY, OTHER)]
-    assert exact == [34_950, 44_950, 59_900]
+    assert exact == [level - level // 256 for level in (34_950, 44_950, 59_900)]
     monkeypatch.setattr(history_shares, "_SHARES_READ_MAX", 1)
     for namespace, room in zip((SPACE, BUSY, OTHER), exact, strict=True):
         assert 0 < room_of(log, namespace) <= room

@@ -36,6 +36,9 @@ _RECORD: Final = struct.Struct(">2Q")
 # A full history drops this much more than it must. Then most small transactions drop nothing, and
 # do not change the pages of its oldest rows. Guess.
 _SPARE_BYTES: Final = 16 * 1024
+# The largest share may drop this part of its size at once. Otherwise equal shares would take turns
+# with single rows, and each turn costs a search. Guess.
+_TURN_DIVISOR: Final = 256
 _SHARES_READ_MAX: Final = 1_000  # for one request, which then takes about a millisecond; guess
 
 
@@ -92,8 +95,8 @@ class Room:
             others = self._sums[smaller] + level * (len(self._sizes) - smaller) + self._unread_bytes
             return level + others - (min(kept, level) if is_read else kept)
 
-        levels = range(1, self._bytes_max + 1)
-        return bisect_right(levels, self._bytes_max, key=total_at)
+        level = bisect_right(range(1, self._bytes_max + 1), self._bytes_max, key=total_at)
+        return level if level == self._bytes_max else level - level // _TURN_DIVISOR
 
 
 class Shares:
@@ -155,8 +158,9 @@ class Shares:
         heapq.heapify(largest)
         while largest and rows_max and totals.kept > bytes_max:
             _, owner = heapq.heappop(largest)
-            lead = self._sizes[owner] + (largest[0][0] if largest else 0)
-            wanted_bytes = min(totals.kept - bytes_max, lead + 1)
+            size = self._sizes[owner]
+            lead = size + (largest[0][0] if largest else 0)
+            wanted_bytes = min(totals.kept - bytes_max, max(lead + 1, size // _TURN_DIVISOR))
             dropped = history.drop_oldest(tables, chunks, owner, wanted_bytes, Stamp(0), rows_max)
             totals = self._count(totals, owner, dropped)
             rows_max -= dropped.rows

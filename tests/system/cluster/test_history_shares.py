@@ -55,7 +55,7 @@ def test_quiet_namespace_can_be_undone_after_another_has_filled_the_history() ->
         prices, sessions = map(client.find_namespace, ids)
         since_ms = sessions.history_since_ms or 0
         assert (prices.history_since_ms, since_ms > good_ms) == (0, True)
-        assert prices.history_room_bytes == 499_500
+        assert 490_000 < (prices.history_room_bytes or 0) < HISTORY_BYTES / 2
         assert 990_000 < (sessions.history_room_bytes or 0) < HISTORY_BYTES
         client.list_at("sessions", since_ms)
 
