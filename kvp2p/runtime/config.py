@@ -82,7 +82,8 @@ class StoreSettings:
     #: The address space for the store's file, and so its greatest size. It uses no memory and no
     #: disk space. The node, all commands and `Replica` use it, but at most half of `ulimit -v`.
     map_bytes: int = 1 << 40
-    #: Room for the earlier versions of keys. 0 keeps none.
+    #: Room for the earlier versions of keys. The namespace that uses most of it loses its own
+    #: first. 0 keeps none.
     history_bytes_max: int = HISTORY_BYTES_DEFAULT
     #: Room for writes that wait for the archive, but at most half of the free disk space. Beyond
     #: it, the archive gets a gap.
