@@ -206,6 +206,10 @@ export interface Namespace {
   bucketThreshold?: number;
   /** True for a namespace of feature flags. */
   hasFlags?: boolean;
+  /** From a member: the earliest time to which the namespace can go back, or 0 for any time. */
+  historySinceMs?: number;
+  /** From a member: how many bytes of replaced and deleted values it can keep for the namespace. */
+  historyRoomBytes?: number;
 }
 
 export interface WatchOptions {
