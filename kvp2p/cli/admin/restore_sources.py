@@ -8,11 +8,12 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Final
 
+from kvp2p.cli.admin.restored_access import confirm_holes, later_access_fields, say_later_access
 from kvp2p.cli.failures import REFUSED, Failure, usage
 from kvp2p.cli.options.files import DASH, open_input
 from kvp2p.cli.options.local_node import absolute_key_file
@@ -55,6 +56,8 @@ def restore_from_archive(
     settings: Mapping[str, object],
     *,
     archives: bool,
+    revived: Collection[str],
+    yes: bool,
     as_json: bool,
 ) -> None:
     """Do the work of `kvp2p restore` for an archive."""
@@ -68,8 +71,17 @@ def restore_from_archive(
     with byte_progress("restoring") as on_progress:
         place = key_place(key or "") if archives else None
         try:
-            state = restore_archive(
-                reader, folder, at_ms, directory, name, settings, place, on_progress
+            state, access = restore_archive(
+                reader,
+                folder,
+                at_ms,
+                directory,
+                name,
+                settings,
+                place,
+                on_progress,
+                revived=revived,
+                on_holes=(lambda _: None) if yes else confirm_holes,
             )
         except ObjectTooNew as error:
             advice = "To stay with this release, use --at with a time before `finalize`."
@@ -79,10 +91,11 @@ def restore_from_archive(
         say(COPIES_OBJECTS)
     for note in notes_after_restore(state.queuing_edges):
         say(note)
+    say_later_access(access, directory, is_backup=False)
     last_ms = version_ms(state.position)
     if as_json:
         found = {"at_ms": last_ms, "position": state.position.hex(), "keys": state.keys}
-        print_json({"directory": str(directory.absolute()), **found})
+        print_json({"directory": str(directory.absolute()), **found, **later_access_fields(access)})
         return
     say(
         f"Restored {directory.absolute()}: {counted(state.keys, 'key')}, with the writes up to "
@@ -92,7 +105,7 @@ def restore_from_archive(
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
     say(
         "Then add members with `kvp2p join-token create`. If the cluster has edges, run "
-        "`kvp2p edge adopt`. Tokens that were revoked after the restored time work again."
+        "`kvp2p edge adopt`."
     )
 
 

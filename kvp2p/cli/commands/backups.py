@@ -24,6 +24,7 @@ from kvp2p.cli.admin.restore_sources import (
     restore_from_archive,
     warn_of_removed_values,
 )
+from kvp2p.cli.admin.restored_access import WITHOUT_A_PEER, later_access_fields, say_later_access
 from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.options.files import DASH, file_or_dash, path_only
 from kvp2p.cli.options.local_node import (
@@ -40,7 +41,7 @@ from kvp2p.cli.options.local_node import (
 )
 from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, print_json
+from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client.status.lost_edges import notes_after_restore
 from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
 
@@ -175,10 +176,15 @@ def restore(
             help="Lead without waiting for another member. May lose writes: see above.",
         ),
     ] = False,
+    revive: Annotated[
+        list[str] | None,
+        Option(metavar="ID", help="Keep a token or trust rule that was revoked later. Repeatable."),
+    ] = None,
     master_key: MasterKey = None,
     is_dry_run: Annotated[
         bool, Option("--dry-run", help="Only check a backup, in TMPDIR. Needs no DIR.")
     ] = False,
+    yes: Yes = False,
     as_json: Json = False,
 ) -> None:
     """Create a data directory from an archive or a backup file.
@@ -188,12 +194,16 @@ def restore(
     with new join tokens, and edges follow after `kvp2p edge adopt`. The credentials of the bucket
     come from the environment. If the restore is interrupted, the same command continues it.
 
-    From a backup, the node has the id and the settings of the original node, so only
-    --lead-alone and --master-key apply. The original node must not run any more. The restored
-    node cannot lead until it has copied the newer writes of another member.
+    Tokens and trust rules that were revoked after the restored time stay revoked. The command
+    lists them, and the machines that were removed later. It asks if it cannot read all of that.
+
+    From a backup, the node has the id and the settings of the original node. The original node
+    must not run any more. The restored node cannot lead until it has copied the newer writes of
+    another member.
 
     WARNING: with --lead-alone, the node starts a new epoch and leads at once. It gets no newer
-    writes from other members. Use it only if there is no other member.
+    writes from other members. Use it only if there is no other member. It knows later
+    revocations only from the archive, if the cluster had one.
 
     Examples:
       kvp2p restore s3://bucket/kv ./n1 --key file:archive.key --host 10.0.0.1
@@ -221,6 +231,8 @@ def restore(
             name,
             settings,
             archives=not no_archive,
+            revived=revive or (),
+            yes=yes,
             as_json=as_json,
         )
         warn_of_key_beside_store(master_key, directory)
@@ -230,6 +242,8 @@ def restore(
         if given is not None:
             flag = "--" + option.replace("_", "-")
             usage(f"{flag} is only for an archive, whose URL begins like s3:// or file://")
+    if revive and not lead_alone:
+        usage("--revive is only for an archive, or for a backup with --lead-alone")
     if is_dry_run:
         if directory is not None or lead_alone:
             usage("--dry-run checks only the backup; leave out DIR and --lead-alone")
@@ -237,7 +251,9 @@ def restore(
     elif directory is None:
         usage("DIR is missing; name a new or empty directory, or add --dry-run")
     else:
-        _restore_backup(file_or_dash(source), directory, master_key, lead_alone, as_json)
+        _restore_backup(
+            file_or_dash(source), directory, master_key, lead_alone, revive or [], as_json
+        )
 
 
 def _check_backup(file: Path, master_key: str | None, as_json: bool) -> None:
@@ -255,7 +271,12 @@ def _check_backup(file: Path, master_key: str | None, as_json: bool) -> None:
 
 
 def _restore_backup(
-    file: Path, directory: Path, master_key: str | None, lead_alone: bool, as_json: bool
+    file: Path,
+    directory: Path,
+    master_key: str | None,
+    lead_alone: bool,
+    revived: list[str],
+    as_json: bool,
 ) -> None:
     from kvp2p.server.offline.restore_backup import restore_backup
 
@@ -264,6 +285,7 @@ def _restore_backup(
             source,
             directory,
             leads_alone=lead_alone,
+            revived=revived,
             master_key=master_key,
             on_progress=on_progress,
         )
@@ -279,12 +301,17 @@ def _restore_backup(
         )
     for note in notes_after_restore(made.queuing_edges):
         say(note)
+    if made.access is not None:
+        say_later_access(made.access, directory, is_backup=True)
+    elif made.is_marked:
+        say(WITHOUT_A_PEER)
     if as_json:
         print_json(
             {
                 "directory": str(made.directory),
                 "waits_for_a_peer": made.is_marked,
                 **manifest.document(),
+                **(later_access_fields(made.access) if made.access else {}),
             }
         )
         return

@@ -1,4 +1,4 @@
-"""Reads an archive: its epochs, and the state at a time.
+"""Reads an archive: its epochs, the state at a time, and its system rows alone.
 
 Decides: which epoch is restored, and what is tried when an object is damaged.
 Keeps true
@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
+from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
 from kvp2p.client.status.wording import shown_time
@@ -33,8 +34,18 @@ from kvp2p.core.archive.objects import (
     objects_in,
 )
 from kvp2p.core.archive.replay import NEWEST_MS, MissingTimes, Replay, RestorePlan, plan_restore
-from kvp2p.core.errors import ArchiveError, ObjectDamaged, StoreCorrupt
-from kvp2p.core.ids import LAST_POSITION, RESERVED_NAMESPACES, Version, version_ms
+from kvp2p.core.data.epoch import Epoch
+from kvp2p.core.data.log_entry import KeyedRow
+from kvp2p.core.data.row import row_version
+from kvp2p.core.errors import ArchiveError, ObjectDamaged, ObjectTooNew, StoreCorrupt
+from kvp2p.core.ids import (
+    LAST_POSITION,
+    RESERVED_NAMESPACES,
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    Version,
+    version_ms,
+)
 from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES
 from kvp2p.core.state.system_state import uses_bucket
 from kvp2p.runtime.objects.object_store import (
@@ -74,6 +85,19 @@ class RestoredState(NamedTuple):
     detours: tuple[str, ...]
     uses_bucket: bool = False  # if so, the archive lacks the values that are in the bucket
     queuing_edges: tuple[str, ...] = ()  # only `restore_archive` names them
+
+
+class SystemRows(NamedTuple):
+    """Some system rows of an epoch, by their keys, with the writes up to `position`.
+
+    Without `epoch`, no snapshot was read, and the rows are only those of the log. `holes` describes
+    the writes that could not be read.
+    """
+
+    rows: dict[bytes, bytes]
+    epoch: Epoch | None
+    position: Version
+    holes: tuple[str, ...] = ()
 
 
 class _Damage(Exception):
@@ -158,7 +182,7 @@ class ArchiveReader:
         is_one_cluster = len({cluster for cluster, _ in found.values()}) == 1
         lines = "".join(
             f"\n  --epoch {found[folder][1] if is_one_cluster else folder.rstrip('/')}  from "
-            f"{shown_time(begun[folder])} to {shown_time(self._newest_ms(folder))}"
+            f"{shown_time(begun[folder])} to {shown_time(self.newest_ms(folder))}"
             for folder in ordered
         )
         lines += "".join(
@@ -170,12 +194,12 @@ class ArchiveReader:
             f"Choose the one whose data you want:{lines}"
         )
 
-    def _newest_ms(self, folder: str) -> int:
+    def newest_ms(self, folder: str) -> int:
+        """Return the time of the last write in the folder of an epoch, or 0 if it is empty."""
         hours = hour_folders(self._list(folder + LOG))
         segments = objects_in(self._list(hours[-1])) if hours else []
-        return max(
-            version_ms(archived.position) for archived in (*segments, *self._snapshots(folder))
-        )
+        objects = (*segments, *self._snapshots(folder))
+        return max((version_ms(archived.position) for archived in objects), default=0)
 
     # --- restoring
 
@@ -301,6 +325,83 @@ class ArchiveReader:
                     if on_progress is not None:
                         on_progress(min(done, total), total)
 
+    # --- system rows
+
+    def system_rows(
+        self,
+        folder: str,
+        at_ms: int,
+        is_wanted: Callable[[bytes], bool],
+        known: SystemRows | None = None,
+    ) -> SystemRows:
+        """Return some system rows of an epoch at a time. `known` has them at an earlier position.
+
+        This reads the first parts of one snapshot, and the log since then. Unlike a restore, it
+        goes on behind a gap or an unusable object. Raises BucketError.
+        """
+        start = known or SystemRows({}, None, VERSION_ZERO)
+        snapshots = [
+            snapshot
+            for snapshot in self._snapshots(folder)
+            if version_ms(snapshot.position) <= at_ms
+        ]
+        problem = ""
+        for snapshot in reversed(snapshots[-_DAMAGED_OBJECTS_MAX:]):
+            if known is not None and snapshot.after < known.position:
+                break
+            try:
+                start = self._system_rows_of(snapshot, is_wanted)
+                break
+            except (_Damage, ObjectTooNew) as error:
+                problem = problem or str(error)
+        rows = dict(start.rows)
+        listed = self._segments(folder, LAST_POSITION, start.position)
+        segments = {
+            segment.name: segment
+            for segment in takewhile(lambda segment: version_ms(segment.after) <= at_ms, listed)
+            if segment.position > start.position
+        }
+        end = max([start.position, *(found.position for found in (*snapshots, *segments.values()))])
+        spans = [(end, end)]
+        sizes = ((segment.name, segment.size) for segment in segments.values())
+        with closing(self._downloads(sizes)) as downloads:
+            for name, sealed in downloads:
+                try:
+                    with _blaming(name, name):
+                        entries = unseal(self.key, name, sealed, Segment).entries
+                except (_Damage, ObjectTooNew) as error:
+                    problem = problem or str(error)
+                    continue
+                for entry in entries:
+                    _keep_newest(rows, entry.rows, is_wanted, at_ms)
+                spans.append((segments[name].after, segments[name].position))
+        # The log of an epoch whose first snapshot is unfinished begins at its first segment.
+        reached = start.position if known or snapshots else min(spans)[0]
+        holes = []
+        for after, position in sorted(spans):
+            if after > reached:
+                holes.append((version_ms(reached), version_ms(after)))
+            reached = max(reached, position)
+        if not holes:
+            return SystemRows(rows, start.epoch, end)
+        times = f"from {shown_time(holes[0][0])} to" if holes[0][0] else "up to"
+        cause = problem or "the log has a gap there"
+        hole = f"some writes {times} {shown_time(holes[-1][1])} in {folder}: {cause}"
+        return SystemRows(rows, start.epoch, end, (hole,))
+
+    def _system_rows_of(
+        self, snapshot: StoredObject, is_wanted: Callable[[bytes], bool]
+    ) -> SystemRows:
+        manifest = self._manifest(snapshot)
+        rows: dict[bytes, bytes] = {}
+        for name, size in manifest.parts:
+            with _blaming(name, snapshot.name):
+                part = unseal(self.key, name, self._get(name, size), RowPart)
+            _keep_newest(rows, part.rows, is_wanted, NEWEST_MS)
+            if part.upto is None or part.upto[0] != SYSTEM_NAMESPACE:  # that one comes first
+                break
+        return SystemRows(rows, manifest.origin.epoch, snapshot.after)
+
     # --- checking
 
     def check_times(
@@ -392,6 +493,21 @@ class ArchiveReader:
 
     def _get(self, name: str, size: int) -> bytes | None:
         return repeated(lambda: self.bucket.get(name, size), self._pauses_s)
+
+
+def _keep_newest(
+    rows: dict[bytes, bytes],
+    found: Iterable[KeyedRow],
+    is_wanted: Callable[[bytes], bool],
+    at_ms: int,
+) -> None:
+    """Add the wanted system rows up to a time to `rows`, unless that has newer ones."""
+    for namespace, key, row in found:
+        if namespace == SYSTEM_NAMESPACE and is_wanted(key):
+            version = row_version(row)
+            is_newer = key not in rows or version > row_version(rows[key])
+            if is_newer and version_ms(version) <= at_ms:
+                rows[key] = row
 
 
 def _parts_done(txn: StoreWriteTransaction) -> int:

@@ -3,6 +3,7 @@
 Decides: where an unfinished restore is kept. A restored cluster archives to the same URL.
 Keeps true
 * The new directory is complete or does not exist, as after `kvp2p init`.
+* Access that the cluster has ended after the restored time stays ended (`later_access.py`).
 * An unfinished restore stays beside it, in `.NAME.restoring`. The same command continues it.
 In and out: an `ArchiveReader`, an epoch's folder and a time in. `archive_reader.py` fills the
 store, and `offline/restored_cluster.py` makes a cluster of its own from it.
@@ -13,7 +14,7 @@ import secrets
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from hashlib import blake2b
@@ -46,6 +47,7 @@ from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
 from kvp2p.runtime.objects.object_store import sealed_archive_key
 from kvp2p.runtime.own_address import with_address
 from kvp2p.server.offline import data_directory
+from kvp2p.server.offline.later_access import LaterAccess, end_access, find_later_access
 from kvp2p.server.offline.restored_cluster import found_restored_cluster, queuing_edges
 from kvp2p.store.encryption.master_key import MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
@@ -103,10 +105,14 @@ def restore_archive(
     key_place: str | None,
     on_progress: OnProgress | None = None,
     upto: Version = LAST_POSITION,
-) -> RestoredState:
+    *,
+    revived: Collection[str] = (),
+    on_holes: Callable[[list[str]], object] = lambda _: None,
+) -> tuple[RestoredState, LaterAccess]:
     """Create the first node of a restored cluster, as `create_cluster` does for a new one.
 
     `key_place` says where the key is. With None, the restored cluster has no archive.
+    With `upto`, later revocations are not read. `on_holes` may raise if some cannot be read.
     Raises ConfigError, ArchiveError and StoreError. After a BucketError, a full disk or an
     interruption, the same call continues the work.
     """
@@ -117,6 +123,10 @@ def restore_archive(
     place = directory.with_name(f".{directory.name}.restoring")
     with _unfinished(place, at_ms, master) as workplace:
         state = reader.restore(folder, at_ms, workplace.open, on_progress, upto)
+        with LmdbStore.open(workplace.store_path, readonly=True) as store, store.read() as before:
+            access = find_later_access(before, reader if upto == LAST_POSITION else None, revived)
+        if access.holes:
+            on_holes(access.holes)
         with data_directory.new_directory(directory) as new:
             config = with_address(replace(config, directory=new))
             data_directory.write_settings(new / CONFIG_FILE, name, given)
@@ -133,18 +143,18 @@ def restore_archive(
                     sealed = sealed_archive_key(cluster_key, reader.key)
                     row = ArchiveRow(reader.bucket.url, sealed, retention_s, key_place)
                     if old is not None:
-                        row = structs.replace(
-                            row, is_append_only=old.is_append_only, unknown=old.unknown
-                        )
+                        is_kept = old.is_append_only or access.is_append_only
+                        row = structs.replace(row, is_append_only=is_kept, unknown=old.unknown)
                     return [Put(SYSTEM_NAMESPACE, ARCHIVE_KEY, encode_value(row))]
 
                 txn.set_identity(structs.replace(txn.identity, name=name))
                 state = state._replace(queuing_edges=queuing_edges(txn))
                 old_key = state.origin.cluster_key
                 authority = found_restored_cluster(txn, old_key, config.names, archive_row)
+                end_access(txn, access, time.time_ns() // 1_000_000)
                 (new / CA_FILE).write_text(authority, encoding="ascii")
             workplace.store_path.rename(new / STORE_DIRECTORY)
-    return state
+    return state, access
 
 
 @contextmanager
@@ -186,7 +196,7 @@ def rehearse_restore(
         try:
             return restore_archive(
                 reader, folder, NEWEST_MS, place / "node", "rehearsal", {}, "", on_progress, upto
-            )
+            )[0]
         except BucketError as error:
             raise BucketError(str(error.__cause__)) from error  # without the advice to continue
 

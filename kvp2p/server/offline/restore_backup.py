@@ -11,6 +11,8 @@ Keeps true:
 * I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
 * A node that leads alone has no archive. The archive in the backup may have been stopped since,
   because its key has leaked. And a rehearsal must not write to the bucket of the original.
+* A node that leads alone repeats the revocations that this archive has (`later_access.py`). Any
+  other one gets them from its peers.
 * The cluster version stays as it is in the backup.
 * I7. The offset to the leader's clock is removed from the store, because it was measured at another
   time, and perhaps on another machine.
@@ -23,7 +25,7 @@ import shlex
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -33,6 +35,7 @@ from typing import IO
 from kvp2p.client.steps import OnProgress
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.errors import (
+    ArchiveError,
     ConfigError,
     MasterKeyError,
     StoreCorrupt,
@@ -44,9 +47,16 @@ from kvp2p.core.state.apply import apply_batch, mark_restored, write_alone
 from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, edit_settings
+from kvp2p.runtime.objects.archive_reader import ArchiveReader
+from kvp2p.runtime.objects.object_store import (
+    PROBE_PAUSES_SECONDS,
+    ObjectStoreBucket,
+    archive_key_of,
+)
 from kvp2p.server.offline import backup
 from kvp2p.server.offline.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.offline.data_directory import new_directory
+from kvp2p.server.offline.later_access import LaterAccess, end_access, find_later_access
 from kvp2p.server.offline.restored_cluster import queuing_edges
 from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import only_known_keys, setting_of
@@ -66,6 +76,7 @@ class Restored:
 
     If `is_marked`, the member leads only after it has caught up with a peer. An edge never leads. A
     member that leads alone does not continue its archive: `stopped_archive` has that URL, or "".
+    Only such a member has `access`.
     """
 
     directory: Path
@@ -74,6 +85,7 @@ class Restored:
     is_edge: bool
     stopped_archive: str
     queuing_edges: tuple[str, ...]
+    access: LaterAccess | None
 
 
 def restore_backup(
@@ -81,6 +93,7 @@ def restore_backup(
     directory: Path,
     *,
     leads_alone: bool = False,
+    revived: Collection[str] = (),
     master_key: str | None = None,
     on_progress: OnProgress | None = None,
 ) -> Restored:
@@ -108,14 +121,16 @@ def restore_backup(
                     f" --master-key {shlex.quote(setting)}"
                 )
             try:
-                is_edge, url, edges = _mark(new, file, manifest, leads_alone=leads_alone)
+                is_edge, url, edges, access = _mark(
+                    new, file, manifest, revived, leads_alone=leads_alone
+                )
             except MasterKeyError as error:
                 reason = str(error).replace(f"the store in {new}", "this backup").partition(". ")[0]
                 raise MasterKeyError(
                     f"{file} is encrypted: {reason}. Say with --master-key where the right key is"
                 ) from error
     is_marked = not (leads_alone or is_edge)
-    return Restored(directory.absolute(), manifest, is_marked, is_edge, url, edges)
+    return Restored(directory.absolute(), manifest, is_marked, is_edge, url, edges, access)
 
 
 def _name_of(source: Path | IO[bytes]) -> str:
@@ -229,10 +244,11 @@ def _chunks(content: IO[bytes], file: str, name: str) -> Iterator[bytes]:
 
 
 def _mark(
-    new: Path, file: str, manifest: Manifest, *, leads_alone: bool
-) -> tuple[bool, str, tuple[str, ...]]:
-    """Mark the store as restored. Return the last three fields of `Restored`."""
+    new: Path, file: str, manifest: Manifest, revived: Collection[str], *, leads_alone: bool
+) -> tuple[bool, str, tuple[str, ...], LaterAccess | None]:
+    """Mark the store as restored. Return the last four fields of `Restored`."""
     url = ""
+    access = None
     clock_ms = time.time_ns() // 1_000_000
     # The settings are not checked here. They may include one that only a newer release knows.
     with LmdbStore.open(new / STORE_DIRECTORY) as store, ExitStack() as stack:
@@ -250,13 +266,30 @@ def _mark(
         disk = DiskId(secrets.token_bytes(DISK_BYTES))
         mark_restored(writer, disk)
         if leads_alone:
+            access = _later_access(writer, revived)
             epoch = EpochId(secrets.token_bytes(EPOCH_BYTES))
             apply_batch(writer, ForkBatch(epoch, disk, clock_ms))
             if (archive := archive_of(writer)) is not None:
                 url = archive.url
                 write_alone(writer, [Delete(*ARCHIVE_ROW)], clock_ms)
+            end_access(writer, access, clock_ms)
     sync_directory(new / STORE_DIRECTORY)
-    return is_edge, url, edges
+    return is_edge, url, edges, access
+
+
+def _later_access(txn: StoreReadTransaction, revived: Collection[str]) -> LaterAccess:
+    """Read the archive that a backup names. That may fail: its loss is a reason to use a backup."""
+    archive, credentials = archive_of(txn), txn.credentials
+    if archive is None or credentials is None:
+        return find_later_access(txn, None, revived)
+    try:
+        key = archive_key_of(credentials.cluster_key, archive)
+        reader = ArchiveReader(ObjectStoreBucket(archive.url), key, pauses_s=PROBE_PAUSES_SECONDS)
+        return find_later_access(txn, reader, revived)
+    except ArchiveError as error:
+        access = find_later_access(txn, None, revived)
+        access.holes.append(str(error))
+        return access
 
 
 def _compare(file: str, manifest: Manifest, txn: StoreReadTransaction) -> None:
