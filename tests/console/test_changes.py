@@ -1,5 +1,6 @@
 """The recent changes of a namespace in Chromium: who, when, the difference, and undo."""
 
+import re
 import time
 from collections.abc import Iterator
 
@@ -149,17 +150,22 @@ def test_undo_brings_back_no_expired_value(
 def test_change_beyond_the_history_says_so_and_has_no_undo(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
-    for value in ("gone", "kept"):
+    quiet = kv.create_namespace(f"{namespace}-quiet").title
+    for value in ("old", "new"):
+        kv.put(quiet, "k", value)
+    for value in ("x" * HISTORY_BYTES, "kept"):
         kv.put(namespace, "k", value)
-    noise = kv.create_namespace(f"{namespace}-noise").title
-    for byte in b"abc":
-        kv.put(noise, "k", bytes([byte]) * HISTORY_BYTES)
     sign_in(page, node.url, node.token, f"changes/{namespace}")
     expect(rows(page)).to_contain_text(["written"])
     expect(page.get_by_text("Earlier changes may be missing")).to_be_visible()
     expect(show(page, 0)).to_contain_text("cannot be undone")
     expect(dialog(page)).to_contain_text("kept")
     expect(button(page, UNDO)).to_have_count(0)
+    page.keyboard.press("Escape")
+    page.get_by_role("link", name="Keys", exact=True).first.click()
+    for title, since in ((namespace, re.compile(r"\d{4}-\d\d-\d\d \d")), (quiet, "its creation")):
+        row = page.get_by_role("row").filter(has=page.get_by_role("link", name=title, exact=True))
+        expect(row).to_contain_text(since)
 
 
 def test_limited_tokens_see_and_undo_only_what_they_may(
