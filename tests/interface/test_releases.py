@@ -17,6 +17,9 @@ ACCEPTED = frozenset(
         # bytes are those of 0.2 (`short_array`), as the saved records of the releases show.
         "outbox message: fields was 6, and is now 8",
         "outbox record: fields was 2, and is now 4",
+        # They stopped at a page with the exit code 0, so a script took a part for all.
+        "kvp2p history > --limit: default was 100, and is now none",
+        "kvp2p list > --limit: default was 1000, and is now none",
     }
 )
 
