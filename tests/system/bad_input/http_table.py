@@ -511,7 +511,7 @@ ROUTES: tuple[HttpRow | StoredRow, ...] = (
         headers={"allow": "GET, HEAD, OPTIONS"},
     ),
     HttpRow(
-        what="`/readyz` with a query other than `for=writes`",
+        what="`/readyz` with a query other than `for=writes` or `for=current`",
         sends=(request("GET", "/readyz?for=reads"), request("GET", "/readyz?writes")),
         status=400,
         code="bad_query",

@@ -45,6 +45,9 @@ def running_proxy(name: str, folder: Path, ports: Sequence[int], ca_file: str) -
     for documented, here in {
         "10.0.0.1:8787": f"127.0.0.1:{ports[0]}",
         "10.0.0.2:8787": f"127.0.0.1:{ports[1]}",
+        "10.0.0.1-8787": f"127.0.0.1-{ports[0]}",
+        # nginx refuses two groups of one name.
+        "10.0.0.2-8787": f"127.0.0.1-{ports[1] if ports[1] != ports[0] else 'again'}",
         "listen 443": f"listen 127.0.0.1:{port}",
         "bind :443": f"bind 127.0.0.1:{port}",
         "/etc/kvp2p/ca.pem": ca_file,

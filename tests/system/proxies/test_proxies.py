@@ -13,7 +13,7 @@ import threading
 import time
 import tomllib
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -37,7 +37,7 @@ from scripts.programs.third_party.installing import NPM, installed, node_folder,
 from tests.documents.test_documents import ROOT, code_blocks
 from tests.programs import KVP2P, output_of
 from tests.runtime.audit.logs import lines_of
-from tests.system.cluster.rig import kvp2p_at, running_cluster
+from tests.system.cluster.rig import kvp2p_at, let_lead, running_cluster
 from tests.system.conformance.running import running
 from tests.system.proxies.programs import DOCUMENT, PROGRAMS, running_proxy
 from tests.waiting import WAIT_S, wait_until
@@ -277,7 +277,7 @@ class LosingNode(BaseHTTPRequestHandler):
         self.send_header("Content-Length", "0")
         self.end_headers()
 
-    do_GET = do_OPTIONS  # noqa: N815  http.server names it
+    do_GET = do_HEAD = do_OPTIONS  # noqa: N815  http.server names them
 
     def do_DELETE(self) -> None:
         self.server.writes.append(self.path)
@@ -308,6 +308,16 @@ def test_nginx_passes_a_read_to_the_next_node_if_one_has_stopped(
         for number in range(1, 21):  # the address of a client chooses its first node
             with site.http(f"127.0.0.{number}") as client:
                 assert client.get("/v1/space?watch").status_code == 200
+
+
+def test_nginx_logs_no_token_of_a_failed_request(server: Any, tmp_path: Path, capfd: Any) -> None:
+    with (
+        running_proxy("nginx", tmp_path, choose_ports(2), f"{tmp_path}/node.crt") as url,
+        Site("nginx", url, f"{tmp_path}/proxy.crt", "token").http() as client,
+    ):
+        for method in ("GET", "PUT", "GET"):
+            assert client.request(method, "/v1/space/k?token=kvu_secret").status_code == 502
+    assert "kvu_secret" not in capfd.readouterr().err + (tmp_path / "access.log").read_text()
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -344,6 +354,51 @@ def test_proxy_with_the_first_authority_works_after_rotations(name: str, tmp_pat
             Client(url, ca_file=tmp_path / "proxy.crt", retry_s=WAIT_S) as client,
         ):
             assert client.health().name == "n1"
+
+
+def test_proxies_prefer_a_current_member_and_use_a_lagging_one_if_none_is_left(
+    tmp_path: Path,
+) -> None:
+    with running_cluster(3, has_faults=True) as cluster, ExitStack() as stack:
+        let_lead(cluster, "n1")
+        current, cut_off = cluster.node("n1"), cluster.node("n3")
+        sites = []
+        for name in PROGRAMS:
+            (folder := tmp_path / name).mkdir()
+            ports = [current.data_port, cut_off.data_port]
+            url = stack.enter_context(running_proxy(name, folder, ports, current.ca_file))
+            sites.append(Site(name, url, str(folder / "proxy.crt"), cluster.token))
+        # The address of a client chooses its member.
+        clients = [
+            stack.enter_context(site.http(f"127.0.0.{number}"))
+            for site in sites
+            for number in range(1, 21)
+        ]
+
+        def statuses(method: str, key: str) -> set[int]:
+            return {client.request(method, f"/v1/sessions/{key}").status_code for client in clients}
+
+        kv = stack.enter_context(current.client(retry_s=WAIT_S))
+        kv.create_namespace("sessions")
+        for key in ("ended", "stays"):
+            kv.put("sessions", key, "ada")
+        cluster.wait_until_current()
+        # The last twenty clients are those of haproxy.
+        there = next(
+            client for client in clients[20:] if client.get("/healthz").json()["name"] == "n3"
+        )
+        watch = stack.enter_context(there.stream("GET", "/v1/sessions?watch"))
+        cluster.partition("n3")
+        kv.delete("sessions", "ended")
+        wait_until(lambda: cut_off.ask("GET", "/readyz?for=current").status == 503)
+        assert cut_off.ask("GET", "/v1/sessions/ended").status == 200
+        with pytest.raises(httpx.RemoteProtocolError):
+            watch.read()
+        wait_until(lambda: statuses("GET", "ended") == {404})
+        assert statuses("PUT", "new") == {200}
+
+        cluster.kill("n1")
+        wait_until(lambda: statuses("GET", "stays") == {200})
 
 
 def test_haproxy_keeps_ready_nodes_up(cluster: Cluster, tmp_path: Path, capfd: Any) -> None:
