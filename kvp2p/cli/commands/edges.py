@@ -81,9 +81,9 @@ def remove(
 ) -> None:
     """Remove edges from the cluster for good, for example because a machine was stolen.
 
-    They get no further writes, neither from members nor from other edges. They keep the data
-    that they have, and go on answering reads. If a machine was stolen, also revoke the tokens
-    that its clients have used. The command warns if an edge may have queued writes.
+    They get no further writes, and answer 503 once they know of their removal. Their data stays
+    on their disks. If a machine was stolen, also revoke the tokens that its clients have used.
+    The command warns if an edge may have queued writes.
 
     Example:
       kvp2p edge remove till-1 till-2

@@ -13,7 +13,7 @@ from kvp2p.client import KeyDelete, KeyPut, RequestFailed
 from kvp2p.core.errors import RequestError
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
-from tests.system.cluster.rig import kvp2p_at
+from tests.system.cluster.rig import kvp2p_at, stored
 from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
 
@@ -135,7 +135,8 @@ def test_replaced_till_gets_the_large_values_from_its_neighbour(cluster: EdgeClu
     wait_until(lambda: sent_bytes(cluster.member) > before + len(later))
     assert sent_bytes(cluster.member) < before + len(large) // 10
     wait_until(lambda: b"replaced" in old.ask("GET", "/readyz").body)
-    assert old.ask("GET", "/v1/menu/later").status == 404
+    assert old.ask("GET", "/v1/menu/later").status == 503
+    assert b"later" not in stored(old, "menu").keys
     for name in ("rome-1", "rome-2"):
         cluster.admin.remove_edge(name)
     cluster.admin.remove_site("rome")  # another test counts the sites

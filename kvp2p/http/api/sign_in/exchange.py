@@ -49,6 +49,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.fair_shares import stranger_at
 from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
 from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
+from kvp2p.store.reads.removal import require_not_removed
 from kvp2p.store.reads.replica import Replica
 
 _EXCHANGE: Final = "urn:ietf:params:oauth:grant-type:token-exchange"
@@ -72,6 +73,7 @@ class SignIn:
     async def list(self, _request: Request) -> Response:  # async is required by Endpoints
         """Return the names of the rules for browsers."""
         with self._replica.view() as view:
+            require_not_removed(view.transaction)
             rules = [stored for stored in all_rules(view.transaction) if stored.rule.client_id]
         names = [stored.name for stored in rules if stored.is_in_force(time.time())]
         return json_response(SignInRules(rules=names))
@@ -111,6 +113,7 @@ class SignIn:
         """Return the rule in the path, and its anchor."""
         name = request.path_params["rule"]
         with self._replica.view() as view:
+            require_not_removed(view.transaction)
             if not view.transaction.bootstrapped:
                 raise RequestError("not_ready", "this node has no data yet; use another member")
             stored = find_rule(view.transaction, name) if re.match(NAME_PATTERN, name) else None
