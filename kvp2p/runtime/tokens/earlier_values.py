@@ -74,7 +74,7 @@ def _has_lasted(txn: StoreReadTransaction, row_key: RowKey, row: bytes, stamp: S
     if stored is not None and row in (stored, shown_of(txn, stored)):
         return True
     # Before its start, the history may lack the write that has really replaced the row.
-    stamp = max(stamp, txn.history_totals.start)
+    stamp = max(stamp, txn.history_start(row_key[0]))
     if stored is not None and _stamp_of(stored) <= stamp:
         return False
     last = version_stamp(max(txn.position, txn.uncovered))
