@@ -1,6 +1,7 @@
 """`kvp2p backup`, `restore` and `scrub`: their output and exit codes."""
 
 import os
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
@@ -227,3 +228,14 @@ def test_scrub_shows_progress_on_a_terminal(
 ) -> None:
     monkeypatch.setattr(Stderr, "isatty", lambda _: True)
     assert "scrubbing" in kvp2p("scrub", "--dir", str(directory)).err
+
+
+@pytest.mark.slow
+def test_backup_to_stdout_makes_the_file_of_a_redirection_private(
+    directory: Path, tmp_path: Path
+) -> None:
+    with (file := tmp_path / "backup").open("wb") as stdout:
+        file.chmod(0o644)
+        command = [sys.executable, "-m", "kvp2p", "backup", str(directory), "-"]
+        subprocess.run(command, stdout=stdout, check=True)
+    assert file.stat().st_mode & 0o777 == 0o600

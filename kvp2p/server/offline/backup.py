@@ -21,10 +21,12 @@ The file is an uncompressed tar with these files, in this order:
 
 import hashlib
 import json
+import os
+import stat
 import tarfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -167,6 +169,13 @@ def make_backup(
     return Backup(file, file.stat().st_size, manifest)
 
 
+def _make_private(stream: IO[bytes]) -> None:
+    """If a stream is a file, as a shell creates it for `>`, let only its owner use it."""
+    with suppress(OSError):  # it has no descriptor, or its owner decides
+        if stat.S_ISREG(mode := os.fstat(stream.fileno()).st_mode):
+            os.fchmod(stream.fileno(), mode & 0o700)
+
+
 def stream_backup(
     directory: Path, stream: IO[bytes], *, on_progress: OnProgress | None = None
 ) -> Backup:
@@ -176,6 +185,7 @@ def stream_backup(
     its length and digest. Raises the errors of the stream, and those of `make_backup` for the node.
     """
     report = on_progress or (lambda _done, _total: None)
+    _make_private(stream)
     with _contents_of(directory) as (settings, file_copy):
         store = _copy(file_copy, len, lambda done, total: report(done // 2, total))
         manifest = _manifest(file_copy, settings, store)
