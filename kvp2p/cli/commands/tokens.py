@@ -227,7 +227,7 @@ def list_tokens(
     """List the tokens: ids, names, permissions and limits, but never the tokens themselves.
 
     USED is the last day, in UTC, on which a member has seen the token. It follows within a
-    minute. Edges are not counted, so the token of a till may say "never".
+    minute. Edges are not counted, so a cluster with edges says "unknown" instead of "never".
 
     PARENT is the id of the token that has created a token. A terminal shows this column if it
     is at least 100 characters wide.
