@@ -102,7 +102,7 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "skip_existing": (bool, "Send only changes."),
     **dict.fromkeys(("after", "lastEventId", "Last-Event-ID"), (str, "The id of the last event.")),
     "expires_in": (_number(limits.URL_TOKEN_SECONDS_MIN, limits.URL_TOKEN_SECONDS_MAX), "Seconds."),
-    "for": (Literal["writes"], "Ask whether the node accepts writes."),
+    "for": (Literal["writes", "current"], "Ask whether the node accepts writes, or has no lag."),
     "after.time": (_number(0, 10**12 - 1), "Unix seconds."),
     "after.version": (VERSION, "`upto` of the previous part."),
     "site": (str, "Only the edges of this site."),
