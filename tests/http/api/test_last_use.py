@@ -90,6 +90,15 @@ async def test_use_is_stored_once_a_day_also_for_repeated_gets(short_tmp_path: P
         assert await days.stored("web") == 1
 
 
+async def test_token_that_only_an_edge_may_have_seen_is_not_called_unused(
+    short_tmp_path: Path,
+) -> None:
+    async with calendar(short_tmp_path) as days:
+        await days.create("till")
+        days.rest.writer.write(Put(SYSTEM_NAMESPACE, edge_key("till-1"), b"{}"))
+        assert await days.stored("till") == "unknown"
+
+
 async def test_use_without_a_leader_is_stored_later_with_its_own_day(short_tmp_path: Path) -> None:
     async with calendar(short_tmp_path) as days:
         await days.use((await days.create("web"))["token"])

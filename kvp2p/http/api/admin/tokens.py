@@ -27,6 +27,7 @@ from kvp2p.client.admin_documents import TokenInfo, TokenList
 from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
+from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.operations import (
     Acknowledge,
     Condition,
@@ -91,6 +92,9 @@ class AdminTokens:
         with self._permissions.view(request, Permission.ADMIN) as (view, caller):
             since_ms = counted_since_ms(view.transaction)
             tokens = [_with_use(view, token, caller, since_ms) for token in listed_tokens(view)]
+            if any(is_value(row) for _, row in system_rows_under(view.transaction, EDGE_PREFIX)):
+                for info in tokens:
+                    info.is_unused = False  # edges do not report the tokens that they see
         return json_response(TokenList(tokens=tokens, counted_since_ms=since_ms))
 
     async def create(self, request: Request) -> Response:
