@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.ids import NamespaceId
+from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from tests.simulator.checkers import Figures, Violation, check, figures
 from tests.simulator.checkers.run_coverage import count_client_work, idle
 from tests.simulator.checkers.violations import worst_first
@@ -317,6 +318,14 @@ class Simulation:
         cluster = self.cluster
         if cluster.plan.settings.purge_after_ms > PURGE_S_MAX * 1_000:
             return
+
+        def has_settled() -> bool:
+            machines = [host.machine for host in cluster.alive() if host.machine is not None]
+            return not any(machine.shared.settled.is_waiting for machine in machines)
+
+        # After a jump of the only voter's clock, Purges wait [C22].
+        wait_s = CLOCK_JUMP_WAIT_MS / 1_000 + 10
+        cluster.wait("the time has settled", wait_s, lambda: has_settled() or cluster.is_purged())
         # A value may expire during this wait, and then stays for `purge_after_ms`.
         seconds = self.plan.workload.expires_in_s_max + PURGE_S_MAX
         cluster.wait("all garbage is purged", seconds, cluster.is_purged)

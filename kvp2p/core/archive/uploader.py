@@ -46,6 +46,7 @@ from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
 from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.core.member.events import Notice
+from kvp2p.core.state.apply import current_ms_of
 from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
@@ -515,7 +516,8 @@ class ArchiveUploader:
         if floor_at(now_ms) != floor:
             # The leader's clock must agree. A write of the row shows it.
             yield from self._write(self._archive.uploader)
-            floor = floor_at(min(now_ms, version_ms(self._seen)))
+            # The store's time leaves out a jump of the only voter's clock, until that has settled.
+            floor = floor_at(min(now_ms, version_ms(self._seen), current_ms_of(self._txn)))
         kept = [
             version_ms(snapshot.position) for snapshot in snapshots if snapshot.after.hex() >= floor
         ]

@@ -226,6 +226,11 @@ class MemberMachine:
             self._timers[timer](*() if key is None else (key,))
 
     def _on_digest_timer(self) -> None:
+        if self.shared.is_jump_undone():
+            # Followers set their estimates back only for the leader of a later term.
+            self.election.resign("its clock was set back")
+            self.shared.clock.distrust()
+            self.election.start()
         self.route.update()  # the leader or the transit peer may have fallen silent
         self.digests.on_timer()
 

@@ -21,6 +21,7 @@ from kvp2p.core.ids import DISK_BYTES, VERSION_ZERO, DiskId, NodeId, Now, Versio
 from kvp2p.core.limits import LEADER_CLOCK_MS_MAX
 from kvp2p.core.member.events import Effect, Notice, Persist, Send, SetTimer
 from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock, majority_time_ms
+from kvp2p.core.member.garbage_collection.settled_time import SettledTime
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.batches import Batch, BatchResult, NodeStateBatch, StoreSummary
 
@@ -144,6 +145,7 @@ class SharedState:
         self.pending = store.pending
         self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
         self._stored_ms = store.current_ms  # a time of that clock before this start
+        self.settled = SettledTime(store.current_ms, now)
         # `raft/election.py` changes the next four. `leader` is the node that leads in `term`, if
         # known.
         self.term = store.term_vote.term
@@ -339,6 +341,25 @@ class SharedState:
         else:
             self.clock.follow(self.now)
         return self.clock.read(self.now)
+
+    def settled_ms(self) -> int:
+        """Return the time by which data may be removed, or 0 while the clock is unknown."""
+        clock_ms = self.clock_ms()
+        if not self.clock.is_known:
+            return 0
+        return self.settled.follow(clock_ms, self.now, has_one_voter=len(self.voters.nodes()) == 1)
+
+    def is_jump_undone(self) -> bool:
+        """Return whether this node is the only voter, and all clocks have left a jump that waits.
+
+        A wall clock that is far before the settled time is wrong, and no correction.
+        """
+        settled_ms, skew_ms = self.settled_ms(), self.settings.leader_skew_ms_max
+        if not (self.settled.is_waiting and self.leads and self.decides_alone):
+            return False
+        peers_ms = max([0, *(peer.skew_ms(self.now) or 0 for peer in self.peers.values())])
+        wall_ms = self.now.wall_ms
+        return settled_ms - skew_ms <= wall_ms < self.clock_ms() - skew_ms - peers_ms
 
     def clock_ahead_ms(self) -> int:
         """Return `clock_ms` minus the monotonic clock, or 0 if the leader's clock is unknown.

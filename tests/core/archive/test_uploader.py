@@ -497,6 +497,19 @@ def test_jump_of_all_clocks_removes_nothing(restarts: bool) -> None:
     assert all(world.restored(at_ms) == rows for at_ms, rows in states)
 
 
+def test_jump_that_has_not_settled_removes_nothing_after_a_second_start() -> None:
+    world = started(retention_s=24 * HOUR_S, replay_bytes_min=1)
+    states = live_for(world, 2)
+    with world.log.store.write() as txn:
+        txn.set_current_at_ms(world.log.clock_ms)
+    world.log.clock_ms += 1_000 * 30 * 24 * HOUR_S
+    for _ in range(2):
+        world.restart("a")
+        world.put_large(b"k", b"ahead" * 200)
+        world.run(25)
+    assert all(world.restored(at_ms) == rows for at_ms, rows in states)
+
+
 def test_member_with_a_hole_does_not_take_over_while_the_bucket_fails_for_all() -> None:
     world = started("cab", resign_ms=2_000)  # c leads, so it would be the first to claim
     world.fails = is_put

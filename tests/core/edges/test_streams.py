@@ -238,6 +238,21 @@ def test_edge_trims_its_log_soon_after_its_start() -> None:
         assert txn.log_positions == 0
 
 
+def test_clock_of_the_cluster_alone_does_not_trim_the_log_of_an_edge() -> None:
+    world = World()
+    edge = world.add_edge("till")
+    world.run(1)
+    world.put(b"k")
+    world.run(1)
+    edge.stop()
+    world.run(2 * 86_400)
+    edge.clock_error_ms = -2 * 86_400_000
+    edge.start()
+    world.run(5)
+    with edge.store.read() as txn:
+        assert (edge.lag_ms(), txn.log_positions) == (0, 1)
+
+
 def test_edge_with_a_short_log_age_trims_its_log_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = ReplicaSettings(log_age_ms=30_000)
     monkeypatch.setattr("tests.core.edges.world.ReplicaSettings", lambda: settings)

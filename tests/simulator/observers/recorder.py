@@ -311,6 +311,8 @@ class Recorder:
         if isinstance(event, Judged):
             self._on_judged(host, event)
             self.watch_resets.on_judged(host, event)
+            for text in self._true_time.on_judged(host, event):
+                self.alarm(host, "C22", text)
         elif isinstance(event, Received):
             self._on_received(host, shared, event, effects)
 

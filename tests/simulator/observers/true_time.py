@@ -4,15 +4,17 @@ The other checkers judge expiry by the leaders' clocks. They cannot notice that 
 
 Decides: how far the cluster's clock may be ahead. The limit is the greatest lead that the wall
 clocks of a majority of the voters have had since all nodes were last stopped, plus
-`leader_skew_ms_max`. It also decides from which time a lifetime must count.
+`leader_skew_ms_max`. It also decides from which time a lifetime must count. While a cluster has
+only ever had one voter, the first jump of a clock must remove nothing for CLOCK_JUMP_WAIT_MS.
 In and out: the events and batches of hosts in; the texts of alarms out.
 """
 
 from collections.abc import Iterator
 
 from kvp2p.core.ids import NodeId, stamp_wall_ms
-from kvp2p.core.limits import LEADER_SKEW_MS_MAX
-from kvp2p.core.member.events import Event, Start
+from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS, LEADER_SKEW_MS_MAX
+from kvp2p.core.member.events import Event, Judged, Start
+from kvp2p.core.member.garbage_collection.settled_time import SMALL_JUMP_MS
 from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.batches import Batch, ForkBatch, LogTrim
 from kvp2p.core.state.judge import WriteGroup
@@ -43,10 +45,16 @@ class TrueTime:
         self._excused_ms = 0
         self._ever_excused_ms = 0
         self._has_alarmed = False
+        self._has_had_several_voters = False
+        # The greatest lead that a clock had at its first start, or has reached in small jumps.
+        self._small_ahead_ms = 0
+        self._jumped_ns: int | None = None  # when a clock was first seen far beyond that
 
     def on_event(self, host: Host, event: Event) -> None:
         """Notice the first start after all nodes were stopped."""
         if isinstance(event, Start):
+            if host.node not in self._hosts:
+                self._small_ahead_ms = max(self._small_ahead_ms, host.clock_offset_ms)
             self._hosts[host.node] = host
             if not any(other.is_alive for other in self._hosts.values() if other is not host):
                 self._ahead_ms_max = {}
@@ -56,6 +64,26 @@ class TrueTime:
         """Record how far the clock of a running node is ahead."""
         if host.clock_offset_ms > self._ahead_ms_max.get(host.node, 0):
             self._ahead_ms_max[host.node] = host.clock_offset_ms
+        # The settled time of a node may be ahead of true time by its drift.
+        if host.clock_offset_ms <= self._small_ahead_ms + SMALL_JUMP_MS + LEADER_SKEW_MS_MAX:
+            self._small_ahead_ms = max(self._small_ahead_ms, host.clock_offset_ms)
+        elif self._jumped_ns is None:
+            self._jumped_ns = self._schedule.now_ns
+        if host.machine is not None and len(host.machine.shared.voters.nodes()) > 1:
+            self._has_had_several_voters = True
+
+    def on_judged(self, host: Host, event: Judged) -> Iterator[str]:
+        """Check the time by which a leader purges."""
+        if event.group.purge is not None:
+            clock_ms = 1_000 * event.group.purge.expired_by_s + host.settings.purge_after_ms
+            yield from self._check_first_jump(host, "purges", clock_ms)
+
+    def _check_first_jump(self, host: Host, action: str, clock_ms: int) -> Iterator[str]:
+        if self._jumped_ns is None or self._has_had_several_voters:
+            return
+        lasted_ms = (self._schedule.now_ns - self._jumped_ns) // MS
+        if lasted_ms < 0.999 * CLOCK_JUMP_WAIT_MS:
+            yield from self._check(host, action, clock_ms, self._small_ahead_ms)
 
     def on_leader_clock(self, host: Host, clock_ms: int) -> Iterator[str]:
         """Check the clock by which a leader judges, stamps and purges."""
@@ -76,6 +104,7 @@ class TrueTime:
         elif isinstance(batch, LogTrim):
             clock_ms = stamp_wall_ms(batch.older_than) + host.settings.log_age_ms
             yield from self._check(host, "trims its history", clock_ms, self._ever_excused_ms)
+            yield from self._check_first_jump(host, "trims its history", clock_ms)
 
     def _excuse(self, ahead_ms: int) -> None:
         Exemption.MAJORITY_OF_CLOCKS_AHEAD.applies(ahead_ms > LEADER_SKEW_MS_MAX)

@@ -6,6 +6,7 @@ from typing import ClassVar
 from kvp2p.core.ids import Now
 from kvp2p.core.member.events import Event, Start
 from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
+from kvp2p.core.member.garbage_collection.settled_time import SettledTime
 from tests.simulator.world.host import Host
 
 
@@ -69,3 +70,12 @@ class ClockTrustedAtStart(OtherClock):
     """A node that leads after its start takes its wall clock without asking the voters [C22]."""
 
     clock = _TrustingClock
+
+
+class JumpSettlesAtOnce(Host):
+    """The only voter purges and trims by the clock with which it starts [C22]."""
+
+    def deliver(self, event: Event) -> None:
+        super().deliver(event)
+        if isinstance(event, Start) and self.machine is not None:
+            self.machine.shared.settled = SettledTime(0, self.now())

@@ -13,6 +13,7 @@ from kvp2p.core.data.messages import Ack, Append, Heartbeat, Lane, Message, Requ
 from kvp2p.core.data.operations import Condition, Ending, Put, RenameNamespace
 from kvp2p.core.data.system_rows import SETTINGS_KEY, ClusterSettings, encode_settings
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_term
+from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.member.events import Effect, Send
 from kvp2p.core.member.settings import ReplicaSettings
 from tests.simulator.clients.watchers import Watchers
@@ -314,6 +315,18 @@ def leader_boots_with_a_wrong_clock(host_type: type[Host]) -> SimulatedCluster:
     return sim
 
 
+def only_voter_boots_ahead(host_type: type[Host]) -> SimulatedCluster:
+    """The only member starts hours ahead. Its clock is corrected while it runs."""
+    sim = SimulatedCluster(1, host_type=host_type, settings=SHORT_LOG)
+    host = sim.node(1)
+    assert sim.write(host, Put(NAMESPACE, b"key", b"", expires_in=3_600)) is Ending.ACKED
+    _restart_with_clocks(sim, {host: AHEAD_MS})
+    sim.run(5)
+    host.clock_offset_ms = 0
+    sim.run(5)
+    return sim
+
+
 def purge_follows_the_cure_of_a_clock(host_type: type[Host]) -> SimulatedCluster:
     """A value is purged while the clock is ahead, and another one after its correction."""
     settings = ReplicaSettings(purge_interval_ms=500, purge_after_ms=5_000)
@@ -322,6 +335,7 @@ def purge_follows_the_cure_of_a_clock(host_type: type[Host]) -> SimulatedCluster
     assert sim.write(host, Put(NAMESPACE, b"first", b"", expires_in=3_600)) is Ending.ACKED
     _restart_with_clocks(sim, {host: AHEAD_MS})
     assert sim.put(host, b"ahead", b"value") is Ending.ACKED
+    sim.until(lambda: not sim.has_row(host, b"first"), CLOCK_JUMP_WAIT_MS / 1_000 + 10)
     _restart_with_clocks(sim, {host: 0})
     Watchers(sim.cluster, Seeds(1), [NAMESPACE]).start()
     assert sim.write(host, Put(NAMESPACE, b"second", b"", expires_in=2)) is Ending.ACKED

@@ -155,6 +155,7 @@ SCENARIOS: dict[str, tuple[scenarios.Scenario, str, bool]] = {
         "check_no_alarm",
         ALONE,
     ),
+    "jump settles at once": (scenarios.only_voter_boots_ahead, "check_no_alarm", ALONE),
     "reset by an earlier Purge": (
         scenarios.purge_follows_the_cure_of_a_clock,
         "check_no_alarm",

@@ -16,7 +16,7 @@ from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from scripts.programs.cluster.node import Node
 from scripts.programs.other_commits import checkout_of, has_history
-from tests.system.cluster.rig import exchange, kvp2p_at, running_cluster
+from tests.system.cluster.rig import choose_voters, exchange, kvp2p_at, running_cluster
 from tests.system.disks.nodes import cluster_with_things, damage_of, new_key
 from tests.system.disks.test_scrub_of_a_running_node import scrub
 from tests.system.edges.rig import EdgeCluster, edge_cluster
@@ -201,14 +201,14 @@ def test_journal_has_the_lost_write_and_not_its_record() -> None:
 
 def test_record_is_purged_after_its_time_and_leaves_no_history() -> None:
     settings = {"replication.purge_after_ms": 100, "replication.purge_interval_ms": 100}
-    with running_cluster(1, has_faults=True, settings=settings) as cluster:
+    with running_cluster(has_faults=True, settings=settings) as cluster:
+        choose_voters(cluster, "n1", "n2", "n3")  # the only voter would wait with its Purge
         n1 = cluster.node("n1")
         assert n1.ask("PUT", "/v1/menu").status == 201
         assert sell(n1, "first") == (200, False)
-        assert n1.metric("kvp2p_node_idempotency_records") == 2, "with that of the share"
-        assert n1.stop() == 0
-        cluster.control.set_clock_offset("n1", 3 * IDEMPOTENCY_DIRECT_S * 1_000)
-        n1.start()
+        wait_until(lambda: n1.metric("kvp2p_node_idempotency_records") == 2)  # with the share
+        for node in cluster.nodes:
+            cluster.control.set_clock_offset(node.name, 3 * IDEMPOTENCY_DIRECT_S * 1_000)
         wait_until(lambda: n1.metric("kvp2p_node_idempotency_records") == 0)
         with Replica(n1.directory) as replica, replica.store.read() as txn:
             assert list(txn.tables.scan(HISTORY)) == []

@@ -1,4 +1,4 @@
-"""Three real nodes start with clocks that are two days ahead: one of them, or all."""
+"""Real nodes start with clocks that are days ahead: one of three, all, or the only member."""
 
 import time
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ import pytest
 
 from kvp2p.core.ids import Version, version_ms
 from scripts.programs.cluster.cluster import Cluster
-from tests.system.cluster.rig import choose_voters, let_lead, running_cluster, stored
+from tests.system.cluster.rig import choose_voters, kvp2p_at, let_lead, running_cluster, stored
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(180)]
@@ -55,6 +55,37 @@ def test_leader_that_boots_two_days_ahead_purges_no_living_value(cluster: Cluste
         assert len(list(client.list("data"))) == 20
         assert len(list(client.history("data", "key 0"))) == 2
     assert version_ms(Version(bytes.fromhex(version))) <= time.time() * 1_000
+
+
+def test_only_member_that_boots_a_month_ahead_hides_values_but_removes_nothing() -> None:
+    with running_cluster(1, has_faults=True, settings=SETTINGS) as cluster:
+        n1 = cluster.node("n1")
+        with cluster.client("n1") as client:
+            client.create_namespace("data")
+            client.create_namespace("deleted")
+            client.put("deleted", "key", "kept")
+            client.put("data", "session", "alive", expires_in_s=DAY_S)
+            client.put("data", "price", "old")
+            client.put("data", "price", "new")
+            kvp2p_at(n1, "namespace", "delete", "deleted", "--yes")
+        for _ in range(2):
+            with cluster.client("n1") as client:
+                client.put("data", "marker", "")
+                client.delete("data", "marker")
+            assert n1.stop() == 0
+            cluster.control.set_clock_offset("n1", 30 * DAY_S * 1_000)
+            n1.start()
+            wait_until_purged(cluster, b"marker")  # by its true age. So a Purge and trims have run
+            assert n1.ask("GET", "/v1/data/session").status == 404
+
+        with cluster.client("n1") as client, closing(client.watch("data")) as watch:
+            assert next(watch).event == "ready"
+            cluster.control.set_clock_offset("n1", 0)
+            assert next(watch).event == "reset"
+            wait_until(lambda: n1.ask("GET", "/v1/data/session").body == b"alive")
+            assert len(list(client.history("data", "price"))) == 2
+            kvp2p_at(n1, "namespace", "undelete", "deleted")
+            assert client.get("deleted", "key") == b"kept"
 
 
 @pytest.mark.exhaustive

@@ -233,7 +233,8 @@ class EdgeMachine:
         if state.due_or_wake(self._trim_at_ns):
             self._trim_at_ns = state.now_ns + self._trim_ns
             settings = self._settings
-            older_than = self._log_ages.old_below(state.store.position, state.now, state.current_ms)
+            clock_ms = min(state.current_ms, state.now.wall_ms)  # the only voter's may be wrong
+            older_than = self._log_ages.old_below(state.store.position, state.now, clock_ms)
             state.persist(
                 LogTrim(
                     removable=state.store.position,

@@ -5,7 +5,7 @@ Keeps true
 * I8. A Purge is an entry like any other, so it waits for no node. A node that has missed a purged
   delete takes a snapshot. To make that rare, garbage stays for `purge_after_ms`.
 * A trim keeps the positions that a connected voter lacks.
-* Nothing counts as old by this node's own wall clock.
+* Nothing counts as old by this node's own wall clock, or by a jump that has not settled.
 * I9. One Purge removes about PURGE_ROWS_MAX rows. If more is left, the next one follows soon.
 In and out: the garbage of the store in; `PurgeLimits` and `LogTrim` out.
 """
@@ -56,11 +56,6 @@ class PurgeSchedule:
         soon_ms = min(settings.digest_busy_ms, settings.purge_interval_ms)
         shared.set_timer(Timer.PURGE, soon_ms if is_large else settings.purge_interval_ms)
 
-    def _known_clock_ms(self) -> int:
-        """Return the cluster's clock, or 0 while the estimate is provisional."""
-        clock_ms = self.shared.clock_ms()
-        return clock_ms if self.shared.clock.is_known else 0
-
     def _is_overdue(self, limits: PurgeLimits) -> bool:
         """Return whether a row has expired that an earlier Purge should have removed."""
         interval_s = self.shared.settings.purge_interval_ms // 1_000 + 1
@@ -71,7 +66,7 @@ class PurgeSchedule:
         shared = self.shared
         settings = self.shared.settings
         garbage = self.shared.store.garbage
-        clock_ms = self._known_clock_ms()
+        clock_ms = shared.settled_ms()
         # An expired row is kept as long as a tombstone, so that a returning watcher learns of it.
         expired_ms = clock_ms - max(settings.purge_after_ms, settings.purge_skew_ms)
         deleted_before = self._tombstone_ages.old_below(shared.position, shared.now, clock_ms)
@@ -95,7 +90,7 @@ class PurgeSchedule:
                 return  # the voter has just connected: its digest will show what it lacks
             if peer is not None and peer.digest is not None and peer.digest.bootstrapped:
                 removable = min(removable, peer.digest.position)
-        older_than = self._log_ages.old_below(shared.position, shared.now, self._known_clock_ms())
+        older_than = self._log_ages.old_below(shared.position, shared.now, shared.settled_ms())
         self._is_trimming = True
 
         def end(_: object) -> None:

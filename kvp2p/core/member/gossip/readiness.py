@@ -41,6 +41,7 @@ class Readiness:
         self._target = VERSION_ZERO
         self._leader_position: Version | None = None
         self._current_ms = current_ms
+        self._has_stored_time = False
         stored_lag_ms = max(0, shared.clock.read(shared.now) - current_ms) if current_ms else 0
         self._behind_since_ns: int | None = shared.now.mono_ns - stored_lag_ms * MS
         self._leader_heard_ns = shared.now.mono_ns
@@ -144,9 +145,11 @@ class Readiness:
         shared = self.shared
         if not (shared.clock.is_known and shared.store.bootstrapped):
             return
-        current_ms = max(1, shared.clock_ms() - self.lag_ms())
-        if abs(current_ms - self._current_ms) >= STORE_CURRENT_MS:
-            self._current_ms = current_ms
+        current_ms = max(1, min(shared.clock_ms() - self.lag_ms(), shared.settled_ms()))
+        # Without a stored time, the next start would rely on the stamps, which have the jump.
+        is_urgent = shared.settled.is_waiting and not self._has_stored_time
+        if is_urgent or abs(current_ms - self._current_ms) >= STORE_CURRENT_MS:
+            self._current_ms, self._has_stored_time = current_ms, True
             shared.persist(NodeStateBatch(current_at_ms=current_ms))  # no retry on a full disk
 
     def lag_ms(self) -> int:

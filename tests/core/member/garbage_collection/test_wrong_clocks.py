@@ -14,9 +14,18 @@ from kvp2p.core.data.operations import (
     encode_amount,
 )
 from kvp2p.core.data.row import row_expires_at
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Now, Version, first_stamp_at, version_ms
+from kvp2p.core.ids import (
+    LAST_POSITION,
+    SYSTEM_NAMESPACE,
+    EpochId,
+    Now,
+    Version,
+    first_stamp_at,
+    version_ms,
+)
 from kvp2p.core.limits import CLOCK_JUMP_WAIT_MS
 from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
+from kvp2p.core.member.garbage_collection.settled_time import SettledTime
 from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
 from tests.core.harness import EPOCH_MS, MS, SETTINGS, SPACE, Cluster, Node, put, value_at, version
 
@@ -271,3 +280,104 @@ def test_jump_that_the_cluster_never_follows_changes_no_lifetime(
     cluster.pass_ms(3_000)
     nodes[0].commit(FOR_AN_HOUR)
     assert minutes_left(nodes[0], b"hour") == 60
+
+
+def only_voter_with_old_data(others: str = "") -> list[Node]:
+    """Return members with a lifetime, a replaced value, a tombstone and a deleted namespace."""
+    cluster = Cluster()
+    a, *_ = nodes = cluster.add_voters("a", others)
+    a.make_space()
+    a.commit(FOR_A_DAY)
+    a.commit(put(b"key", b"old", SPACE))
+    a.commit(Delete(SPACE, b"key"))
+    a.commit(DeleteNamespace(SPACE, is_undoable=True))
+    cluster.pass_ms(3_000)
+    return nodes
+
+
+def garbage_of(nodes: list[Node]) -> list[object]:
+    found = [node.machine.shared.store.garbage for node in nodes]
+    return [(kept.tombstones, kept.first_expiry_s, kept.history_bytes) for kept in found]
+
+
+def boot_alone(node: Node, offset_ms: int) -> None:
+    """Restart a member with this clock, and let it lead before its peers answer."""
+    cluster = node.cluster
+    cluster.crash(node)
+    node.wall_offset_ms, cluster.lost = offset_ms, (Digest,)
+    cluster.restart(node)
+    cluster.pass_ms(5_000)
+    cluster.lost = ()
+    cluster.pass_ms(20_000)
+
+
+@pytest.mark.parametrize("others", ["", "b"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_only_voter_that_boots_ahead_removes_nothing_and_returns_to_the_right_time(
+    others: str, restarts: bool
+) -> None:
+    a, *_ = nodes = only_voter_with_old_data(others)
+    before = garbage_of(nodes)
+    for _ in range(2):
+        boot_alone(a, 30 * DAY_MS)
+        assert all(abs(error_ms(node) - 30 * DAY_MS) < 1_000 for node in nodes)
+    a.wall_offset_ms = 0
+    if restarts:
+        a.cluster.crash(a)
+        a.cluster.restart(a)
+    a.cluster.pass_ms(10_000)
+    assert all(abs(error_ms(node)) < 1_000 for node in nodes)
+    a.cluster.pass_ms(CLOCK_JUMP_WAIT_MS)
+    assert garbage_of(nodes) == before
+    a.commit(UndeleteNamespace(SPACE, "back"))
+
+
+def test_only_voter_removes_old_data_ten_minutes_after_a_long_stop() -> None:
+    (a,) = nodes = only_voter_with_old_data()
+    before = garbage_of(nodes)
+    restart_all(a.cluster, {a: 30 * DAY_MS})
+    a.cluster.pass_ms(CLOCK_JUMP_WAIT_MS - 10_000)
+    assert garbage_of(nodes) == before
+    a.cluster.pass_ms(40_000)
+    with a.store.read() as txn:
+        assert (txn.tombstones, list(txn.expiring())) == (0, [])
+        assert list(txn.replaced_rows((SPACE, b"key"), LAST_POSITION)) == []
+
+
+def test_only_voter_goes_on_purging_what_is_old_without_the_jump() -> None:
+    cluster = Cluster()
+    (a,) = cluster.add_voters("a", settings=QUICK)
+    a.commit(structs.replace(FOR_A_DAY, key=b"second", expires_in=1))
+    a.commit(FOR_A_DAY)
+    restart_all(cluster, {a: 30 * DAY_MS})
+    cluster.pass_ms(10_000)
+    assert (value_at(a.store, b"second"), value_at(a.store, b"day")) == (None, b"value")
+
+
+def test_clock_that_falls_before_the_stop_is_no_correction() -> None:
+    (a,) = only_voter_with_old_data()
+    restart_all(a.cluster, {a: 2 * DAY_MS})
+    a.wall_offset_ms = -DAY_MS
+    a.cluster.pass_ms(5_000)
+    assert error_ms(a) == 2 * DAY_MS
+
+
+def test_clock_is_not_set_back_while_a_non_voter_confirms_it() -> None:
+    a, b = only_voter_with_old_data("b")
+    restart_all(a.cluster, {a: 2 * DAY_MS, b: 2 * DAY_MS})
+    a.cluster.pass_ms(5_000)
+    a.wall_offset_ms = DAY_MS
+    a.cluster.pass_ms(5_000)
+    assert error_ms(a) == 2 * DAY_MS
+
+
+def test_further_jump_begins_the_wait_again() -> None:
+    settled = SettledTime(EPOCH_MS, Now(0, 0))
+
+    def ahead_ms(at_ms: int, jump_ms: int) -> int:
+        clock_ms = EPOCH_MS + at_ms + jump_ms
+        return settled.follow(clock_ms, Now(at_ms * MS, 0), has_one_voter=True) - EPOCH_MS - at_ms
+
+    assert ahead_ms(0, HOUR_MS) == ahead_ms(CLOCK_JUMP_WAIT_MS - 1, DAY_MS) == 0
+    assert ahead_ms(CLOCK_JUMP_WAIT_MS, DAY_MS) == 0
+    assert ahead_ms(2 * CLOCK_JUMP_WAIT_MS, DAY_MS) == DAY_MS
