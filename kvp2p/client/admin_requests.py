@@ -276,6 +276,7 @@ class ExportedWriteRequest(AdminRequest, frozen=True):
     idempotency_key: _IdempotencyKey = field(name="idempotency_key", default="")
     since_ms: _Milliseconds = field(name="since_ms", default=0)
     is_retry: bool = field(name="is_retry", default=False)
+    lost_ms: _Milliseconds = field(name="lost_ms", default=0)
 
 
 _ExportedWrites = Annotated[list[ExportedWriteRequest], length(0, limits.OUTBOX_BATCH_WRITES_MAX)]

@@ -46,6 +46,7 @@ class QueuedWrite(Struct, kw_only=True, omit_defaults=True):
     namespace_id: str = ""
     since_ms: int = 0  # the last contact of the edge when it queued a write with an idempotency key
     is_retry: bool = False
+    lost_ms: int = 0  # the first commit of a write with a lifetime, if a new epoch has lost that
 
 
 class OutboxOrigin(Struct, kw_only=True):

@@ -91,6 +91,7 @@ def describe_entry(write: WriteId, entry: OutboxEntry) -> QueuedWrite:
         namespace_id=entry.operations[0].namespace.hex() if entry.operations else "",
         since_ms=key.since_ms,
         is_retry=key.is_retry,
+        lost_ms=entry.lost_ms,
     )
 
 

@@ -26,6 +26,7 @@ from kvp2p.core.data.operations import (
     Operation,
     OutboxHead,
     OutboxHeadV3,
+    OutboxHeadV4,
     Put,
     RenameNamespace,
     UndeleteNamespace,
@@ -270,6 +271,9 @@ class ValueGenerator:
             return OutboxHead(*fields)
         keys = tuple(self._idempotency_key() for _ in range(self.one_of(0, writes)))
         imported = self.one_of(None, ImportedEdge(), ImportedEdge("shop", INT64_MAX))
+        if self.chance(0.3):
+            times_ms = tuple(self.one_of(0, 1, INT64_MAX) for _ in range(writes))
+            return OutboxHeadV4(*fields, FIRST_EPOCH, keys, imported, times_ms)
         return OutboxHeadV3(*fields, FIRST_EPOCH, keys, imported)
 
     def _idempotency_key(self) -> IdempotencyKey:

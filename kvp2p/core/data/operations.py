@@ -79,6 +79,7 @@ _Title = Annotated[str, length(1, limits.NAMESPACE_TITLE_CHARS_MAX)]
 _TitleOrEmpty = Annotated[str, length(0, limits.NAMESPACE_TITLE_CHARS_MAX)]
 SessionField = Annotated[bytes, exact_length(ID_BYTES)]
 WriteNumberField = Annotated[int, between(1, COUNTER_MAX - limits.OUTBOX_BATCH_WRITES_MAX)]
+FirstCommitsField = Annotated[tuple[Count, ...], length(0, limits.OUTBOX_BATCH_WRITES_MAX)]
 _WriteLength = Annotated[int, between(1, limits.ATOMIC_OPERATIONS_MAX)]
 _SiteOrEmpty = Annotated[str, length(0, limits.EDGE_NAME_CHARS_MAX)]
 _Sum = Annotated[int, between(-COUNTER_MAX, COUNTER_MAX)]
@@ -247,7 +248,7 @@ class IdempotencyKey(ArrayStruct, frozen=True, tag=12):
                    the write has not waited
     is_retry       a caller has retried the write, so an earlier refusal no longer counts
     site           the site of the edge that has taken the write
-    may_be_queued  the write is direct, but its caller could queue a copy at that site
+    may_be_queued  the write is direct, but its caller could queue a copy at an edge
 
     A member sets the last two, and does not trust those of an edge.
     """
@@ -297,10 +298,25 @@ class OutboxHeadV3(OutboxHead, frozen=True, tag=13):
             raise RemoteProtocolError("a batch needs an idempotency key for each queued write")
 
 
+class OutboxHeadV4(OutboxHeadV3, frozen=True, tag=14):
+    """The head of a batch with writes that an earlier epoch has lost. Cluster version 4 adds it.
+
+    `first_commits_ms` has for each write the time from which its lifetimes count, or 0.
+    """
+
+    first_commits_ms: FirstCommitsField = ()
+
+    def check(self) -> None:
+        """Check the numbers of the idempotency keys and of the times."""
+        OutboxHeadV3.check(self)
+        if len(self.first_commits_ms) != len(self.lengths):
+            raise RemoteProtocolError("a batch needs a time for each queued write")
+
+
 RowOperation = (
     Put | Delete | CreateNamespace | RenameNamespace | DeleteNamespace | UndeleteNamespace
 )
-Operation = RowOperation | OutboxHead | OutboxHeadV3 | IdempotencyKey
+Operation = RowOperation | OutboxHead | OutboxHeadV3 | OutboxHeadV4 | IdempotencyKey
 # `check_write` has the limits of a whole write.
 OperationsField = Annotated[tuple[Operation, ...], Packing.OPERATIONS]
 _OF_KEY: Final = (Put, Delete)
@@ -327,7 +343,8 @@ _TITLE_BYTES_PER_CHAR_MAX: Final = 12  # JSON writes a character as up to two es
 _BY_TITLE_OVERHEAD_BYTES: Final = 8  # the heads of CBOR
 _RECORD_BYTES: Final = OPERATION_OVERHEAD_BYTES + 56  # the record of an idempotency key
 RECORDED_SUM_BYTES: Final = 9  # what an increment adds to it
-_FRAMING: Final = frozenset({OutboxHead, OutboxHeadV3, IdempotencyKey})
+FIRST_COMMIT_BYTES: Final = 9  # a time in a head
+_FRAMING: Final = frozenset({OutboxHead, OutboxHeadV3, OutboxHeadV4, IdempotencyKey})
 
 
 def operation_bytes(operation: Operation) -> int:
@@ -350,7 +367,9 @@ def operation_bytes(operation: Operation) -> int:
         case IdempotencyKey():
             return _RECORD_BYTES + len(operation.text) if operation.text else 0
         case OutboxHeadV3():
-            return limits.OUTBOX_ROW_BYTES_MAX + write_bytes(operation.keys)
+            times = len(operation.first_commits_ms) if type(operation) is OutboxHeadV4 else 0
+            keys_bytes = write_bytes(operation.keys)
+            return limits.OUTBOX_ROW_BYTES_MAX + keys_bytes + FIRST_COMMIT_BYTES * times
         case OutboxHead():
             return limits.OUTBOX_ROW_BYTES_MAX
         case _:
@@ -407,6 +426,11 @@ def idempotency_keys(head: OutboxHead) -> tuple[IdempotencyKey, ...]:
     """Return the idempotency key of each write of a batch, or NO_IDEMPOTENCY_KEY."""
     keys = head.keys if isinstance(head, OutboxHeadV3) else ()
     return keys or (NO_IDEMPOTENCY_KEY,) * len(head.lengths)
+
+
+def first_commits_ms(head: OutboxHead) -> tuple[int, ...]:
+    """Return the time of the first commit of each write of a batch, or 0."""
+    return head.first_commits_ms if isinstance(head, OutboxHeadV4) else (0,) * len(head.lengths)
 
 
 def queued_writes(head: OutboxHead, batch: tuple[Operation, ...]) -> list[tuple[Put | Delete, ...]]:

@@ -8,12 +8,22 @@ In and out: a stored value is 0x00, followed by a Struct in MessagePack.
     write id     session id 16 ‖ number 8. The numbers of a session begin at 1
 """
 
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Annotated, Final, NewType
 
 import msgspec
+from msgspec import structs
 
-from kvp2p.core.data.operations import Delete, IdempotencyKey, Put, operation_bytes, write_bytes
+from kvp2p.core.data.operations import (
+    Delete,
+    IdempotencyKey,
+    OutboxHeadV3,
+    OutboxHeadV4,
+    Put,
+    operation_bytes,
+    write_bytes,
+)
 from kvp2p.core.formats import (
     AccountField,
     ArrayStruct,
@@ -23,11 +33,12 @@ from kvp2p.core.formats import (
     length,
     short_array,
 )
-from kvp2p.core.ids import ID_BYTES
+from kvp2p.core.ids import ID_BYTES, version_ms
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 
 OUTBOX_CLUSTER_VERSION: Final = 2
 OUTBOX_EDGE_PROTOCOL: Final = 2
+FIRST_COMMIT_CLUSTER_VERSION: Final = 4
 SESSION_RANDOM_BYTES: Final = 10
 WRITE_ID_BYTES: Final = ID_BYTES + 8
 UNKNOWN_CODE: Final = "outcome_unknown"
@@ -48,7 +59,7 @@ class OutboxTable(StrEnum):
     KEPT = "outbox_kept"  # an `OutboxEntry` that is `applied`. Cluster version 3 adds the table
 
 
-class OutboxEntry(ArrayStruct, frozen=True):
+class OutboxEntry(ArrayStruct, frozen=True, omit_defaults=True):
     """One queued write.
 
     operations  an atomic write to one namespace. It is empty if damage has destroyed them
@@ -57,6 +68,8 @@ class OutboxEntry(ArrayStruct, frozen=True):
     queued_ms   by the cluster's clock, as far as the edge knew it
     code        why the write was rejected, or UNKNOWN_CODE. It is "" while the write waits
     applied     the version of its receipt. Those of later writes are not lower
+    lost_ms     when the first epoch that has lost it had applied it, or 0. Only a write with a
+                lifetime has it, from cluster version 4 on
     """
 
     operations: Annotated[tuple[Put | Delete, ...], length(0, ATOMIC_OPERATIONS_MAX)]
@@ -67,6 +80,16 @@ class OutboxEntry(ArrayStruct, frozen=True):
     message: str = ""
     idempotency_key: IdempotencyKey | None = None
     applied: VersionField | None = None
+    lost_ms: Count = 0
+
+    @property
+    def first_commit_ms(self) -> int:
+        """The time from which its lifetimes count if it is sent again, or 0."""
+        if self.lost_ms or self.applied is None:
+            return self.lost_ms
+        puts = [operation for operation in self.operations if isinstance(operation, Put)]
+        has_lifetime = any(put.expires_in or put.expires_at for put in puts)
+        return version_ms(self.applied) if has_lifetime else 0
 
     @property
     def size(self) -> int:
@@ -100,6 +123,21 @@ class OutboxReport(ArrayStruct, frozen=True, forbid_unknown_fields=False):
     waiting: Count = 0
     failed: Count = 0
     age_ms: Count = 0
+
+
+def with_first_commits(head: OutboxHeadV3, times_ms: Sequence[int], version: int) -> OutboxHeadV3:
+    """Return a head with the times of the first commits, if the cluster version has them [I13]."""
+    if version < FIRST_COMMIT_CLUSTER_VERSION or not any(times_ms):
+        return head
+    return OutboxHeadV4(**structs.asdict(head), first_commits_ms=tuple(times_ms))
+
+
+def key_from_id(write: WriteId) -> IdempotencyKey:
+    """Return the idempotency key for a write without one, when it is retried or imported.
+
+    A retry gets a new id. So only this key ties it to the write, and to other retries of that.
+    """
+    return IdempotencyKey(b"write-" + write.hex().encode())
 
 
 def session_after(earlier: bytes, clock_ms: int, random: bytes) -> bytes:

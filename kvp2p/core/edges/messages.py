@@ -31,7 +31,14 @@ from kvp2p.core.data.edges import (
     Url,
 )
 from kvp2p.core.data.log_entry import Purge, RowKey
-from kvp2p.core.data.operations import Delete, IdempotencyKey, Put, SessionField, WriteNumberField
+from kvp2p.core.data.operations import (
+    Delete,
+    FirstCommitsField,
+    IdempotencyKey,
+    Put,
+    SessionField,
+    WriteNumberField,
+)
 from kvp2p.core.data.outbox import OutboxReport, TokenIdField
 from kvp2p.core.data.outbox_sessions import OutboxReceipt
 from kvp2p.core.data.sites import NO_RIGHTS, Rights
@@ -540,6 +547,7 @@ class OutboxRequest(_Growing, frozen=True, tag=21):
 
     Each write has the id of its caller's token, which is only a claim [E9]. Edge protocol 3 adds
     `epoch` and `keys`, as in an `OutboxHeadV3`. An older member would ignore them.
+    `first_commits_ms` is that of an `OutboxHeadV4`, or empty. It counts from cluster version 4 on.
     """
 
     session: SessionField
@@ -549,6 +557,7 @@ class OutboxRequest(_Growing, frozen=True, tag=21):
     ]
     epoch: EpochField | None = None
     keys: Annotated[tuple[IdempotencyKey, ...], length(0, OUTBOX_BATCH_WRITES_MAX)] = ()
+    first_commits_ms: FirstCommitsField = ()
 
 
 # With these codes of an OutboxResponse, the writes wait at any member, and perhaps for days.

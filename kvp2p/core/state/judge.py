@@ -27,7 +27,7 @@ from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
 from kvp2p.core.data.bucket_row import BUCKET_KEY, decode_bucket_row
-from kvp2p.core.data.edges import EDGE_PREFIX
+from kvp2p.core.data.edges import EDGE_PREFIX, matches
 from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
@@ -94,6 +94,7 @@ from kvp2p.core.limits import (
     EDGES_MAX,
     ENTRY_BYTES_MAX,
     GROUP_FLAG_BYTES_MAX,
+    LEADER_SKEW_MS_MAX,
     MEMBERS_MAX,
     SMALL_FLAG_WRITE_BYTES,
 )
@@ -155,7 +156,8 @@ class WriteGroup(NamedTuple):
     refused. With `no_room`, so is every write that frees no space, except for changes of tokens,
     accounts and the archive by the cluster's admin. With `purge`, a Purge follows the writes
     if there is old garbage. `tokens` has the `Tokens` of each write, or is empty. The leader's
-    clock will soon jump ahead by `coming_jump_ms`, unless its wall clock is set back.
+    clock will soon jump ahead by `coming_jump_ms`, unless its wall clock is set back. It has
+    lately jumped by `unsettled_ms`, and nothing is removed by that jump yet.
     """
 
     term: int
@@ -167,6 +169,7 @@ class WriteGroup(NamedTuple):
     purge: PurgeLimits | None = None
     tokens: tuple[Tokens, ...] = ()
     coming_jump_ms: int = 0
+    unsettled_ms: int = 0
 
     @property
     def lifetime_start_ms(self) -> int:
@@ -254,13 +257,26 @@ class _Judge:
     def _idempotent(self, write: AtomicWrite, key: IdempotencyKey) -> Outcome:
         """Judge a direct write with an idempotency key."""
         state = self._state
-        is_simple = is_simple_put(write) and self._group.no_room is None
+        has_room, is_at_member = self._group.no_room is None, not (key.is_queued or key.site)
+        if has_room and is_at_member and self._may_be_queued(write[0].namespace):
+            key = structs.replace(key, may_be_queued=True)
+        is_simple = is_simple_put(write) and has_room and not key.may_be_queued
         puts = cast("tuple[Put, ...]", write)
         if is_simple and state.records.accept_puts(puts, (key,), self._accept_puts):
             return Outcome(Ending.ACKED, version=self._last)
         # The caller's node looks up a changed title again, so that refusal needs no record.
         refusal = self._title_refusal(write) or (self._group.no_room if key.is_queued else None)
         return refusal or state.records.judge(write, key, partial(attempt_write, state, write))[0]
+
+    def _may_be_queued(self, namespace: NamespaceId) -> bool:
+        """Return whether the edges of any site may queue writes to a namespace."""
+        key = system_rows.namespace_key(namespace)
+        row = self._row(SYSTEM_NAMESPACE, key) or b""
+        return _is_matched(self._queue_patterns, key, row, self._state.first_account)
+
+    @cached_property
+    def _queue_patterns(self) -> frozenset[str]:
+        return self._cache.table(self._txn).queue_patterns
 
     @cached_property
     def _state(self) -> JudgedState:
@@ -270,13 +286,17 @@ class _Judge:
         def has_lost(key: bytes) -> bool:
             return has_losses and is_lost(self._txn, IDEMPOTENCY_NAMESPACE, key)
 
-        self._records = RecordJudge(self._row, self._accept, has_lost, wall_ms)
+        # A record counts until its Purge. So a jump that has not settled makes no write unknown.
+        purged_ms = 1_000 * max(self._txn.purged.expired_s, self._group.tail.purged_upto_s)
+        settled_ms = max(wall_ms - self._group.unsettled_ms, min(purged_ms, wall_ms))
+        self._records = RecordJudge(self._row, self._accept, has_lost, settled_ms)
         return JudgedState(
             first_account=self._txn.identity.account,
             epoch=self._epoch,
             clock_ms=wall_ms,
             system_row=partial(self._row, SYSTEM_NAMESPACE),
             write=self._write,
+            write_again=self._write_again,
             accept_puts=self._accept_puts,
             could_fit=self._quotas.could_fit,
             records=self._records,
@@ -320,8 +340,27 @@ class _Judge:
                 rows.append(keyed_row)
         self._add(rows)
 
+    def _write_again(
+        self, first_commit_ms: int, write: AtomicWrite, record: RecordMaker | None
+    ) -> Outcome:
+        """Judge a write that an earlier epoch has lost. Its values expire when they did there.
+
+        A value that has expired since still replaces its key, and the rest of the write counts.
+        """
+        group = self._group
+        start_ms = min(first_commit_ms, group.lifetime_start_ms)
+        # With an earlier expiry, the next Purge would reset all nodes and watchers that lag.
+        earliest_s = max(1, (group.wall_ms - LEADER_SKEW_MS_MAX) // 1_000)
+        dated = tuple(_dated(operation, start_ms, earliest_s) for operation in write)
+        return self._write(dated, record, may_have_expired=True)
+
     def _write(
-        self, operations: tuple[RowOperation, ...], record: RecordMaker | None, tokens: Tokens = ()
+        self,
+        operations: tuple[RowOperation, ...],
+        record: RecordMaker | None,
+        tokens: Tokens = (),
+        *,
+        may_have_expired: bool = False,
     ) -> Outcome:
         """Accept all operations of one write and its `record`, or none of them."""
         group = self._group
@@ -335,7 +374,7 @@ class _Judge:
             return self._write_simple_puts(cast("tuple[Put, ...]", operations), tokens)
         refusal = _shape_refusal(operations)
         for operation in operations:
-            refusal = refusal or self._refusal(operation, group)
+            refusal = refusal or self._refusal(operation, may_have_expired=may_have_expired)
         sums: list[int] = []
         for index, operation in enumerate(() if refusal else operations):
             if type(operation) is Put and operation.is_increment:
@@ -402,10 +441,9 @@ class _Judge:
         if row is not None and _is_visible(row, self._group.wall_ms):
             count = decode_counter(row_body(row)) if is_value(row) else None
             put = structs.replace(put, expires_at=row_expires_at(row), expires_in=0)
-        elif put.expires_in:  # rounded up, each window of a busy counter would be a second too long
-            put = structs.replace(
-                put, expires_at=self._group.lifetime_start_ms // 1000 + put.expires_in, expires_in=0
-            )
+        elif put.expires_in:
+            expires_at = _expiry_of(put, self._group.lifetime_start_ms)
+            put = structs.replace(put, expires_at=expires_at, expires_in=0)
         if count is None or abs(count + amount) > COUNTER_MAX:
             what = "value" if count is None else "new value"
             limits = f"a whole number from -{COUNTER_MAX} to {COUNTER_MAX}"
@@ -586,14 +624,15 @@ class _Judge:
         purged_s = self._group.tail.purged_upto_s
         return system_rows.hides_namespace(row) and row_expires_at(row) > purged_s
 
-    def _refusal(self, operation: RowOperation, group: WriteGroup) -> Outcome | None:
+    def _refusal(self, operation: RowOperation, *, may_have_expired: bool) -> Outcome | None:
+        group = self._group
         match operation:
             case Put() | Delete():
                 if not self._is_live(operation.namespace):
                     return _no_namespace(operation.namespace)
                 if isinstance(operation, Put):
                     refusal = (
-                        _expiry_refusal(operation, group)
+                        (None if may_have_expired else _expiry_refusal(operation, group))
                         or self._chunks_refusal(operation)
                         or self._object_refusal(operation)
                     )
@@ -869,6 +908,22 @@ def _seconds_after(wall_ms: int, seconds: int) -> int:
     return -(-wall_ms // 1000) + seconds
 
 
+def _expiry_of(put: Put, start_ms: int) -> int:
+    """Return when a value expires whose lifetime starts at a time, or 0."""
+    if not put.expires_in:
+        return put.expires_at
+    if put.is_increment:  # rounded up, each window of a busy counter would be a second too long
+        return start_ms // 1000 + put.expires_in
+    return _seconds_after(start_ms, put.expires_in)
+
+
+def _dated(operation: Put | Delete, start_ms: int, earliest_s: int) -> Put | Delete:
+    """Return an operation with the expiry for a start of its lifetime, if it has one."""
+    if isinstance(operation, Put) and (expires_at := _expiry_of(operation, start_ms)):
+        return structs.replace(operation, expires_at=max(expires_at, earliest_s), expires_in=0)
+    return operation
+
+
 @lru_cache(ACCESS_CACHED_MAX)
 def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | None:
     """Return the namespace that a system row describes; None for a tombstone or an invalid row.
@@ -885,6 +940,12 @@ def _decode_if_valid(key: bytes, row: bytes) -> system_rows.StoredNamespace | No
 def _has_flags(key: bytes, row: bytes) -> bool:
     namespace = _decode_if_valid(key, row)
     return namespace is not None and namespace.has_flags
+
+
+@lru_cache(ACCESS_CACHED_MAX)
+def _is_matched(patterns: frozenset[str], key: bytes, row: bytes, first: AccountId) -> bool:
+    namespace = _decode_if_valid(key, row)
+    return namespace is not None and matches(patterns, namespace, first)
 
 
 @lru_cache(ACCESS_CACHED_MAX)

@@ -5,6 +5,7 @@ final. It also keeps the sessions of a removed edge, for an import of its outbox
 Keeps true
 * O2: a write is judged only if its number follows the progress of its session. The new progress is
   in the same log entry as the writes.
+* O5: a write that is sent again keeps the expiries of its first commit.
 * E6: the leader checks the key of the edge and the rights of its site, and no token.
 In and out: a write that begins with an `OutboxHead` in, one outcome out. `state/judge.py` judges
 each queued write like any other.
@@ -35,13 +36,14 @@ from kvp2p.core.data.operations import (
     OutboxHeadV3,
     Outcome,
     Put,
+    first_commits_ms,
     idempotency_keys,
     not_applied,
     queued_writes,
     reads_its_key,
 )
 from kvp2p.core.data.outbox_sessions import OpenSession, SessionsRow, sessions_in
-from kvp2p.core.data.row import is_value, row_body
+from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import (
     NO_RIGHTS,
     WOULD_REVEAL,
@@ -86,6 +88,7 @@ class JudgedState(NamedTuple):
 
     `accept_puts` is faster for simple puts with one namespace and title. It accepts each as a write
     of its own, with its record if they have records. Or it changes nothing, and returns False.
+    `write_again` is `write` for a write that an earlier epoch has committed at a time.
     `could_fit` is that of `QuotaJudge`.
     """
 
@@ -94,9 +97,16 @@ class JudgedState(NamedTuple):
     clock_ms: int
     system_row: Callable[[bytes], bytes | None]
     write: Callable[[AtomicWrite, RecordMaker | None], Outcome]
+    write_again: Callable[[int, AtomicWrite, RecordMaker | None], Outcome]
     accept_puts: Callable[[tuple[Put, ...], Sequence[Put]], bool]
     could_fit: Callable[[AtomicWrite], bool]
     records: RecordJudge
+
+
+class _QueuedWrite(NamedTuple):
+    write: AtomicWrite
+    key: IdempotencyKey
+    first_commit_ms: int
 
 
 def judge_queued(state: JudgedState, head: OutboxHead, batch: tuple[Operation, ...]) -> Outcome:
@@ -124,7 +134,12 @@ def judge_queued(state: JudgedState, head: OutboxHead, batch: tuple[Operation, .
     if (progress := row.progress_of(head.session)) is not None:
         session = OpenSession(row, progress, head.first)
         before = session.upto
-        writes = [*zip(queued_writes(head, batch), idempotency_keys(head), strict=True)]
+        if edge is not None and before >= head.first + len(head.lengths) - 1:
+            # The row stays as it is, so that its version still dates these writes [O5].
+            version = row_version(state.system_row(sessions_key(head.edge)) or b"")
+            return Outcome(Ending.ACKED, version=version, sums=(before, before))
+        parts = queued_writes(head, batch), idempotency_keys(head), first_commits_ms(head)
+        writes = [*map(_QueuedWrite, *parts, strict=True)]
         rights = NO_RIGHTS if site is None else site.rights
         obstacle = _SiteJudge(state, site_name, rights).judge_in_order(
             session, writes[before + 1 - head.first :]
@@ -132,7 +147,6 @@ def judge_queued(state: JudgedState, head: OutboxHead, batch: tuple[Operation, .
         if obstacle is not None and session.upto < head.first:
             return obstacle
         row, after = session.row(), session.upto
-    # Write the row even if it is unchanged. The answer then waits as it does for any write.
     outcome = state.write((_sessions_put(head.edge, row),), None)
     assert outcome.ending is Ending.ACKED, "no rule refuses this row"
     return structs.replace(outcome, sums=(before, after))
@@ -183,21 +197,19 @@ class _SiteJudge(NamedTuple):
     site: str
     rights: Rights
 
-    def judge_in_order(
-        self, session: OpenSession, writes: list[tuple[AtomicWrite, IdempotencyKey]]
-    ) -> Outcome | None:
+    def judge_in_order(self, session: OpenSession, writes: list[_QueuedWrite]) -> Outcome | None:
         """Return the refusal of the first write that has to wait, if any."""
         state = self.state
-        namespaces = {write[0].namespace for write, _ in writes}
+        namespaces = {write[0].namespace for write, _, _ in writes}
         rows = {namespace: state.system_row(namespace_key(namespace)) for namespace in namespaces}
         for target, (*run,) in groupby(writes, _target_of_simple_put):
             if target and self._accept_run(run, rows[target[0]]):
                 session.add_applied(len(run))
                 continue
-            for write, key in run:
+            for write, key, first_commit_ms in run:
                 row = rows[write[0].namespace]
                 refusal = self._refusal(write, row)
-                attempt = partial(self._attempt, write, row, refusal)
+                attempt = partial(self._attempt, write, first_commit_ms, row, refusal)
                 if key.text:
                     outcome, has_to_wait = state.records.judge(
                         write, self._own(key), attempt, is_permitted=refusal is None
@@ -213,15 +225,13 @@ class _SiteJudge(NamedTuple):
     def _own(self, key: IdempotencyKey) -> IdempotencyKey:
         return structs.replace(key, is_queued=True, site=self.site, may_be_queued=False)
 
-    def _accept_run(
-        self, run: list[tuple[AtomicWrite, IdempotencyKey]], namespace_row: bytes | None
-    ) -> bool:
+    def _accept_run(self, run: list[_QueuedWrite], namespace_row: bytes | None) -> bool:
         """Accept simple puts together, or change nothing. All have idempotency keys, or none."""
         state = self.state
-        puts = cast("tuple[Put, ...]", tuple([put for (put,), _ in run]))
+        puts = cast("tuple[Put, ...]", tuple([put for (put,), _, _ in run]))
         if self._refusal(puts, namespace_row) is not None:
             return False
-        keys = [self._own(key) for _, key in run if key.text]
+        keys = [self._own(key) for _, key, _ in run if key.text]
         if keys:
             return state.records.accept_puts(puts, keys, state.accept_puts)
         return state.accept_puts(puts, ())
@@ -233,6 +243,7 @@ class _SiteJudge(NamedTuple):
     def _attempt(
         self,
         write: AtomicWrite,
+        first_commit_ms: int,
         namespace_row: bytes | None,
         refusal: Outcome | None,
         record: RecordMaker | None,
@@ -241,7 +252,10 @@ class _SiteJudge(NamedTuple):
             return Ruling(refusal)
         if hides_namespace(namespace_row):
             return Ruling(_MAY_BE_UNDELETED, has_to_wait=True)
-        return attempt_write(self.state, write, record)
+        state = self.state
+        if first_commit_ms:
+            state = state._replace(write=partial(state.write_again, first_commit_ms))
+        return attempt_write(state, write, record)
 
 
 def attempt_write(state: JudgedState, write: AtomicWrite, record: RecordMaker | None) -> Ruling:
@@ -260,11 +274,9 @@ def is_simple_put(write: AtomicWrite) -> bool:
     return len(write) == 1 and structs.astuple(write[0])[4:-1] == _SIMPLE_REST
 
 
-def _target_of_simple_put(
-    queued: tuple[AtomicWrite, IdempotencyKey],
-) -> tuple[NamespaceId, str, bool] | None:
+def _target_of_simple_put(queued: _QueuedWrite) -> tuple[NamespaceId, str, bool] | None:
     """Return the namespace and the title of a simple put, and whether it has an idempotency key."""
-    write, key = queued
+    write, key, _ = queued
     return (write[0].namespace, write[0].by_title, bool(key.text)) if is_simple_put(write) else None
 
 

@@ -11,10 +11,12 @@ In and out: a read transaction in; a table out.
 
 from collections.abc import Iterable
 from copy import copy
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
+from kvp2p.core.data.edges import decode_row_value
 from kvp2p.core.data.row import is_value, row_body, row_state_hash
+from kvp2p.core.data.sites import SITE_PREFIX, SiteRow
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
     StoredNamespace,
@@ -31,13 +33,18 @@ _Change = tuple[bytes, bytes | None, int]  # a key, its new row, and the hash of
 
 
 class NamespaceTable:
-    """The namespaces that clients see, the hidden ones, and the keys of invalid rows."""
+    """The namespaces that clients see, the hidden ones, and the keys of invalid rows.
+
+    `queue_patterns` name the namespaces to which any site may queue writes.
+    """
 
     def __init__(self) -> None:
         self.shown: dict[NamespaceId, StoredNamespace] = {}
         self.hidden: dict[NamespaceId, StoredNamespace] = {}
         self.titles: dict[tuple[AccountId, str], NamespaceId] = {}
         self.invalid: frozenset[bytes] = frozenset()
+        self.queue_patterns: frozenset[str] = frozenset()
+        self._site_queues: dict[bytes, tuple[str, ...]] = {}
         self._ordered: tuple[StoredNamespace, ...] | None = None
         self._row_hashes: dict[bytes, int] = {}  # of all system rows
         self._state_hash: int | None = None
@@ -95,6 +102,16 @@ class NamespaceTable:
         rows = {key: row for key, row, _ in changed if key.startswith(NAMESPACE_PREFIX)}
         if rows:
             self._apply_namespaces(rows)
+        sites = {key: row for key, row, _ in changed if key.startswith(SITE_PREFIX)}
+        if sites:
+            self._apply_sites(sites)
+
+    def _apply_sites(self, rows: dict[bytes, bytes | None]) -> None:
+        self._site_queues = {key: own for key, own in self._site_queues.items() if key not in rows}
+        for key, row in rows.items():
+            if (site := decode_row_value(row, SiteRow)) is not None:
+                self._site_queues[key] = site.rights.queue
+        self.queue_patterns = frozenset(chain.from_iterable(self._site_queues.values()))
 
     def _apply_namespaces(self, rows: dict[bytes, bytes | None]) -> None:
         self.shown, self.hidden = self.shown.copy(), self.hidden.copy()

@@ -26,7 +26,7 @@ from kvp2p.client.outbox_documents import (
     QueuedWrite,
 )
 from kvp2p.core.data.operations import Put, without_version
-from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId
+from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId, key_from_id
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.edges.outbox.store import FAILED, KEPT, WAITING, find_entry, find_run, outbox_state
 from kvp2p.core.errors import RequestError
@@ -163,7 +163,10 @@ class OutboxRoutes:
         """Queue a rejected or unknown write again, with a new id, behind the waiting ones."""
         with self._view(request) as (view, token):
             write = _write_in_path(request, view.transaction)
-            entry = self._as_new(view, token, _failed_entry(view.transaction, token, write))
+            entry = _failed_entry(view.transaction, token, write)
+            if entry.idempotency_key is None and view.transaction.keeps_applied:
+                entry = structs.replace(entry, idempotency_key=key_from_id(write))
+            entry = self._as_new(view, token, entry)
         begin_write(request)
         waiter = OutcomeWaiter()
         self._node.queue_nowait(entry, waiter, replaces=write)
@@ -184,7 +187,9 @@ class OutboxRoutes:
             structs.replace(operation, namespace=found.namespace) for operation in entry.operations
         )
         key = entry.idempotency_key and structs.replace(entry.idempotency_key, is_retry=True)
-        return OutboxEntry(operations, token.account, token.token_id, idempotency_key=key)
+        return OutboxEntry(
+            operations, token.account, token.token_id, idempotency_key=key, lost_ms=entry.lost_ms
+        )
 
     async def drop(self, request: Request) -> Response:
         """Remove a rejected or unknown write."""

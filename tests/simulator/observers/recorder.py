@@ -6,6 +6,7 @@ In and out: calls from the cluster and its hosts in; `history` out.
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import starmap
 
 from msgspec import structs
 
@@ -21,11 +22,13 @@ from kvp2p.core.data.operations import (
     IdempotencyKey,
     Operation,
     OutboxHead,
+    OutboxHeadV4,
     Outcome,
     Put,
     RenameNamespace,
     UndeleteNamespace,
     is_atomic,
+    queued_writes,
 )
 from kvp2p.core.data.row import decode_row, is_tombstone
 from kvp2p.core.data.system_rows import decode_namespace, namespace_of_key
@@ -351,10 +354,17 @@ class Recorder:
         ]
         queued = list(_accepted_repeatable(event, {at for at, _ in accepted}))
         accepted = sorted([*accepted, *queued], key=lambda pair: pair[0])
-        start_ms = group.lifetime_start_ms
+        start_ms, earlier_ms = group.lifetime_start_ms, dict(_earlier_starts_ms(event))
         for entry in entries:
             issued = [
-                Issued(0, host.name, version.hex(), operation, start_ms, host.disk.generation)
+                Issued(
+                    at_ns=0,
+                    node=host.name,
+                    version=version.hex(),
+                    operation=operation,
+                    clock_ms=earlier_ms.get((version, operation), start_ms),
+                    disk=host.disk.generation,
+                )
                 for version, operation in accepted
                 if entry.after < version <= entry.position
             ]
@@ -454,6 +464,26 @@ def _accepted_repeatable(
             operation = sent.get((namespace.hex(), key.hex(), content))
             if operation is not None and found.version not in others:
                 yield found.version, operation
+
+
+def _earlier_starts_ms(event: Judged) -> Iterator[tuple[tuple[Version, Requested], int]]:
+    """Yield when the lifetimes of resent puts have started. `OutboxPromises` checks these times."""
+    resent = [
+        put
+        for head, *operations in filter(None, event.group.writes)
+        if isinstance(head, OutboxHeadV4)
+        for write, first_ms in zip(
+            queued_writes(head, (head, *operations)), head.first_commits_ms, strict=True
+        )
+        for put in write
+        if first_ms and isinstance(put, Put) and put.expires_in
+    ]
+    for entry in event.judgement.entries if resent else ():
+        for found in starmap(decode_row, entry.rows):
+            for put in resent:
+                if (put.row_key, put.metadata) == ((found.namespace, found.key), found.metadata):
+                    start_s = found.expires_at - put.expires_in
+                    yield (found.version, to_requested(put)), 1_000 * start_s
 
 
 def _is_pre_vote(message: Message) -> bool:

@@ -78,11 +78,12 @@ class TrueTime:
             clock_ms = 1_000 * event.group.purge.expired_by_s + host.settings.purge_after_ms
             yield from self._check_first_jump(host, "purges", clock_ms)
 
+    def _lasted_ms(self) -> int:
+        return (self._schedule.now_ns - (self._jumped_ns or 0)) // MS
+
     def _check_first_jump(self, host: Host, action: str, clock_ms: int) -> Iterator[str]:
-        if self._jumped_ns is None or self._has_had_several_voters:
-            return
-        lasted_ms = (self._schedule.now_ns - self._jumped_ns) // MS
-        if lasted_ms < 0.999 * CLOCK_JUMP_WAIT_MS:
+        is_waiting = self._jumped_ns is not None and self._lasted_ms() < 0.999 * CLOCK_JUMP_WAIT_MS
+        if is_waiting and not self._has_had_several_voters:
             yield from self._check(host, action, clock_ms, self._small_ahead_ms)
 
     def on_leader_clock(self, host: Host, clock_ms: int) -> Iterator[str]:
@@ -104,7 +105,9 @@ class TrueTime:
         elif isinstance(batch, LogTrim):
             clock_ms = stamp_wall_ms(batch.older_than) + host.settings.log_age_ms
             yield from self._check(host, "trims its history", clock_ms, self._ever_excused_ms)
-            yield from self._check_first_jump(host, "trims its history", clock_ms)
+            # Later, the stamps of the jump may be old by the monotonic clock.
+            if self._lasted_ms() < 0.999 * host.settings.log_age_ms:
+                yield from self._check_first_jump(host, "trims its history", clock_ms)
 
     def _excuse(self, ahead_ms: int) -> None:
         Exemption.MAJORITY_OF_CLOCKS_AHEAD.applies(ahead_ms > LEADER_SKEW_MS_MAX)

@@ -143,6 +143,7 @@ PLANTED_EDGE_BUGS: dict[str, type] = {
     "waiting writes pass resent ones": outbox_bugs.ResentWritesPassed,
     "import without sessions": outbox_bugs.ImportWithoutSessions,
     "copy outlives its record": outbox_bugs.AbsenceIgnored,
+    "resent write gets a new lifetime": outbox_bugs.LifetimeRenewed,
 }
 
 # With one of these, every seed has an archive.
@@ -231,6 +232,7 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
     "leader forgets a final refusal": ("sales",),
     "edge does not resend": ("sales", "force_leader"),
     "waiting writes pass resent ones": ("force_leader",),
+    "resent write gets a new lifetime": ("force_leader",),
     "import without sessions": ("import_outbox",),
     "copy outlives its record": ("sales", "short_records", "cut_edge"),
     "hold by the wall clock": ("clock",),

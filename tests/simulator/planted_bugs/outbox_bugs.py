@@ -183,3 +183,12 @@ class AbsenceIgnored(EdgeHost):
             keys = tuple(structs.replace(key, since_ms=0) for key in message.keys)
             message = structs.replace(message, keys=keys)
         super().transmit(links, message)
+
+
+class LifetimeRenewed(EdgeHost):
+    """An edge does not say when a write that it sends again was first committed [O5]."""
+
+    def transmit(self, links: tuple[int, ...], message: EdgeMessage) -> None:
+        if isinstance(message, OutboxRequest):
+            message = structs.replace(message, first_commits_ms=())
+        super().transmit(links, message)

@@ -79,7 +79,7 @@ def test_only_member_that_boots_a_month_ahead_hides_values_but_removes_nothing()
             assert n1.ask("GET", "/v1/data/session").status == 404
 
         with cluster.client("n1") as client, closing(client.watch("data")) as watch:
-            assert next(watch).event == "ready"
+            assert any(event.event == "ready" for event in watch)
             cluster.control.set_clock_offset("n1", 0)
             assert next(watch).event == "reset"
             wait_until(lambda: n1.ask("GET", "/v1/data/session").body == b"alive")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from kvp2p.client.status.lost_edges import KEEP_EXPORT_NOTE, RESEND_NOTE
+from kvp2p.core.data.outbox import OutboxTable
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
 from kvp2p.server.offline.data_directory import create_edge
 from kvp2p.store.tables import meta
@@ -228,6 +229,75 @@ def test_export_from_after_a_retry_counts_once_in_a_restored_cluster(
     sell(till, 1)
     drain(till, 2)
     assert sold(member) == 2
+
+
+def test_retry_without_a_key_counts_once_beside_an_older_export_and_directory(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    cluster.admin.put("menu", "sold", "no counter")
+    sell(till, 1)
+    wait_until(lambda: till.status()["outbox"]["failed"] == 1)
+    assert till.stop() == 0
+    file = export(till, tmp_path / "outbox.json")
+    shutil.copytree(till.directory / "store", tmp_path / "spare")
+    cluster.admin.put("menu", "sold", "0")
+    for _ in range(2):
+        till.start()
+        kvp2p_at(till, "outbox", "retry", "--rejected")
+        wait_until(lambda: not till.status()["outbox"]["waiting"])
+        assert (sold(member), till.stop()) == (1, 0)
+        shutil.copytree(tmp_path / "spare", till.directory / "store", dirs_exist_ok=True)
+    assert "1 write of till: 1 already applied." in imported(member, "till", file)
+
+
+def test_writes_that_are_sent_again_keep_the_expiries_of_their_first_commits(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, till = cluster.member, cluster.join_edge("till", site="shop")
+    cluster.admin.put("menu", "offer", "from the backup")
+    kvp2p_at(member, "backup", member.directory, tmp_path / "night")
+    sale = [
+        {"op": "put", "key": "offer", "value": "short", "expires_in": 1},
+        {"op": "put", "key": "voucher", "value": "long", "expires_in": 3_600},
+        {"op": "increment", "key": "sold"},
+    ]
+    body = json.dumps(sale).encode()
+    queued = till.ask("POST", "/v1/menu", body, Prefer="respond-async", KV_Idempotency_Key="sale")
+    assert queued.status == 202
+    drain(till, 1)
+
+    def state() -> tuple[int, int | None]:
+        with cluster.client(member) as client:
+            voucher = client.find("menu", "voucher")
+        return member.ask("GET", "/v1/menu/offer").status, voucher and voucher.expires_at
+
+    wait_until(lambda: state()[0] == 404)
+    first = state()
+    file = export(till, tmp_path / "outbox.json")
+
+    restore(member, tmp_path / "night")
+    kvp2p_at(member, "edge", "rewind", "--yes")
+    wait_until(lambda: sold(member) == 1 and not till.status()["outbox"]["waiting"])
+    assert (state(), till.stop()) == (first, 0)
+
+    for saved in (file, export(till, tmp_path / "after the rewind.json")):
+        restore(member, tmp_path / "night")
+        assert "1 applied now" in imported(member, "till", saved)
+        assert (state(), sold(member)) == (first, 1)
+
+
+def test_export_that_lacks_a_damaged_write_prints_the_others_and_fails(
+    cluster: EdgeCluster,
+) -> None:
+    till = cluster.join_edge("till", site="shop")
+    assert cluster.member.stop() == 0
+    ids = [till.ask("POST", "/v1/menu", SALE, Prefer="respond-async").document["id"] for _ in "ab"]
+    assert till.stop() == 0
+    flip_bit(till.directory / "store", Flip(OutboxTable.WAITING, bytes.fromhex(ids[1]), 200))
+    done = kvp2p_at(till, "outbox", "export", "--dir", till.directory, status=1)
+    assert [write["id"] for write in json.loads(done.stdout)["writes"]] == ids[:1]
+    assert "lacks 1 write" in done.stderr
 
 
 def files_in(directory: Path) -> dict[Path, bytes]:

@@ -384,10 +384,12 @@ class OutboxSender:
 def _request_for(writes: Sequence[tuple[WriteId, OutboxEntry]], epoch: EpochId) -> OutboxRequest:
     session, first = split_write_id(writes[0][0])
     keys = tuple(entry.idempotency_key or NO_IDEMPOTENCY_KEY for _, entry in writes)
+    times_ms = tuple(entry.lost_ms for _, entry in writes)
     return OutboxRequest(
         session=session,
         first=first,
         writes=tuple((entry.token_id, entry.operations) for _, entry in writes),
         epoch=epoch,
         keys=keys if any(key.text for key in keys) else (),
+        first_commits_ms=times_ms if any(times_ms) else (),
     )

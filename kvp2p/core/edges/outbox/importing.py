@@ -36,7 +36,14 @@ from kvp2p.core.data.operations import (
     Operation,
     OutboxHeadV3,
 )
-from kvp2p.core.data.outbox import NO_WRITE_ID, UNKNOWN_CODE, OutboxEntry, WriteId, split_write_id
+from kvp2p.core.data.outbox import (
+    NO_WRITE_ID,
+    UNKNOWN_CODE,
+    OutboxEntry,
+    WriteId,
+    split_write_id,
+    with_first_commits,
+)
 from kvp2p.core.data.outbox_sessions import SessionsRow, sessions_in
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.publisher.directory import Directory
@@ -45,7 +52,7 @@ from kvp2p.core.ids import FIRST_EPOCH, IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE,
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX, OUTBOX_REMOVED_S
 from kvp2p.core.state.judge_queued import site_refusal
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import require_cluster_version
+from kvp2p.core.state.system_state import cluster_version_of, require_cluster_version
 
 _FORGOTTEN: Final = "the cluster no longer knows whether it was applied. It is not sent again"
 
@@ -97,6 +104,7 @@ class OutboxImport:
         self.results = dict.fromkeys(self.entries, ImportResult(Result.WAITING))
         self._edge = edge
         self._epoch = FIRST_EPOCH
+        self._cluster_version = IDEMPOTENCY_CLUSTER_VERSION
         self._sent: set[WriteId] = set()
 
     def _waiting(self) -> list[WriteId]:
@@ -201,7 +209,7 @@ class OutboxImport:
 
     def settle(self, txn: ReadTransaction) -> list[WriteId]:
         """Note the results that a store proves. Return the sent writes that have got theirs."""
-        self._epoch = txn.epoch.id
+        self._epoch, self._cluster_version = txn.epoch.id, cluster_version_of(txn)
         row = self._sessions(txn) or SessionsRow(self._edge.public_key)
         waiting = self._waiting()
         for write in waiting:
@@ -257,6 +265,8 @@ class OutboxImport:
             keys=tuple(entry.idempotency_key or NO_IDEMPOTENCY_KEY for entry in entries),
             imported=ImportedEdge(edge.site, edge.contact_ms),
         )
+        times_ms = [entry.first_commit_ms for entry in entries]
+        head = with_first_commits(head, times_ms, self._cluster_version)
         return head, *(operation for entry in entries for operation in entry.operations)
 
 

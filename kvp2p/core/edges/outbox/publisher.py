@@ -26,7 +26,7 @@ from kvp2p.core.data.operations import (
     not_applied,
     write_bytes,
 )
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
+from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, with_first_commits
 from kvp2p.core.data.outbox_sessions import OutboxReceipt, sessions_in
 from kvp2p.core.data.row import row_version
 from kvp2p.core.edges.connection import MS
@@ -121,6 +121,7 @@ class QueuedWrites:
         head = OutboxHead(*fields)
         if version >= IDEMPOTENCY_CLUSTER_VERSION:
             head = OutboxHeadV3(*fields, txn.epoch.id, request.keys)
+            head = with_first_commits(head, request.first_commits_ms, version)
         operations = (head, *(operation for write in writes for operation in write))
         check_write(operations)
         size = write_bytes(operations)

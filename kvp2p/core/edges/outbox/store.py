@@ -5,7 +5,7 @@ Keeps true
 * O1: a write leaves the waiting ones only by a receipt, and the failed ones only on request. The
   transaction that takes it from one table adds it to the next.
 * O5: an applied write is kept until it is old and readers see it, or a new one needs its room. If
-  a new epoch lacks it, it waits again under its old id.
+  a new epoch lacks it, it waits again under its old id, with the time of its first commit.
 * I9: waiting, failed and kept writes share one limit. The oldest applied runs are forgotten.
 In and out: an `OutboxBatch` in, an `OutboxResult` out.
 """
@@ -19,6 +19,7 @@ from msgspec import structs
 
 from kvp2p.core.data.operations import Ending, Outcome, not_applied
 from kvp2p.core.data.outbox import (
+    FIRST_COMMIT_CLUSTER_VERSION,
     UNKNOWN_CODE,
     WRITE_ID_BYTES,
     AppliedRun,
@@ -52,6 +53,7 @@ from kvp2p.core.limits import (
 from kvp2p.core.state import judge_idempotent
 from kvp2p.core.state.judge_queued import site_refusal
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
+from kvp2p.core.state.system_state import cluster_version_of
 
 WAITING: Final = OutboxTable.WAITING
 FAILED: Final = OutboxTable.FAILED
@@ -387,17 +389,23 @@ def _trim(txn: WriteTransaction, applied_by_ms: int) -> None:
 def take_back_lost(txn: WriteTransaction, fork: Version, *, resends: bool) -> None:
     """Let the kept writes from after a fork wait again, or without `resends` remove them."""
     first = first_kept_after(txn, fork)
+    version = cluster_version_of(txn.ignoring_losses())
     if first is not None and resends:
         _cut_runs(txn, first)
     while first is not None and (lost := list(islice(_entries(txn, KEPT, first), _SLICE_WRITES))):
         size = _forget(txn, lost)
         if resends:
-            again = [(write, structs.replace(entry, applied=None)) for write, entry in lost]
+            again = [(write, _waiting_again(entry, version)) for write, entry in lost]
             txn.put_in_outbox(WAITING, [(write, encode_stored(entry)) for write, entry in again])
             _release(txn, -size)
     totals = txn.outbox_totals
     if totals.kept_upto is not None:
         txn.set_outbox_totals(structs.replace(totals, kept_upto=min(totals.kept_upto, fork)))
+
+
+def _waiting_again(entry: OutboxEntry, cluster_version: int) -> OutboxEntry:
+    lost_ms = entry.first_commit_ms if cluster_version >= FIRST_COMMIT_CLUSTER_VERSION else 0
+    return structs.replace(entry, applied=None, lost_ms=lost_ms)
 
 
 def _cut_runs(txn: WriteTransaction, first: WriteId) -> None:

@@ -246,16 +246,18 @@ class WriteQueue:
                 break
             writes.append(write)
         interval_ms = shared.settings.key_write_interval_ms
+        clock_ms = shared.clock_ms()
         self._group = WriteGroup(
             shared.term,
             tail,
             tuple([write.operations for write in writes]),
-            shared.clock_ms(),
+            clock_ms,
             interval_ms,
             self.no_room(),
             self.purge,
             tuple([write.tokens for write in writes]),
             shared.clock.coming_jump_ms(shared.now),
+            clock_ms - shared.settled_ms(),
         )
         shared.emit(Judge(self._group))
 

@@ -17,7 +17,14 @@ from kvp2p.client.admin_requests import ExportedWriteRequest, OutboxImportReques
 from kvp2p.client.outbox_documents import ImportedWrite, OutboxImportResult
 from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Ending, IdempotencyKey, Outcome
-from kvp2p.core.data.outbox import NO_WRITE_ID, UNKNOWN_CODE, OutboxEntry, WriteId, split_write_id
+from kvp2p.core.data.outbox import (
+    NO_WRITE_ID,
+    UNKNOWN_CODE,
+    OutboxEntry,
+    WriteId,
+    key_from_id,
+    split_write_id,
+)
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.outbox.importing import ExportedEdge, OutboxImport
 from kvp2p.core.edges.publisher.directory import Directory
@@ -124,13 +131,9 @@ class AdminOutboxImport:
 
 def _entry(write: ExportedWriteRequest, account: AccountId) -> OutboxEntry:
     """Return the entry that the edge had. A failed one is not sent, but it may have a copy."""
-    code = _CODE_OF_STATE.get(write.state, "")
+    code, queued = _CODE_OF_STATE.get(write.state, ""), WriteId(bytes.fromhex(write.id))
     try:
-        if (
-            not 1
-            <= split_write_id(WriteId(bytes.fromhex(write.id)))[1]
-            <= COUNTER_MAX - OUTBOX_BATCH_WRITES_MAX
-        ):
+        if not 1 <= split_write_id(queued)[1] <= COUNTER_MAX - OUTBOX_BATCH_WRITES_MAX:
             raise RequestError("bad_request", "no edge gives such an id")
         if write.namespace_id is None or not write.operations:
             raise RequestError("bad_request", "it needs namespace_id and operations")
@@ -150,6 +153,7 @@ def _entry(write: ExportedWriteRequest, account: AccountId) -> OutboxEntry:
         account,
         "",
         code=code,
-        idempotency_key=key if write.idempotency_key else None,
+        idempotency_key=key if write.idempotency_key else key_from_id(queued),
         applied=Version(bytes.fromhex(write.min_version)) if write.min_version else None,
+        lost_ms=write.lost_ms,
     )

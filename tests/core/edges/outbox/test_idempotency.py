@@ -123,6 +123,17 @@ def test_repetition_changes_nothing_and_gets_the_first_answer(leader: Leader) ->
     again = leader.judge(structs.replace(SALE, by_title="menu"), RECEIPT)
     assert (again.version, again.sums) == (first.version, (1,))
     assert (first.is_repetition, again.is_repetition, leader.sold()) == (False, True, 2)
+
+
+@pytest.mark.parametrize("write", [SALE, Put(MENU, SALE.key, b"simple", is_atomic=True)])
+def test_direct_write_gets_a_long_record_only_if_an_edge_could_queue_a_copy(
+    leader: Leader, write: Put
+) -> None:
+    leader.write(write, IdempotencyKey(b"member"))
+    leader.write(write, IdempotencyKey(b"edge", site="shop", may_be_queued=True))
+    leader.set_site("shop", Rights(write=("menu",)))
+    leader.write(write, RECEIPT)
+    assert min(map(leader.lifetime_s, (b"member", b"edge"))) > limits.IDEMPOTENCY_QUEUED_S
     assert leader.lifetime_s() == limits.IDEMPOTENCY_DIRECT_S
 
 
@@ -230,6 +241,17 @@ def test_write_of_an_edge_that_was_away_too_long_is_unknown_without_its_record(
     assert leader.sold() == 2
 
 
+@pytest.mark.parametrize(("is_settled", "code"), [(False, ""), (True, UNKNOWN_CODE)])
+def test_jump_of_the_clock_makes_a_waiting_write_unknown_only_when_it_has_settled(
+    leader: Leader, is_settled: bool, code: str
+) -> None:
+    jump_ms = 2_000 * limits.IDEMPOTENCY_QUEUED_S
+    write, clock_ms = (SALE, leader.since_now()), leader.now().wall_ms + jump_ms
+    with leader.store.read() as txn:
+        group = WriteGroup(1, txn.tail, (write,), clock_ms, unsettled_ms=jump_ms * (not is_settled))
+        assert judge(txn, group).outcomes[0].code == code
+
+
 def test_longer_setting_does_not_trust_the_records_from_before_it() -> None:
     short = IdempotencySettings().changed(DAY_S, clock_ms=1_000)
     assert short.changed(DAY_S, clock_ms=2_000) == short
@@ -243,6 +265,7 @@ def test_full_share_refuses_only_new_writes_of_its_owner_until_it_has_refilled(
     leader: Leader,
 ) -> None:
     leader.configure(IdempotencySettings(direct_max=2))
+    leader.set_site("shop", Rights(write=("menu",)))
     codes = [leader.judge(SALE, IdempotencyKey(b"%d" % number)).code for number in (1, 2, 3, 1)]
     assert codes == ["", "", "too_many_idempotency_keys", ""]
     assert leader.judge(SALE, IdempotencyKey(b"3", site="shop")).code == ""
@@ -253,7 +276,7 @@ def test_full_share_refuses_only_new_writes_of_its_owner_until_it_has_refilled(
 
 def test_queue_waits_for_the_share_of_its_site(leader: Leader) -> None:
     leader.configure(IdempotencySettings(queued_max=1))
-    leader.write(SALE, RECEIPT)
+    leader.write(SALE, structs.replace(RECEIPT, site="other"))  # its record is short
     assert leader.queue("till", key=IdempotencyKey(b"first")) == ""
     assert leader.queue("twin", key=IdempotencyKey(b"next")) == leader.queue("twin") == WAITS
     assert leader.queue("thief", structs.replace(SALE, namespace=SECRETS)) == ""

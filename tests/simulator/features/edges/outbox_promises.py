@@ -7,6 +7,7 @@ Keeps true: it raises an alarm unless all of this holds.
   A counter is the sum of its increments. The final log has each write that a directory keeps as
   applied, also if an epoch has lost it in between.
 * O3. An applied write is committed by its `min_version`. A rejected or refused one never is.
+* O5. A write that its edge sends again gets no new lifetime.
 * E6. A write is committed only while the site of its edge may queue it, and its keys lie
   below the write prefixes of that site.
 * I9. An outbox counts its bytes exactly, and stays within its limit.
@@ -20,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
 from kvp2p.core.data.edges import EdgeRow
 from kvp2p.core.data.idempotency import IdempotencySettings
 from kvp2p.core.data.log_entry import RowKey
@@ -52,7 +54,7 @@ from kvp2p.core.edges.outbox.store import (
     find_run,
     outbox_tables,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, version_epoch
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version, version_epoch, version_ms
 from kvp2p.core.limits import OUTBOX_BYTES_DEFAULT
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.runtime.outbox_listing import state_of_entry
@@ -89,6 +91,7 @@ class Queued:
     key: IdempotencyKey | None = None
     id: WriteId | None = None
     is_refused: bool = False  # the edge has answered with an error
+    lost_ms: int = 0  # its first commit, once it waits again
     removals: int = 0  # the retries and drops that were not refused
     states: set[str] = field(default_factory=set)  # all that any directory has shown
     followers: list[Queued] = field(default_factory=list)  # queued while it was waiting or kept
@@ -179,6 +182,7 @@ class OutboxPromises:
             if (write := self.writes.get(operation)) is not None:
                 self._alarm(write.edge.name, self._check_commit(write, version))
                 self._alarm(write.edge.name, self._check_counters(write, version))
+                self._alarm(write.edge.name, self._check_expiries(write, version))
             self._commits[operation].append(version)
 
     def _share_a_log(self, version: Version, other: Version) -> bool:
@@ -222,6 +226,20 @@ class OutboxPromises:
                 if value != b"%d" % total:
                     yield Problem("O2", f"{write} counts to {value!r}, but the sum is {total}")
 
+    def _check_expiries(self, write: Queued, version: Version) -> Iterator[Problem]:
+        """A copy of the directory, or an export, may be from before the edge knew of the commit."""
+        if not write.lost_ms or self._copies[write.edge.public_key]:
+            return
+        rows = self._log.states[version].rows
+        if decode_cluster_version(rows.get((SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))) < 4:
+            return
+        for put in write.operations:
+            if isinstance(put, Put) and put.expires_in:
+                first_s = -(-write.lost_ms // 1_000) + put.expires_in
+                late_s = row_expires_at(rows[put.row_key]) - first_s
+                if late_s > 0 and first_s + late_s > version_ms(version) // 1_000:
+                    yield Problem("O5", f"{write} expires {late_s} s later than at first")
+
     # --- the outboxes
 
     def _on_stored(self, edge: EdgeHost, batch: OutboxBatch) -> None:
@@ -257,6 +275,7 @@ class OutboxPromises:
             directory[write] = state
             write.states.add(state)
             if state == "waiting":
+                write.lost_ms = entries[write.id].lost_ms
                 if before != "kept" or not self._ledger.may_fork:
                     yield Problem("O1", f"lets {write} wait again, which was {before}")
             elif entry is not None:
