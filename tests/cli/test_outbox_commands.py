@@ -71,7 +71,10 @@ def test_retry_keeps_the_order_and_drop_asks(shop: QueuingShop, run: RunLine) ->
     first, second, third = (rejected_write(shop.till, "gate", b"%d" % n) for n in (1, 2, 3))
     assert b"precondition_failed" in run("outbox list --state rejected").out
     assert "Warning" not in run("outbox export").err
-    assert "sees only 0 of 3 writes" in run("outbox export", shop.with_token("write").till).err
+    blind = shop.with_token("write").till
+    partial = run("outbox export", blind, status=3)
+    assert ("sees only 0 of 3 writes" in partial.err, partial.out) == (True, b"")
+    assert "sees only 0 of 3 writes" in run("outbox export --state rejected", blind).err
     run(f"outbox retry {first} {'f' * len(first)}", status=1)
     shop.cluster.admin.put("menu", "gate", "0")
     _, last = run(f"outbox retry {second} {first}").out.decode().split()

@@ -1,7 +1,8 @@
 """`kvp2p outbox`: list, export, retry and drop the queued writes of an edge.
 
-Keeps true: a command says so if its token does not see all writes. `retry` queues the writes in
-their old order, and stops at the first failure. `retry` and `drop` check all ids before they begin.
+Keeps true: a command says so if its token does not see all writes, and an export never passes
+for whole if it is not. `retry` queues the writes in their old order, and stops at the first
+failure. `retry` and `drop` check all ids before they begin.
 """
 
 import sys
@@ -10,7 +11,7 @@ from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
-from kvp2p.cli.failures import Failure, not_written, refused, usage
+from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, not_written, refused, usage
 from kvp2p.cli.options.files import DASH, Output, path_only
 from kvp2p.cli.options.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.output import confirm, count_progress, print_table, say, shown
@@ -87,8 +88,10 @@ def export(
     `kvp2p outbox import` sends the file to the cluster. Do not send its writes by hand: the leader
     may have applied a waiting or an unknown write already.
 
+    Without --state, the token must see all waiting and failed writes.
     With --dir, the command needs no token, and gets all writes. The edge may be running or not.
-    If not, the disk may be full, read-only or damaged.
+    If not, the disk may be full, read-only or damaged. If damage has destroyed writes, the
+    command prints the others, and exits with 1.
     The directory may come from another machine: the command runs nothing that it names.
 
     Examples:
@@ -99,9 +102,9 @@ def export(
     if directory is None:
         if master_key is not None:
             usage("--master-key is only for --dir; a running edge already has its key")
-        found = _fetch_export(session, state)
+        found, damaged = _fetch_export(session, state), 0
     else:
-        found = _read_store(directory, absolute_key_file(master_key))
+        found, damaged = _read_store(directory, absolute_key_file(master_key))
     if state is not None:
         found.applied = []
         found.writes = [write for write in found.writes if write.state == state]
@@ -114,6 +117,9 @@ def export(
     if not session.as_json:
         applied = f", and {len(found.applied)} applied" if found.applied else ""
         say(f"Exported {counted(len(found.writes), 'write')} of {found.edge}{applied}.")
+    if damaged:
+        say(f"The export lacks {counted(damaged, 'write')} that damage has destroyed.")
+        raise SystemExit(DAMAGED)
 
 
 def _save(found: OutboxExport, output: Path) -> None:
@@ -126,16 +132,22 @@ def _save(found: OutboxExport, output: Path) -> None:
 
 
 @with_session
-def retry(session: Session, ids: _Ids = None, rejected: _Rejected = False) -> None:
+def retry(
+    session: Session, ids: _Ids = None, rejected: _Rejected = False, yes: Yes = False
+) -> None:
     """Queue rejected or unknown writes again, in their old order, and print their new ids.
 
-    They keep their conditions, and follow the waiting writes. Check the keys of an unknown write
-    first: its retry may apply it a second time.
+    They keep their conditions, and follow the waiting writes. For an unknown write, the command
+    asks first: it may have been applied, so check its keys.
 
     Example:
       kvp2p outbox retry --rejected
     """
-    chosen = _choose(session, ids, rejected=rejected)
+    states = _choose(session, ids, rejected=rejected)
+    chosen = list(states)
+    if (unknown := list(states.values()).count("unknown")) and not yes:
+        question = f"{counted(unknown, 'write')} may have been applied, and would count twice."
+        confirm(f"{question} Retry all the same?", "nothing was retried")
     done: list[object] = []
     with (
         _counted_on_failure("retried", done, chosen),
@@ -159,7 +171,7 @@ def drop(session: Session, ids: _Ids = None, rejected: _Rejected = False, yes: Y
     Example:
       kvp2p outbox drop --rejected
     """
-    chosen = _choose(session, ids, rejected=rejected)
+    chosen = list(_choose(session, ids, rejected=rejected))
     if chosen and not yes:
         confirm(f"Drop {counted(len(chosen), 'write')} for good?", "nothing was dropped")
     done: list[object] = []
@@ -176,7 +188,12 @@ def drop(session: Session, ids: _Ids = None, rejected: _Rejected = False, yes: Y
 
 
 def _fetch(
-    session: Session, state: str | None, namespace: str = "", prefix: str = ""
+    session: Session,
+    state: str | None,
+    namespace: str = "",
+    prefix: str = "",
+    *,
+    needs_all: bool = False,
 ) -> OutboxPage:
     """Return the writes in a state as one page.
 
@@ -192,10 +209,11 @@ def _fetch(
     total = min(page.summary.waiting + page.summary.failed for page in pages)
     seen = sum(write.state != "applied" for write in writes)
     if seen < total and not (asked or namespace or prefix):
-        say(
-            f"Warning: this token sees only {seen} of {counted(total, 'write')}. For all, "
-            f"run `kvp2p outbox export --dir DIR` on the machine of {found.edge}."
-        )
+        lack = f"this token sees only {seen} of {counted(total, 'write')}"
+        advice = f"For all, run `kvp2p outbox export --dir DIR` on the machine of {found.edge}."
+        if needs_all:
+            raise Failure(REFUSED, "forbidden", f"{lack}; nothing was exported", advice)
+        say(f"Warning: {lack}. {advice}")
     if len(session.urls) > 1:
         say(f"This concerns only {found.edge}. For another edge, name it with --url.")
     found.writes = [write for write in writes if state in (None, write.state)]
@@ -204,7 +222,7 @@ def _fetch(
 
 def _fetch_export(session: Session, state: str | None) -> OutboxExport:
     """Read the applied writes last. So a write that is applied meanwhile is not left out."""
-    found = _fetch(session, state)
+    found = _fetch(session, state, needs_all=state is None)
     writes = {write.id: write for write in found.writes}
     if found.origin is not None and state is None:  # an edge of 0.2 has neither
         with session.client(_RETRY_S) as client:
@@ -215,7 +233,8 @@ def _fetch_export(session: Session, state: str | None) -> OutboxExport:
     return export_of(found.edge, found.origin, [writes[write] for write in sorted(writes)])
 
 
-def _read_store(directory: Path, master_key: str | None) -> OutboxExport:
+def _read_store(directory: Path, master_key: str | None) -> tuple[OutboxExport, int]:
+    """Return the export of a directory, and the number of its damaged writes."""
     require_extra("server", "an export from a data directory")
     from kvp2p.runtime.outbox_rescue import rescue_outbox
     from kvp2p.store.own_directory import examining
@@ -224,10 +243,7 @@ def _read_store(directory: Path, master_key: str | None) -> OutboxExport:
         rescued = rescue_outbox(directory)
     if rescued is None:
         usage(f"{directory} is the directory of a member, and only edges have an outbox")
-    found, damaged = rescued
-    if damaged:
-        say(f"Warning: the export lacks {counted(damaged, 'write')} that damage has destroyed.")
-    return found
+    return rescued
 
 
 def _row(write: QueuedWrite) -> tuple[str, ...]:
@@ -243,18 +259,20 @@ def _row(write: QueuedWrite) -> tuple[str, ...]:
     )
 
 
-def _choose(session: Session, ids: list[str] | None, *, rejected: bool) -> list[str]:
-    """Return the ids of the failed writes that the arguments name, oldest first."""
+def _choose(session: Session, ids: list[str] | None, *, rejected: bool) -> dict[str, str]:
+    """Return the ids and states of the failed writes that the arguments name, oldest first."""
     if bool(ids) == rejected:
         usage("either name some ids, or use --rejected")
     if not ids:
-        return [write.id for write in _fetch(session, "rejected").writes]
+        return {write.id: write.state for write in _fetch(session, "rejected").writes}
+    states = {}
     with session.client(_RETRY_S) as client:
-        for write in map(client.queued_write, ids):
+        for write in map(client.queued_write, sorted(set(ids))):
+            states[write.id] = write.state
             if write.state in ("waiting", "applied"):
                 message = f"the write {write.id} is {write.state}, not rejected or unknown"
                 raise refused("write_not_failed", f"{message}; nothing was changed")
-    return sorted(set(ids))
+    return states
 
 
 @contextmanager

@@ -145,6 +145,8 @@ def test_retry_keeps_the_key_of_a_write_that_was_away_for_too_long(shop: Queuing
     keep_keys(IDEMPOTENCY_QUEUED_S)
     shop.cluster.admin.put("menu", "changed", "")  # it brings the edge a time after the change
     wait_until(lambda: till.ask("GET", "/v1/menu/changed").status == 200)
+    asked = kvp2p_at(till, "outbox", "retry", first.removeprefix("/outbox/"), status=2)
+    assert "--yes" in asked.stderr
     for copy in (first, second):
         retried = shop.settled(shop.queue("POST", f"{copy}/retry"))
         assert (retried["state"], retried["idempotency_key"]) == ("applied", "late")
