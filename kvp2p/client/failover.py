@@ -168,12 +168,17 @@ class Nodes:
             place = rounds.node, write.is_queued
             refuses_keys = time.monotonic() < self._without_key_until.get(place, 0)
             write.begin_attempt(node_refuses_keys=refuses_keys)
+            is_id_known = not write.follows_title or write.title in self._ids
             result: Response | RequestFailed | OutcomeUnknown | None
             if (result := (yield from self._set_id(write, rounds))) is None:
                 step = steps.SendRequest(
                     method, rounds.url, target, headers + write.headers, body, self.timeout_s, True
                 )
                 result = yield from self._attempt(rounds, step)
+                if not is_id_known and _lacks_rate_briefly(result):
+                    # The lookup may have used it up. A command would never get further.
+                    yield steps.Pause(1)
+                    result = yield from self._attempt(rounds, step)
             if isinstance(result, Response):
                 return result
             if isinstance(result, OutcomeUnknown):
@@ -357,6 +362,12 @@ def _checked_target(target: str) -> str:
         message = f"the URL has {len(target)} bytes; the limit is {HTTP_URL_BYTES_MAX}"
         raise RequestFailed("url_too_long", f"{message}. A key has at most {KEY_BYTES_MAX}", 414)
     return target
+
+
+def _lacks_rate_briefly(result: object) -> bool:
+    if not isinstance(result, Unavailable):
+        return False
+    return result.code == "rate_limited" and result.retry_after_s <= 1
 
 
 def _is_page(response: Response) -> bool:

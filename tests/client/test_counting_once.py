@@ -194,3 +194,11 @@ def test_next_call_follows_the_title_and_looks_it_up_only_then(admin: Client, sp
         assert [kv.increment(space, "k") for _ in range(2)] == [1, 2]
     assert admin.get(old, "k") == b"3"
     assert sum(b"?name=" in target for target in proxy.targets) == 2
+
+
+def test_lookup_of_the_title_leaves_a_slow_token_its_write(
+    space: str, run_command: Callable[..., Any]
+) -> None:
+    create = ("token", "create", space, "-p", "write", "--requests-per-second", "1")
+    token = run_command(*create).out.decode().strip()
+    assert run_command("put", space, "k", "1", "--if-absent", "--token", token).status == 0
