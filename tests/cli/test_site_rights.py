@@ -91,8 +91,11 @@ def test_undo_changes_only_the_keys_below_the_write_prefix_of_its_token(cli: Cli
     token = cli("token", "create", "t", "--write", "undone", "--write-prefix", "undone=own/").out
     for key in ("own/k", "other"):
         cli("put", "undone", key, "new")
-    result = cli("undo", "undone", "--to", versions[-1], "--yes", token=token.decode().strip())
+    command = ("undo", "undone", "--to", versions[-1], "--yes")
+    result = cli(*command, token=token.decode().strip())
     assert (result.status, "may here write only" in result.err) == (3, True), result.err
+    assert cli("get", "undone", "own/k").out == b"new"
+    assert cli(*command, "--prefix", "own/", token=token.decode().strip()).status == 0
     assert [cli("get", "undone", key).out for key in ("own/k", "other")] == [b"old", b"new"]
 
 
