@@ -9,6 +9,7 @@ import { count, dateTime, shown, size } from "../format.js";
 import { partOf, refresher } from "../live.js";
 import { allowedPrefixes, session } from "../session.js";
 import { button, empty } from "../widgets.js";
+import { RESERVED_PREFIX } from "./reserved_keys.js";
 
 const PAGE_ROWS = 100;
 const REQUEST_ROWS_MAX = 1_000;
@@ -148,7 +149,9 @@ class Level {
       ? session.client.listDeleted(list.namespace.id, query)
       : session.client.listPage(list.namespace.id, { ...query, preview: PREVIEW_BYTES }));
     const folders = (page.prefixes ?? []).map((name) => ({ name, isPrefix: true }));
-    return { entries: [...page.keys, ...folders], cursor: page.cursor };
+    // Each change of many keys leaves a deleted mark, which must not be restored.
+    const isShown = ({ name }) => !(list.isDeleted && name.startsWith(RESERVED_PREFIX));
+    return { entries: [...page.keys.filter(isShown), ...folders], cursor: page.cursor };
   }
 
   #showProgress(entries, value, searched) {
