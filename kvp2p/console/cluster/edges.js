@@ -154,7 +154,7 @@ function removeButton(edge, refresh) {
       title: `Remove ${name} from the cluster for good?`,
       body: [
         risks.length > 0 && el("p.warning", {}, withCode(warning)),
-        el("p", {}, "It stops answering requests when it learns of this. Its data stays on its disk."),
+        el("p", {}, "It stops serving when it learns of this. Its data stays on its disk."),
         el("p", {}, "If the machine was stolen, also revoke the tokens of its clients."),
       ],
       action: "Remove",

@@ -265,6 +265,10 @@ def edge_put(name: str, edge: EdgeRow, replaces: Version | None) -> Put:
     return Put(SYSTEM_NAMESPACE, edge_key(name), encode_value(edge), None, 0, condition, replaces)
 
 
+# The start of the `refusal` of an edge whose removal a member has confirmed.
+EDGE_REMOVED: Final = "this edge was removed, replaced or forgotten"
+
+
 def revocation(name: str) -> Put:
     """Return the operation of an atomic write that voids all certificates of this name so far."""
     key = REVOKED_PREFIX + name.encode()

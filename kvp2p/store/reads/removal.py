@@ -6,7 +6,7 @@ would serve the same old state for ever, also to revoked tokens. Its readers ref
 
 from typing import Final
 
-from kvp2p.core.edges.messages import BEYOND_FORK
+from kvp2p.core.data.edges import EDGE_REMOVED
 from kvp2p.core.errors import RequestError
 from kvp2p.core.state.store_port import ReadTransaction
 
@@ -17,8 +17,8 @@ def removal_of(txn: ReadTransaction) -> str:
     """Return why the node of a store must not serve it any more, or ""."""
     if txn.enrolment is None:
         reason = _REMOVED if txn.removed_in == txn.epoch.id else ""
-    else:  # An edge that is ahead of a restored cluster still belongs to it.
-        reason = "" if txn.enrolment.refusal.startswith(BEYOND_FORK) else txn.enrolment.refusal
+    else:  # An edge that only a restore has left behind reads on, like one that is cut off.
+        reason = txn.enrolment.refusal if txn.enrolment.refusal.startswith(EDGE_REMOVED) else ""
     return (
         reason and f"{txn.identity.name} serves no requests; use another node. The reason: {reason}"
     )

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET, structs
 
-from kvp2p.core.data.edges import REVOKED_PREFIX, Address
+from kvp2p.core.data.edges import EDGE_REMOVED, REVOKED_PREFIX, Address
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.sites import decode_revocation
@@ -472,7 +472,9 @@ class Links:
         if goodbye.code == RENEW:
             self.renew_early()
         elif goodbye.code == NOT_ADMITTED and is_proven_member:
-            self._on_refused(goodbye.reason)
+            # Members confirm a removal only until its revocation expires.
+            known = state.enrolment.refusal
+            self._on_refused(known if known.startswith(EDGE_REMOVED) else goodbye.reason)
 
     def _on_refused(self, reason: str) -> None:
         """Stop passing on deltas. Try again later, because this member may be wrong."""

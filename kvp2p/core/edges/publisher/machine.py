@@ -18,7 +18,15 @@ from typing import Final, NamedTuple, assert_never
 
 from msgspec import structs
 
-from kvp2p.core.data.edges import NO_RESEND_KEY, REWIND_KEY, Address, SigningRow, edge_put
+from kvp2p.core.data.edges import (
+    EDGE_REMOVED,
+    NO_RESEND_KEY,
+    REVOKED_PREFIX,
+    REWIND_KEY,
+    Address,
+    SigningRow,
+    edge_put,
+)
 from kvp2p.core.data.operations import Operation
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.edges import messages
@@ -433,20 +441,31 @@ class PublisherMachine:
             )
             self._close(session, str(error))
 
+    def _why_unknown(self, name: str) -> str:
+        """Return why an edge is refused. It stops serving only if its removal is certain.
+
+        A restore may have lost its admission instead, and that must not stop its shop.
+        """
+        revoked = self._txn.row(SYSTEM_NAMESPACE, REVOKED_PREFIX + name.encode())
+        is_removed = revoked and version_epoch(row_version(revoked)) == self._txn.epoch.id
+        unsure = (
+            f"the cluster has no edge {name} with this key: it was removed, replaced or forgotten, "
+            "or the cluster was restored to a time before it joined"
+        )
+        return (
+            f"{EDGE_REMOVED if is_removed else unsure}. To use this machine again, run `kvp2p "
+            "init` with an empty directory. First save its queued writes with `kvp2p outbox "
+            "export` and `import`"
+        )
+
     def _on_proof(self, session: _Session, proof: messages.EdgeProof) -> None:
         known = self.directory.edges.get(proof.name)
         covered = dialler_context(self._cluster, session.tls_key, session.nonce, proof.protocols)
         if known is None or not is_signed(known.row.public_key, covered, proof.proof):
-            reason = (
-                f"the cluster has no edge {proof.name} with this key: it was removed, replaced or "
-                "forgotten, or the cluster was restored to a time before it joined. To use this "
-                "machine again, run `kvp2p init` with an empty directory. First save its queued "
-                "writes with `kvp2p outbox export` and `import`"
-            )
             if self._lag_ms() or not self._is_covered:
                 self._close(session, "this member is behind, and does not know this edge")
             else:
-                self._close(session, reason, messages.NOT_ADMITTED)
+                self._close(session, self._why_unknown(proof.name), messages.NOT_ADMITTED)
             return
         own = (self._txn.identity.name, self.protocols)
         if mismatch := protocol_mismatch(own, (proof.name, proof.protocols)):
