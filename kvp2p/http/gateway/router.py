@@ -79,7 +79,7 @@ _PREFLIGHT: Final = (
     b"Access-Control-Allow-Headers: Authorization, Cache-Control, Content-Type, If-Match, "
     b"If-None-Match, Last-Event-ID, KV-Acknowledge, KV-Consistency, KV-Expires-At, KV-Expires-In, "
     b"KV-Idempotency-Key, KV-Metadata, KV-Min-Version, KV-Wait, Content-Encoding, Range, "
-    b"If-Range, Idempotency-Key, KV-Namespace, *\r\n"
+    b"If-Range, KV-Namespace, *\r\n"
     b"Access-Control-Max-Age: 600\r\n\r\n"
 )
 

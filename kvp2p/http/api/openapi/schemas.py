@@ -130,7 +130,10 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "KV-Acknowledge": (_Acknowledge, "Which voters must have the write."),
     "KV-Idempotency-Key": (
         _with(str, pattern=f"^[!-~]{{1,{limits.IDEMPOTENCY_KEY_BYTES_MAX}}}$"),
-        "A unique name for the write, such as a UUID. A repetition changes nothing.",
+        (
+            "A unique name for the write, such as a UUID. A repetition changes nothing. The header "
+            "Idempotency-Key does the same."
+        ),
     ),
     "KV-Repeated": (Literal["true"], "An earlier write with this idempotency key was applied."),
     "Prefer": (
