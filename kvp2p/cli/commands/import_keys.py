@@ -111,8 +111,8 @@ def import_file(
     The format flagd is a JSON file of flag definitions. Each flag becomes a key, and contains the
     $evaluators that it uses.
 
-    The format env is a .env file with lines of NAME=VALUE. $NAME is not expanded. Here --prefix is
-    put before each name, as `kvp2p run --prefix` removes it.
+    The format env is a .env file with lines of NAME=VALUE, without variables such as $HOME. Here
+    --prefix is put before each name, as `kvp2p run --prefix` removes it.
 
     --replace also deletes the keys that the file lacks; --prefix limits this to one prefix. The
     command asks before it deletes keys, and deletes them only after all entries are stored.

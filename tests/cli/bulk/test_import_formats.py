@@ -90,10 +90,9 @@ def test_env_file_has_the_values_that_a_shell_reads(kvp2p: Run, node: Node) -> N
 
 
 def test_env_file_gets_its_prefix_and_expands_nothing(kvp2p: Run, node: Node) -> None:
-    file = '\ufeffA = two words \r\nB="1\\n2"\r\nC=${HOME}\r\n'
-    result = imported(kvp2p, file.encode(), "--format env --prefix env/")
+    file = "\ufeffA = two words \r\nB=\"1\\n2\"\r\nC='${HOME}'\r\n"
+    imported(kvp2p, file.encode(), "--format env --prefix env/")
     assert stored(node) == {"env/A": b"two words", "env/B": b"1\n2", "env/C": b"${HOME}"}
-    assert "the $ in C is not expanded" in result.err
 
 
 def test_value_of_consul_is_decoded(kvp2p: Run, node: Node) -> None:
@@ -135,6 +134,8 @@ def test_key_with_a_lease_is_skipped_kept_or_expires(
         (b'A="open\nB=1', "--format env", "line 1 is not"),
         (b"A='x'#y", "--format env", "line 1 is not"),
         (b"A= `date`", "--format env", "line 1 is not"),
+        (b"A=1\nURL=db://${USER}@host", "--format env", "line 2 refers to a variable"),
+        (b'A="$HOME"', "--format env", "line 1 refers to a variable"),
         (b"A=\xff", "--format env", "byte 2 of stdin is not UTF-8"),
         (b"# A=1\n", "--format env --replace --yes", "has no variables"),
         pytest.param(b"A=" + bytes(2**22), "--format env", "more than 4194304", id="large"),

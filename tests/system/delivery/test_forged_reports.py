@@ -13,6 +13,7 @@ import pytest
 import kvp2p
 from kvp2p import Client
 from kvp2p.cli.delivery.reports import SyncReport
+from kvp2p.cli.delivery.rollout.report_scope import possible_forgers
 from kvp2p.client import RequestFailed
 from tests.system.delivery.rig import Fleet
 from tests.system.edges.rig import EdgeCluster
@@ -112,8 +113,10 @@ def test_shop_can_neither_pass_nor_block_the_canary(fleet: Fleet, cluster: EdgeC
                 through_edge.put("health", "ghost", forged)
         assert "has passed on 1 machine" in fleet.run(*fleet.rollout(OLD, CANARY), *job)
         fleet.kv.grant_to_site("rome", write_prefixes={"health": ["berlin/"]})
-        assert "kvp2p site set rome" in fleet.run(*fleet.rollout(NEW, CANARY), *job, status=3)
-        fleet.kv.set_site("rome", read=[REST])
+        printed = fleet.run(*fleet.rollout(NEW, CANARY), *job, status=3)
+        (command,) = re.findall(r"^  kvp2p (.*)", printed, re.MULTILINE)
+        fleet.run(*shlex.split(command.replace("RIGHTS", f"--read {REST}")))
+        assert possible_forgers(fleet.kv.namespace_sites("health")) == []
 
     change_that_kills_the_canary_is_undone()
     reports_of_other_and_removed_shops_block_nothing()

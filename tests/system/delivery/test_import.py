@@ -55,9 +55,11 @@ def test_git_and_links_that_leave_the_directory_are_not_read(fleet: Fleet) -> No
     }.items():
         (source / name).symlink_to(target)
     os.mkfifo(source / "pipe")
-    printed = fleet.run("import", space := fleet.namespace(), source)
+    refusal = fleet.run("import", space := fleet.namespace(), source, status=3)
+    assert "or nowhere:\n  loop\n  out\n  through-loop\n  up\n" in refusal
+    printed = fleet.run("import", space, source, *refusal.partition("add: ")[2].split())
     assert fleet.keys(space) == {"a/b": b"1", "inside/b": b"1"}
-    assert "Skipped out: the link leaves the directory." in printed
+    assert "Skipped git: the link leads into .git." in printed
     (source / "config").symlink_to(".git")
     assert "into .git" in fleet.run("import", space, source / "config", status=2)
     write_files(source, {".env": b"secret", "ignored.json": b'[{"key": "a", "value": "secret"}]'})
@@ -93,10 +95,14 @@ def test_skipped_path_keeps_its_keys(fleet: Fleet, is_rollout: bool) -> None:
     for name, target in {"out": __file__, "sites/up": "../..", "nowhere": "missing"}.items():
         (source / name).symlink_to(target)
     os.mkfifo(source / "pipe")
+    command: tuple[object, ...]
     if is_rollout:
-        fleet.run("rollout", source, "--stage", space, "--check", "true", "--bake", 0)
+        command = ("rollout", source, "--stage", space, "--check", "true", "--bake", 0)
     else:
-        assert "were skipped: 4" in fleet.run("import", space, source, "--replace", "--yes")
+        command = ("import", space, source, "--replace", "--yes")
+    assert "or nowhere:\n  nowhere\n  sites/up\n" in fleet.run(*command, status=3)
+    printed = fleet.run(*command, "--exclude", "nowhere", "--exclude", "/sites/up")
+    assert is_rollout or "were skipped: 4" in printed
     assert fleet.keys(space) == kept | {"sites/new": b"5"}
 
 

@@ -1,7 +1,8 @@
 """Reads a directory for `kvp2p import` and `rollout`: each path is a key.
 
-Decides: a relative link within the directory counts as its target. An absolute link belongs to its
-machine, as in `sites-enabled` of nginx. Modes and empty folders are not kept.
+Decides: a relative link within the directory counts as its target, and any other relative one is
+refused. An absolute link belongs to its machine, as in `sites-enabled` of nginx, and is skipped.
+Modes and empty folders are not kept.
 Keeps true:
 * `.git` and files outside the directory are never read, also not through a link. So a pull request
   cannot publish the secrets of the machine that imports it.
@@ -87,6 +88,7 @@ def read_directory(
                 files[key] = path
         chosen = {key: path for key, path in files.items() if key.startswith(prefix)}
         _refuse_ignored(directory, targets[directory], list(chosen.values()), patterns_of(include))
+        _refuse_lost_links(targets[directory], skipped, prefix)
         with count_progress("reading", len(chosen)) as advance:
             for key, path in chosen.items():
                 writes.append(_read_file(key, path, spool))
@@ -121,10 +123,7 @@ def _refuse_ignored(
         )
         raise Failure(REFUSED, "ignored_files", message, advice) from error
     if ignored:
-        named = ignored[:_NAMED_MAX]
-        lines = "".join(f"\n  {shown(name)}" for name in named)
-        lines += f"\n  and {len(ignored) - len(named)} more" if ignored != named else ""
-        options = " ".join(f"--exclude {shlex.quote(pattern_of(name))}" for name in named)
+        lines, options = _listed(ignored)
         raise Failure(
             REFUSED,
             "ignored_files",
@@ -132,6 +131,31 @@ def _refuse_ignored(
             f"To leave them out, add: {options}\nTo publish one, name it with --include instead.",
             {"ignored": ignored},
         )
+
+
+def _refuse_lost_links(root: Path, skipped: SkippedKeys, prefix: str) -> None:
+    """Refuse the relative links whose targets are not read. Their keys would be missing or old."""
+    lost = [
+        key
+        for key in sorted(skipped.paths)
+        if (key.startswith(prefix) or prefix.startswith(f"{key}/"))
+        and (link := root / key).is_symlink()
+        and not link.readlink().is_absolute()
+        and not (exists(link) and link.resolve().is_relative_to(root))
+    ]
+    if lost:
+        lines, options = _listed(lost)
+        message = f"these links lead out of the directory, or nowhere:{lines}"
+        advice = f"Put their files in their place. Or, to leave their keys alone, add: {options}"
+        raise Failure(REFUSED, "bad_link", message, advice, {"links": lost})
+
+
+def _listed(paths: list[str]) -> tuple[str, str]:
+    """Return the first paths as the lines of a message, and as the options that exclude them."""
+    named = paths[:_NAMED_MAX]
+    lines = "".join(f"\n  {shown(path)}" for path in named)
+    lines += f"\n  and {len(paths) - len(named)} more" if paths != named else ""
+    return lines, " ".join(f"--exclude {shlex.quote(pattern_of(path))}" for path in named)
 
 
 def refuse_link_of_checkout(path: Path) -> None:

@@ -1,8 +1,9 @@
 r"""Reads a `.env` file for `kvp2p import --format env`.
 
 Decides: the syntax, which is close to that of Docker Compose and of the dotenv libraries.
-Keeps true: no `$NAME` is expanded, so a file cannot publish the environment of the machine. An
-error names a line, and never shows it, because it may have a secret.
+Keeps true: no `$NAME` is expanded, so a file cannot publish the environment of the machine. It is
+refused where other programs would expand it. An error names a line, and never shows it, because it
+may have a secret.
 In and out: a file in; names and values out. Raises Failure.
 
     # a comment
@@ -18,7 +19,6 @@ from typing import Final
 
 from kvp2p.cli.failures import usage
 from kvp2p.cli.options.files import open_input
-from kvp2p.cli.output import say
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024  # it is read whole; twice the usual limit of an environment
 _LINE: Final = re.compile(
@@ -50,8 +50,9 @@ def read_variables(file: Path) -> Iterator[tuple[int, str, str]]:
         if name := line["name"]:
             has_variables = True
             if _REFERENCE.search(line["plain"] or line["escaped"] or ""):
-                say(
-                    f"Warning: the $ in {name} is not expanded. Single quotes say that you mean it."
+                usage(
+                    f"line {number} refers to a variable with $, which an import does not expand. "
+                    "Write the value out, or put it in single quotes to keep the $"
                 )
             yield number, name, _value_of(line)
         position, number = line.end(), number + line[0].count("\n")

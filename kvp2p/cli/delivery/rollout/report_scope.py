@@ -20,7 +20,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from kvp2p.cli.delivery.reports import site_in
+from kvp2p.cli.delivery.reports import parse_report, site_in
 from kvp2p.cli.failures import REFUSED, Failure
 from kvp2p.client import RequestFailed, SiteAccess
 from kvp2p.client.status.edges import some_of
@@ -114,9 +114,13 @@ def require_own_prefixes(client: Client, reports: str) -> None:
     if replacements:
         lines.append("To remove another prefix, repeat the other RIGHTS from `kvp2p site list`:")
         lines += replacements
-    without_site = (key.name for key in client.list(reports) if site_in(key.name) is None)
-    if keys := list(islice(without_site, _DELETES_MAX)):
-        lines.append("Then delete the reports without a site. Those of real machines return:")
+    doubtful = (
+        key.name
+        for key in client.list(reports, values=True)
+        if (site_in(key.name) is None or key.expires_at is None) and parse_report(key.value or b"")
+    )
+    if keys := list(islice(doubtful, _DELETES_MAX)):
+        lines.append("These reports may be forged. Those of real machines return by themselves:")
         lines += [
             f"  kvp2p delete --encoded -- {namespace} {quote(key, safe='/:')}" for key in keys
         ]
