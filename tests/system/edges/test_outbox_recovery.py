@@ -270,7 +270,7 @@ def test_writes_that_are_sent_again_keep_the_expiries_of_their_first_commits(
     def state() -> tuple[int, int | None]:
         with cluster.client(member) as client:
             voucher = client.find("menu", "voucher")
-        return member.ask("GET", "/v1/menu/offer").status, voucher and voucher.expires_at
+        return member.ask("GET", "/v1/menu/offer").status, voucher.expires_at if voucher else None
 
     wait_until(lambda: state()[0] == 404)
     first = state()
