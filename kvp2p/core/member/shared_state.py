@@ -145,7 +145,7 @@ class SharedState:
         self.pending = store.pending
         self.clock = LeaderClock(store.clock_offset_ms, now, settings.leader_skew_ms_max)
         self._stored_ms = store.current_ms  # a time of that clock before this start
-        self.settled = SettledTime(store.current_ms, now)
+        self.settled = SettledTime(store.current_ms, now, settings.leader_skew_ms_max)
         # `raft/election.py` changes the next four. `leader` is the node that leads in `term`, if
         # known.
         self.term = store.term_vote.term

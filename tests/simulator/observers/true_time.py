@@ -65,7 +65,8 @@ class TrueTime:
         if host.clock_offset_ms > self._ahead_ms_max.get(host.node, 0):
             self._ahead_ms_max[host.node] = host.clock_offset_ms
         # The settled time of a node may be ahead of true time by its drift.
-        if host.clock_offset_ms <= self._small_ahead_ms + SMALL_JUMP_MS + LEADER_SKEW_MS_MAX:
+        small_ms = max(SMALL_JUMP_MS, host.settings.leader_skew_ms_max) + LEADER_SKEW_MS_MAX
+        if host.clock_offset_ms <= self._small_ahead_ms + small_ms:
             self._small_ahead_ms = max(self._small_ahead_ms, host.clock_offset_ms)
         elif self._jumped_ns is None:
             self._jumped_ns = self._schedule.now_ns

@@ -23,8 +23,12 @@ _NS_PER_MS: Final = 1_000_000
 class SettledTime:
     """Follows the cluster's clock, but takes a jump ahead only after a wait."""
 
-    def __init__(self, stored_ms: int, now: Now) -> None:
-        """`stored_ms` is the settled time before this start, or 0 if there is none."""
+    def __init__(self, stored_ms: int, now: Now, skew_ms_max: int = 0) -> None:
+        """`stored_ms` is the settled time before this start, or 0 if there is none.
+
+        A jump of up to `skew_ms_max` is one that the operator trusts, so it needs no wait either.
+        """
+        self._small_ms = max(SMALL_JUMP_MS, skew_ms_max)
         self._ahead_ms = stored_ms - _uptime_ms(now) if stored_ms else None  # of the uptime
         self._jump_ms = 0  # that waits
         self._settles_at_ns = 0  # monotonic
@@ -38,10 +42,10 @@ class SettledTime:
         """Return the settled time. Call this regularly while the cluster's clock is known."""
         settled_ms = clock_ms if self._ahead_ms is None else self._ahead_ms + _uptime_ms(now)
         jump_ms = clock_ms - settled_ms
-        if has_one_voter and jump_ms > self._jump_ms + SMALL_JUMP_MS:
+        if has_one_voter and jump_ms > self._jump_ms + self._small_ms:
             self._jump_ms = jump_ms
             self._settles_at_ns = now.mono_ns + CLOCK_JUMP_WAIT_MS * _NS_PER_MS
-        if self.is_waiting and jump_ms > SMALL_JUMP_MS and now.mono_ns < self._settles_at_ns:
+        if self.is_waiting and jump_ms > self._small_ms and now.mono_ns < self._settles_at_ns:
             return settled_ms
         self._ahead_ms, self._jump_ms = clock_ms - _uptime_ms(now), 0
         return clock_ms
