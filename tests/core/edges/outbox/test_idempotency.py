@@ -38,9 +38,9 @@ from kvp2p.core.data.operations import (
     encode_amount,
     refused,
 )
-from kvp2p.core.data.outbox import UNKNOWN_CODE
+from kvp2p.core.data.outbox import UNKNOWN_CODE, key_from_id, write_id
 from kvp2p.core.data.row import encode_plain_row, row_expires_at, row_version
-from kvp2p.core.data.sites import Rights
+from kvp2p.core.data.sites import Rights, site_key
 from kvp2p.core.data.system_rows import StoredNamespace, encode_namespace, encode_value
 from kvp2p.core.edges.outbox.publisher import receipt_for
 from kvp2p.core.errors import RemoteProtocolError
@@ -131,7 +131,7 @@ def test_direct_write_gets_a_long_record_only_if_an_edge_could_queue_a_copy(
 ) -> None:
     leader.write(write, IdempotencyKey(b"member"))
     leader.write(write, IdempotencyKey(b"edge", site="shop", may_be_queued=True))
-    leader.set_site("shop", Rights(write=("menu",)))
+    leader.write(Delete(SYSTEM_NAMESPACE, site_key("shop")))
     leader.write(write, RECEIPT)
     assert min(map(leader.lifetime_s, (b"member", b"edge"))) > limits.IDEMPOTENCY_QUEUED_S
     assert leader.lifetime_s() == limits.IDEMPOTENCY_DIRECT_S
@@ -144,6 +144,13 @@ def test_write_and_its_record_share_a_version_and_a_copy_in_the_group_sees_it(
     record, sale, _share = entry.rows
     assert (record[0], sale[0], again.is_repetition) == (IDEMPOTENCY_NAMESPACE, MENU, True)
     assert row_version(record[2]) == row_version(sale[2]) == first.version
+
+
+def test_retries_of_one_write_without_a_key_count_once(leader: Leader) -> None:
+    for number in (1, 1, 2):
+        key = key_from_id(write_id(session_id(1), number))
+        assert leader.queue("till", key=structs.replace(key, is_retry=True)) == ""
+    assert leader.sold() == 2
 
 
 def test_other_values_are_refused_but_other_keys_are_another_write(leader: Leader) -> None:
