@@ -295,11 +295,8 @@ def test_prefix_without_a_separator_causes_a_warning(cli: Cli) -> None:
     assert warning in cli(*create, "--prefix", "till-1").err
 
 
-def test_account_without_rates_or_a_quota_of_bytes_causes_warnings(cli: Cli) -> None:
+def test_quota_of_keys_without_one_of_bytes_causes_a_warning(cli: Cli) -> None:
     account = printed(cli("account", "create", "stranger"))
-    create = ("token", "create", "stranger", "-p", "admin", "--account", account)
-    assert "Warning: the token has no rates" in cli(*create).err
-    assert "Warning" not in cli(*create, "--requests-per-second", "500").err
     printed(cli("namespace", "create", "counted"))
     for quota in (("account", "quota", account), ("namespace", "quota", "counted")):
         assert "Also set --bytes" in cli(*quota, "--keys", "10").err

@@ -136,7 +136,7 @@ def create(
     created = session.ask(TokenInfo, "POST", "/tokens", document)
     with undone_if_not_printed(lambda: _revoke_unseen(session, created.id)):
         options.warn_of_open_prefixes(options.prefixes_in(rights, prefix))
-        _warn_of_limits(document, created)
+        _warn_of_expiry(document, created)
         if session.as_json:
             print_json(created)
             return
@@ -147,19 +147,12 @@ def create(
         )
 
 
-def _warn_of_limits(asked: TokenRequest, created: TokenInfo) -> None:
-    """Warn of an expiry that the user has not asked for, and of an account without rates."""
+def _warn_of_expiry(asked: TokenRequest, created: TokenInfo) -> None:
+    """Warn of an expiry that the user has not asked for."""
     if created.expires_at is not None and asked.expires_at is None:
         say(
             f"Warning: the new token expires with your own, at {moment(created.expires_at)}. "
             "For a lasting token, use an admin token that does not expire."
-        )
-    has_rates = created.requests_per_second or created.bytes_per_second
-    if asked.account and "admin" in created.permissions and not has_rates:
-        say(
-            "Warning: the token has no rates, so its account can write fast enough to shorten the "
-            "history of all others. If you do not trust it, replace it by one with "
-            "--requests-per-second and --bytes-per-second. The tokens that it creates share them."
         )
 
 
