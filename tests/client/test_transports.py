@@ -341,7 +341,8 @@ async def test_each_address_of_a_host_is_tried(kind: str, monkeypatch: pytest.Mo
             return client.get("n", "k")
 
     monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
-    async with fake_server(saying(answer(200, b"v", VERSION))) as url:
+    healthy = answer(200)  # such a name may be another machine, so the client asks /healthz first
+    async with fake_server(saying(healthy, answer(200, b"v", VERSION))) as url:
         assert await trio.to_thread.run_sync(get, url) == b"v"
 
 
