@@ -19,7 +19,7 @@ export function lineOf(key, bytes, { metadata, headers = {}, expiresAt }) {
   return JSON.stringify({ key, ...content, ...more });
 }
 
-// A list or a watch has only small values, and its metadata is parsed already, which rounds numbers.
+// A list or a watch has only small values, and its parsed metadata may have rounded numbers.
 export function isExact(listed) {
   return Boolean(listed.bytes) && !mayBeRounded(listed.metadata);
 }

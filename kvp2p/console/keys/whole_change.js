@@ -1,7 +1,7 @@
 // Writes a change of many keys, as `whole_change.py` and `old_values.py` in cli/bulk/ do.
 //
 // Keeps true: a change of several writes has a mark from before its first write until after its
-// last, so `kvp2p sync` loads no part of it. Old values that the history cannot hold are saved first.
+// last, so `kvp2p sync` loads no part of it. Old values are saved if the history is too small.
 
 import { shown, size } from "../format.js";
 import { allowedPrefixes, session } from "../session.js";

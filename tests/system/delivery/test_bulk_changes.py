@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from typing import Any
 
 import pytest
 
@@ -70,7 +70,7 @@ def test_change_that_the_history_cannot_hold_needs_a_file_that_brings_it_back(
     (way_back,) = re.findall("To go back: kvp2p (.*)", printed)
     fleet.run(*shlex.split(way_back), "--yes")
     assert exported(fleet, space) == before
-    assert fleet.kv.find(space, "v/small").metadata == {"by": "ada"}
+    assert fleet.kv.get_many(space, ["v/small"])["v/small"].metadata == {"by": "ada"}
 
 
 @pytest.mark.parametrize(
@@ -223,7 +223,7 @@ def test_export_whose_watch_stalls_needs_two_equal_lists(
     space = fleet.namespace({"a": b"1", "b": b"2"})
     list_page = fleet.kv.list_page
 
-    def list_and_write(*arguments: str, **options: object) -> KeyPage:
+    def list_and_write(*arguments: str, **options: Any) -> KeyPage:
         page = list_page(*arguments, **options)
         if is_changed:
             fleet.kv.put(space, "b", str(time.time_ns()))
@@ -231,7 +231,8 @@ def test_export_whose_watch_stalls_needs_two_equal_lists(
 
     monkeypatch.setattr(fleet.kv, "list_page", list_and_write)
     monkeypatch.setattr(one_moment, "_STALLED_S", -1.0)
-    with open_spool() as spool, closing(one_moment.read_moment(fleet.kv, space, "", spool)) as keys:
+    with open_spool() as spool:
+        keys = one_moment.read_moment(fleet.kv, space, "", spool)
         if is_changed:
             with pytest.raises(Failure, match="change faster"):
                 next(keys)
