@@ -59,7 +59,7 @@ from kvp2p.core.state.store_port import (
 )
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables import backlog, history, layout, meta
-from kvp2p.store.tables.history_shares import Share, Shares, size_after_drop
+from kvp2p.store.tables.history_shares import HistoryShares, Share, size_after_drop
 from kvp2p.store.tables.layout import (
     LOG,
     MARKER_BYTES,
@@ -89,7 +89,7 @@ class WriteCache:
     totals: dict[NamespaceId, NamespaceTotals] | None = None
     tail: Tail | None = None
     state_hash: int = 0  # the sum of the hashes in `totals`
-    shares: Shares | None = None
+    shares: HistoryShares | None = None
     divides_history: bool = False  # the format never falls, so only True is remembered
 
 
@@ -303,9 +303,9 @@ class StoreWriteTransaction(StoreReadTransaction):
         self.tables.delete_many(table, stale)
         return len(stale), entries[-1][0] if len(entries) == count_max else None
 
-    def _shares(self) -> Shares:  # remembers them
+    def _shares(self) -> HistoryShares:  # remembers them
         if self._cache.shares is None:
-            self._cache.shares = Shares(self.tables, self.history_bytes)
+            self._cache.shares = HistoryShares(self.tables, self.history_bytes)
         return self._cache.shares
 
     @property

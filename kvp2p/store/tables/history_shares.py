@@ -99,7 +99,7 @@ class Room:
         return level if level == self._bytes_max else level - level // _TURN_DIVISOR
 
 
-class Shares:
+class HistoryShares:
     """The shares of a store, as its write transactions see them. `flush` stores the changes."""
 
     def __init__(self, tables: ReadableTables, total: int) -> None:
