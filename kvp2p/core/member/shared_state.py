@@ -349,12 +349,12 @@ class SharedState:
             return 0
         return self.settled.follow(clock_ms, self.now, has_one_voter=len(self.voters.nodes()) == 1)
 
-    def is_jump_undone(self) -> bool:
+    def is_jump_undone(self, settled_ms: int) -> bool:
         """Return whether this node is the only voter, and all clocks have left a jump that waits.
 
         A wall clock that is far before the settled time is wrong, and no correction.
         """
-        settled_ms, skew_ms = self.settled_ms(), self.settings.leader_skew_ms_max
+        skew_ms = self.settings.leader_skew_ms_max
         if not (self.settled.is_waiting and self.leads and self.decides_alone):
             return False
         peers_ms = max([0, *(peer.skew_ms(self.now) or 0 for peer in self.peers.values())])
