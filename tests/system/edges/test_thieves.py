@@ -29,7 +29,10 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 TABLE = (ROOT / "SECURITY.md").read_text().partition("| leaked | do |\n| --- | --- |\n")[2]
 STEPS = dict(re.findall(r"^\| (.*) \| (.*) \|$", TABLE, re.MULTILINE))
-ASKS_FIRST = ("member remove", "edge remove", "site remove", "archive stop")
+ASKS_FIRST = (
+    *("member remove", "edge remove", "site remove", "trust remove"),
+    *("archive stop", "cluster rotate-ca"),
+)
 
 
 @pytest.fixture(scope="module")
@@ -162,7 +165,7 @@ def test_thief_of_an_account_loses_its_tokens_and_others_keep_theirs(
     follow(cluster, "the account of a person", SUBJECT="ben")
     assert all(is_refused(cluster, token) for token in stolen)
     assert not is_refused(cluster, of_colleague)
-    run(cluster, "trust remove staff --yes")
+    run(cluster, "trust remove staff")
 
 
 def test_thief_of_an_admin_token_loses_all_that_it_has_added(
@@ -240,7 +243,7 @@ def test_thief_cannot_block_the_steps_by_asking_for_a_lost_voter() -> None:
         )
         cluster.member = cluster.member.with_token(recovered["token"])
         follow(cluster, "a join token", ID=join_token["id"])
-        run(cluster, "cluster rotate-ca --yes")
+        run(cluster, "cluster rotate-ca")
         wait_until(lambda: httpx.get(url, trust_env=False).status_code == 401)  # a new signing key
         assert "member remove" in run(cluster, f"token revoke {id_of(stolen)} --with-children")
         assert second.stop() == 0  # without a majority, the list could lack a grant
