@@ -22,7 +22,7 @@ from scripts.programs.cluster.node import Node
 from scripts.programs.jwt_signer import JwtSigner
 from tests.cli.conftest import Result
 from tests.system.cluster.rig import free_ports, kvp2p_at, running_cluster
-from tests.waiting import wait_until
+from tests.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -195,3 +195,29 @@ def test_backup_that_leads_alone_gets_the_revocations_from_its_archive(
     assert (done.status, "Some revocations may be missing" in done.err) == (0, True)
     with Replica(tmp_path / "n2") as replica, replica.store.read() as txn:
         assert not any(is_value(row) for _, row in system_rows_under(txn, JOIN_PREFIX))
+
+
+@pytest.mark.long
+def test_archive_of_an_encrypted_store_is_not_restored_unencrypted_by_accident(
+    run_command: Run, tmp_path: Path
+) -> None:
+    (tmp_path / "master.key").write_text("ab" * 32)
+    (tmp_path / "master.key").chmod(0o600)
+    url, key = (tmp_path / "archive").as_uri(), f"file:{tmp_path}/archive.key"
+    master_key = ("--master-key", f"file:{tmp_path}/master.key")
+    with running_cluster(1) as cluster:
+        node = cluster.node("n1")
+        kvp2p_at(node, "archive", "start", url, "--key", key)
+        assert node.stop() == 0
+        kvp2p_at(node, "encrypt", "--dir", node.directory, *master_key)
+        node.start()
+        with cluster.client(node, retry_s=WAIT_S) as client:
+            for title in ("secrets", "later"):  # the second upload has the row of the first
+                client.create_namespace(title)
+                wait_for_archive(node)
+    (tmp_path / "new").mkdir()
+    restore = ("restore", url, str(tmp_path / "new/n1"), "--key", key, "--no-archive")
+    refused = run_command(*restore)
+    assert (refused.status, "Add --master-key" in refused.err) == (3, True), refused.err
+    assert list((tmp_path / "new").iterdir()) == []
+    assert run_command(*restore, *master_key).status == 0

@@ -271,6 +271,7 @@ SYSTEM_ROWS = {
             ),
             provenance=PROVENANCE,
             is_append_only=True,
+            is_encrypted=True,
         )
     ),
     "bucket": system_row(

@@ -82,6 +82,7 @@ def restore_from_archive(
                 on_progress,
                 revived=revived,
                 on_holes=(lambda _: None) if yes else confirm_holes,
+                keeps_encryption=not yes,
             )
         except ObjectTooNew as error:
             advice = "To stay with this release, use --at with a time before `finalize`."

@@ -189,6 +189,7 @@ class ArchiveUploader:
         self.settings = settings
         self.progress = ArchiveProgress()
         self.is_uploader = False
+        self.has_encrypted_store = False  # the host keeps this current
         self._cluster_key = cluster_key
         self._random = random
         self._tasks: dict[_Task[None], int] = {}  # with the number of its open request, or 0
@@ -349,7 +350,12 @@ class ArchiveUploader:
 
     def _write(self, uploader: str, progress: ArchiveProgress | None = None) -> _Task[Outcome]:
         """Write the row. If that is acknowledged, wait until this member's store shows it."""
-        archive = replace(self._archive, uploader=uploader, progress=progress or self.progress)
+        archive = replace(
+            self._archive,
+            uploader=uploader,
+            progress=progress or self.progress,
+            is_encrypted=self.has_encrypted_store,
+        )
         replaced, self._sent = self._seen, archive.progress
         outcome: Outcome = yield archive_put(archive, replaced)
         yield from self._wait(lambda: outcome.ending is not Ending.ACKED or self._seen != replaced)

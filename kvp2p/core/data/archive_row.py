@@ -66,7 +66,8 @@ class ArchiveRow(Record, frozen=True, omit_defaults=True):
     key_place   where the operator has this key, such as `file:/etc/archive.key`, or ""
     uploader    the id of the member that uploads, or "" until a member claims that role
 
-    If it `is_append_only`, the objects below the floor stay in the bucket.
+    If it `is_append_only`, the objects below the floor stay in the bucket. It `is_encrypted` if
+    the store of its uploader is, so that a restore does not drop that protection unnoticed.
     """
 
     url: str = field(name="url")
@@ -77,6 +78,7 @@ class ArchiveRow(Record, frozen=True, omit_defaults=True):
     progress: ArchiveProgress = field(name="progress", default=ArchiveProgress())
     provenance: Provenance = field(name="provenance", default=NO_PROVENANCE)
     is_append_only: bool = field(name="is_append_only", default=False)
+    is_encrypted: bool = field(name="is_encrypted?", default=False)
 
 
 @lru_cache(maxsize=8)  # each batch reads the row, and it changes once a second at most

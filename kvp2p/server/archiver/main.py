@@ -51,6 +51,7 @@ from kvp2p.runtime.objects.object_store import (
     request_seconds,
     seal,
 )
+from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.lmdb_store import LmdbStore
 
 NICENESS: Final = 5  # the same as for the api process
@@ -124,6 +125,7 @@ class ArchiverHost:
             archive = archive_of(txn)
             if archive is not None:
                 self.machine.settings = settings_for_retention(archive.retention_s)
+            self.machine.has_encrypted_store = encryption_state(txn).is_encrypted
             effects = self.machine.handle(event, now, txn)
             version = cluster_version_of(txn.ignoring_losses())
             self.has_archive = archive is not None

@@ -108,11 +108,13 @@ def restore_archive(
     *,
     revived: Collection[str] = (),
     on_holes: Callable[[list[str]], object] = lambda _: None,
+    keeps_encryption: bool = False,
 ) -> tuple[RestoredState, LaterAccess]:
     """Create the first node of a restored cluster, as `create_cluster` does for a new one.
 
     `key_place` says where the key is. With None, the restored cluster has no archive.
     With `upto`, later revocations are not read. `on_holes` may raise if some cannot be read.
+    With `keeps_encryption`, the archive of an encrypted store needs a master key.
     Raises ConfigError, ArchiveError and StoreError. After a BucketError, a full disk or an
     interruption, the same call continues the work.
     """
@@ -124,6 +126,12 @@ def restore_archive(
     with _unfinished(place, at_ms, master) as workplace:
         state = reader.restore(folder, at_ms, workplace.open, on_progress, upto)
         with LmdbStore.open(workplace.store_path, readonly=True) as store, store.read() as before:
+            old = archive_of(before)
+            if keeps_encryption and master is None and old is not None and old.is_encrypted:
+                raise ArchiveError(
+                    "the store of the original was encrypted, and the new one would not be. Add "
+                    "--master-key, or --yes to do without encryption. Nothing was restored"
+                )
             access = find_later_access(before, reader if upto == LAST_POSITION else None, revived)
         if access.holes:
             on_holes(access.holes)
@@ -134,7 +142,6 @@ def restore_archive(
                 LmdbStore.open(workplace.store_path, map_bytes=config.store.map_bytes) as store,
                 store.write(may_use_reserve=True) as txn,
             ):
-                old = archive_of(txn)
                 retention_s = ARCHIVE_RETENTION_SECONDS_DEFAULT if old is None else old.retention_s
 
                 def archive_row(cluster_key: bytes) -> list[Operation]:

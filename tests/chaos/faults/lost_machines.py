@@ -90,7 +90,7 @@ async def rehearse_restore(target: TargetCluster) -> int:
     if not await target.until(is_archived, WAIT_SECONDS):
         raise CannotError(f"the archive is behind after {WAIT_SECONDS:g} s")
     url, restored = bucket_of(cluster).as_uri(), cluster.directory / "rehearsal"
-    options = ("--key", archive.key_of(cluster), "--no-archive")
+    options = ("--key", archive.key_of(cluster), "--no-archive", "--yes")  # unencrypted
     await in_thread(cluster.run_json, "restore", url, restored, *options)
     with Replica(restored) as replica, replica.store.read() as txn:
         state = state_of(txn, restored.name, 0)
