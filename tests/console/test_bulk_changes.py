@@ -5,14 +5,14 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import Page, Route
+from playwright.sync_api import Page, Route, expect
 
 from kvp2p import Client
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, sign_in
-from tests.console.person import finish_job
-from tests.system.cluster.rig import running_cluster
+from tests.console.person import dialog, finish_job
+from tests.system.cluster.rig import kvp2p_at, running_cluster
 
 pytestmark = pytest.mark.long
 
@@ -82,3 +82,28 @@ def test_export_has_the_large_value_of_its_moment(
     saved = json.loads(download.value.path().read_bytes())
     assert {entry["key"]: entry["value"] for entry in saved} == values
     assert kv.get(namespace, "small") == b"2"
+
+
+def test_export_refuses_a_half_done_change(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    kv.put(namespace, "app/a", "1")
+    kv.put(namespace, f".kvp2p/import/{'0' * 16}", '""', metadata={"incomplete": True})
+    sign_in(page, node.url, node.token, f"keys/{namespace}")
+    button(page, "Export all").click()
+    expect(dialog(page)).to_contain_text("marks a change of these keys as incomplete")
+
+
+def test_large_undo_makes_room_for_its_mark_in_a_full_quota(
+    page: Page, node: Node, kv: Client, namespace: str
+) -> None:
+    kv.put(namespace, "kept", "1")
+    (before,) = kv.list(namespace)
+    kv.put_many(namespace, {f"wrong/{number:03}": "" for number in range(300)})
+    kvp2p_at(node, "namespace", "quota", namespace, "--keys", "301")
+    sign_in(page, node.url, node.token, f"keys/{namespace}")
+    button(page, "Undo").click()
+    page.get_by_label("Or go back to a version").fill(before.version)
+    button(page, "Preview").click()
+    finish_job(page, "Undo", "To undo this undo")
+    assert [key.name for key in kv.list(namespace)] == ["kept"]

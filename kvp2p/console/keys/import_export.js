@@ -7,13 +7,13 @@
 import { ask } from "../dialogs.js";
 import { el } from "../dom.js";
 import { number, shown } from "../format.js";
-import { session } from "../session.js";
+import { allowedPrefixes, session } from "../session.js";
 import { field } from "../widgets.js";
 import { exactLineOf, isExact, saveLines } from "./bulk_file.js";
 import { allowedParts, batchesOf, oneByOne, runJob } from "./job.js";
-import { RESERVED_PREFIX } from "./reserved_keys.js";
+import { RESERVED_PREFIX, ROLLOUT_KEY } from "./reserved_keys.js";
 import { HEADERS, byteLength, headerLines, parseExact } from "./values.js";
-import { saveOldValues, writeWhole } from "./whole_change.js";
+import { concerns, listMarks, saveOldValues, writeWhole } from "./whole_change.js";
 
 const FIELDS = ["key", "value", "base64", "metadata", "headers", "expiration", "expiration_ttl"];
 const TTL_SECONDS_MIN = 1;
@@ -25,7 +25,9 @@ const HINT = "In the format of `kvp2p export` and of Cloudflare. Keys that exist
 export function exportKeys(namespace, selection) {
   return runJob("Export", "read", async (job) => {
     const parts = allowedParts(selection);
+    await requireNoMark(namespace, parts);
     const found = await readParts(namespace, parts, job);
+    await requireNoMark(namespace, parts);
     // Each part is one moment. Together they are one if none has changed meanwhile.
     const again = parts.length > 1 ? await readParts(namespace, parts, job) : found;
     const isSame = ([key, { version }]) => again.get(key)?.version === version;
@@ -53,6 +55,22 @@ export function exportKeys(namespace, selection) {
     if (!job.isComplete) return;
     saveLines(name, keys.map((key) => lines.get(key)).filter(Boolean));
   });
+}
+
+// Refuse while a change of these keys is half done. An import of the file would show it as whole.
+async function requireNoMark(namespace, parts) {
+  const marks = await listMarks(namespace, { linearizable: false });
+  if (allowedPrefixes("").includes("")) {
+    const query = { prefix: ROLLOUT_KEY, limit: 1 };
+    marks.push(...(await session.client.listPage(namespace.id, query)).keys);
+  }
+  const mark = marks.find(
+    ({ name, metadata }) => metadata?.incomplete && parts.some((part) => concerns(name, part.name)),
+  );
+  if (!mark) return;
+  throw new Error(
+    `${shown(mark.name)} marks a change of these keys as incomplete. Wait for it, or complete it`,
+  );
 }
 
 async function readParts(namespace, parts, job) {

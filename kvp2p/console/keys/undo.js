@@ -15,7 +15,14 @@ import { lineOf, saveLines } from "./bulk_file.js";
 import { batchesOf, oneByOne, runJob } from "./job.js";
 import { IMPORT_PREFIX, RESERVED_PREFIX, ROLLOUT_KEY, SCOPED_PREFIX } from "./reserved_keys.js";
 import { byteLength, headerLines, keptOf, metadataText, textOf, unchangedSince } from "./values.js";
-import { asciiOnly, historyBytes, historyHolds, listMarks, writeWhole } from "./whole_change.js";
+import {
+  asciiOnly,
+  concerns,
+  historyBytes,
+  historyHolds,
+  listMarks,
+  writeWhole,
+} from "./whole_change.js";
 
 const KEYS_SHOWN_MAX = 10;
 const TEXT_BYTES_MAX = 1024; // of a longer value, the preview shows only the size
@@ -130,7 +137,10 @@ export async function writeBack(job, namespace, action, writes) {
   const grows = ({ old, now }) => Boolean(old) && (!now || old.bytes.length > now.size);
   let room = Promise.resolve();
   const sorted = writes.toSorted((a, b) => grows(a) - grows(b));
-  return writeWhole(job, change, oneByOne(sorted), ([write]) => {
+  const deletes = new Set(writes.filter(({ old, now }) => !old && now).slice(0, 255));
+  change.room = [...deletes].map(operationOf);
+  return writeWhole(job, change, oneByOne(sorted), ([write], hasMadeRoom) => {
+    if (hasMadeRoom && deletes.has(write)) return null;
     if (grows(write)) return room.then(() => bringBack(namespace, write));
     const sent = bringBack(namespace, write);
     room = Promise.allSettled([room, sent]);
@@ -167,9 +177,7 @@ async function marksOf(namespace, at, prefix) {
 
 // Refuse a time within a change, unless its mark still holds `kvp2p sync` back.
 function requireWhole({ name, then, now }, prefix) {
-  const scope = name.startsWith(SCOPED_PREFIX) ? name.slice(SCOPED_PREFIX.length, -17) : "";
-  const overlaps = scope.startsWith(prefix) || prefix.startsWith(scope);
-  if (overlaps && then?.metadata?.incomplete && !now?.metadata?.incomplete) {
+  if (concerns(name, prefix) && then?.metadata?.incomplete && !now?.metadata?.incomplete) {
     throw new Error(
       "at that time, an import or another change of many keys was only half done. " +
         "Choose an earlier time",

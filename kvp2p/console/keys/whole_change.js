@@ -29,7 +29,17 @@ export function historyBytes(key, value) {
 }
 
 // Call this before the keys are replaced or deleted.
-export async function saveOldValues(job, namespace, keys) {
+export function saveOldValues(job, namespace, keys) {
+  return saveIfNeeded(job, namespace, keys).catch(unlessForbidden);
+}
+
+// A token that may only write can read neither old values nor marks.
+function unlessForbidden(error) {
+  if (error.code !== "forbidden") throw error;
+  return [];
+}
+
+async function saveIfNeeded(job, namespace, keys) {
   const holds = await historyHolds(namespace);
   if (holds(Infinity)) return;
   const old = [];
@@ -70,15 +80,17 @@ function* nameGroups(keys) {
 
 // Run `job.each(batches, send)` with a mark. `keys` are those that it writes. `action` is the same
 // when a person repeats this change, which then removes the mark of the first attempt. `room` are
-// writes that may go first, if the quota has no room for the mark.
+// writes that may go first, if the quota has no room for the mark; `send` is told if they did.
 export async function writeWhole(job, { namespace, action, keys, room = [] }, batches, send) {
   if (job.stopped.aborted) return;
   const { client } = session;
   const hash = hashOf(JSON.stringify(action));
-  const earlier = (await listMarks(namespace)).filter(({ name }) => name.endsWith(hash));
+  const listed = await listMarks(namespace).catch(unlessForbidden);
+  const earlier = listed.filter(({ name }) => name.endsWith(hash));
   const marks = new Map(earlier.map(({ name, version }) => [name, version]));
   const data = keys.filter((key) => !key.startsWith(RESERVED_PREFIX));
   let hasWritten = earlier.length > 0;
+  let hasMadeRoom = false;
   try {
     for (const scope of batches.length > 1 ? scopesOf(data) : []) {
       const key = scope ? `${SCOPED_PREFIX}${scope}.${hash}` : IMPORT_PREFIX + hash;
@@ -86,12 +98,12 @@ export async function writeWhole(job, { namespace, action, keys, room = [] }, ba
       const metadata = { incomplete: true };
       const version = await client.put(namespace.id, key, value, { metadata }).catch((error) => {
         if (error.code !== "quota_exceeded" || room.length === 0) throw error;
-        hasWritten = true;
+        hasWritten = hasMadeRoom = true;
         return client.write(namespace.id, [{ op: "put", key, value, metadata }, ...room]);
       });
       marks.set(key, String(version.version ?? version));
     }
-    await job.each(batches, send);
+    await job.each(batches, (batch) => send(batch, hasMadeRoom));
   } catch (error) {
     job.stop(error);
   }
@@ -109,14 +121,20 @@ export async function writeWhole(job, { namespace, action, keys, room = [] }, ba
 }
 
 // Return the marks of imports, undos and deletes that the token may read.
-export async function listMarks(namespace) {
+export async function listMarks(namespace, { linearizable = true } = {}) {
   const marks = [];
   for (const own of allowedPrefixes("")) {
     const prefix = own ? SCOPED_PREFIX + own : IMPORT_PREFIX;
-    const options = { prefix, values: true, linearizable: true };
+    const options = { prefix, values: true, linearizable };
     for await (const mark of session.client.list(namespace.id, options)) marks.push(mark);
   }
   return marks;
+}
+
+// Return whether the change of a mark may write a key with this prefix.
+export function concerns(name, prefix) {
+  const scope = name.startsWith(SCOPED_PREFIX) ? name.slice(SCOPED_PREFIX.length, -17) : "";
+  return scope.startsWith(prefix) || prefix.startsWith(scope);
 }
 
 // Return what all keys begin with. A token with several prefixes may need a mark for each.
