@@ -3,7 +3,8 @@
 A watch sends the existing keys, and then each change since it began. When it is `ready`, the last
 event of each key gives one state of the log. That needs no leader and no history, and works at an
 edge. But the watch waits for a value that is still arriving, and at a node that is cut off, it
-never arrives. Such a node does not change, so two equal lists of its keys prove the moment.
+never arrives. A node counts as cut off if it lags and its watch has fallen silent. Such a node does
+not change, so two equal lists give the state that it shows.
 
 Keeps true
 * The state is one moment, or the read fails. It has no part of a marked change, unless the node is
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 # Guesses.
 _STALLED_S: Final = 5.0  # without an event. A heartbeat shows it, and comes every 10 s
+_ARRIVING_S_MAX: Final = 60.0  # the same at a current node, where a large value may be arriving
 _CHANGES_S_MAX: Final = 60.0  # after the existing keys, and twice the time that these took
 
 # A name, with its version, metadata, expiry, headers and the place of a small value.
@@ -53,7 +55,7 @@ class _Moment:
     def __init__(self, prefix: str, spool: Spool) -> None:
         self._prefix = prefix
         self._spool = spool
-        self.lag_s = 0.0
+        self.is_cut_off = False
         self._reset()
 
     def _reset(self) -> None:
@@ -99,8 +101,9 @@ class _Moment:
             raise _Stalled
 
     def _note_lag(self, lag_s: float) -> None:
-        self.lag_s = lag_s
-        if time.monotonic() > self._event_at + _STALLED_S:
+        may_be_arriving = not (lag_s or self.is_one_moment)
+        if time.monotonic() > self._event_at + (_ARRIVING_S_MAX if may_be_arriving else _STALLED_S):
+            self.is_cut_off = bool(lag_s)
             raise _Stalled
 
     def _note_break(self, failure: Unavailable) -> None:
@@ -126,7 +129,7 @@ class _Moment:
                 step = watch.send((yield step))
                 continue
             self._take(step.item)
-            if self.is_one_moment and (self.lag_s or not self.marks):
+            if self.is_one_moment and not self.marks:
                 return
             step = next(watch)
 
@@ -139,10 +142,14 @@ def read_moment(client: Client, namespace: str, prefix: str, spool: Spool) -> It
         client._perform_plan(lambda nodes: moment.follow(nodes, namespace))  # noqa: SLF001
     except _Stalled:
         if not moment.is_one_moment:
+            if not moment.is_cut_off:
+                raise changes_too_fast() from None
+            marks = moment.marks  # a list with a prefix lacks them
             moment = _list_twice(client, namespace, prefix, spool)
+            moment.marks |= marks
     if moment.marks:
         message = f"the key {min(moment.marks)} marks a change of these keys as incomplete"
-        if not moment.lag_s:
+        if not moment.is_cut_off:
             advice = "Wait for that change, or complete it. To export it half done, add --at now."
             raise Failure(REFUSED, "incomplete", message, advice)
         say(f"Warning: {message}. The node is cut off, so the export has a part of it.")
@@ -168,7 +175,7 @@ def _list_twice(client: Client, namespace: str, prefix: str, spool: Spool) -> _M
     second = ((key.name, key.version) for key in listed(values=False))
     if any(before != after for before, after in zip_longest(first, second)):
         raise changes_too_fast()
-    moment.lag_s = client.lag_s
+    moment.is_cut_off = True
     return moment
 
 

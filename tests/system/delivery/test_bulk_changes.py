@@ -216,8 +216,24 @@ def test_export_refuses_a_half_done_change_of_its_keys(
         list(one_moment.read_moment(fleet.kv, space, "app/", spool))
 
 
+def stall_watch(monkeypatch: pytest.MonkeyPatch, lag_s: int) -> None:
+    note_lag = one_moment._Moment._note_lag
+    monkeypatch.setattr(one_moment._Moment, "_note_lag", lambda self, _: note_lag(self, lag_s))
+    monkeypatch.setattr(one_moment, "_STALLED_S", -1.0)
+    monkeypatch.setattr(one_moment, "_ARRIVING_S_MAX", -1.0)
+
+
+def test_export_whose_watch_stalls_at_a_current_node_fails(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    space = fleet.namespace({"a": b"1", "b": b"2"})
+    stall_watch(monkeypatch, lag_s=0)
+    with open_spool() as spool, pytest.raises(Failure, match="one moment"):
+        next(one_moment.read_moment(fleet.kv, space, "", spool))
+
+
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_export_whose_watch_stalls_needs_two_equal_lists(
+def test_export_whose_watch_stalls_at_a_cut_off_node_needs_two_equal_lists(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_changed: bool
 ) -> None:
     space = fleet.namespace({"a": b"1", "b": b"2"})
@@ -230,7 +246,7 @@ def test_export_whose_watch_stalls_needs_two_equal_lists(
         return page
 
     monkeypatch.setattr(fleet.kv, "list_page", list_and_write)
-    monkeypatch.setattr(one_moment, "_STALLED_S", -1.0)
+    stall_watch(monkeypatch, lag_s=30)
     with open_spool() as spool:
         keys = one_moment.read_moment(fleet.kv, space, "", spool)
         if is_changed:
