@@ -32,17 +32,25 @@ _WITHHELD: Final = (
 
 
 class Horizon(NamedTuple):
-    """A token, and the stamp from which on it may read the values of a namespace."""
+    """A token, and the stamp from which on it may read the values of a namespace.
+
+    `wall_ms` is the time of that stamp, but not after the present: stamps stay ahead for long after
+    a wrong clock, and a value that has not expired yet cannot have been gone.
+    """
 
     token: Token
     stamp: Stamp
+    wall_ms: float
 
     def withholds(self, txn: StoreReadTransaction, row_key: RowKey, row: bytes) -> bool:
         """Return whether the token must not get the content, metadata or headers of a row."""
         return (
             _stamp_of(row) <= self.stamp
             and not self.token.allows(Permission.WRITE, row_key[0], None, [row_key[1]])
-            and not _has_lasted(txn, row_key, row, self.stamp)
+            and (
+                0 < row_expires_at(row) * 1_000 <= self.wall_ms
+                or not _has_lasted(txn, row_key, row, self.stamp)
+            )
         )
 
     def require(self, txn: StoreReadTransaction, row_key: RowKey, row: bytes) -> None:
@@ -52,7 +60,9 @@ class Horizon(NamedTuple):
             raise RequestError("forbidden", f"this value of {key[:80]!r} {_WITHHELD}")
 
 
-def horizon_of(txn: StoreReadTransaction, token: Token, namespace: NamespaceId) -> Horizon:
+def horizon_of(
+    txn: StoreReadTransaction, token: Token, namespace: NamespaceId, now_s: float
+) -> Horizon:
     """Return the horizon of a token that may read a namespace in this transaction."""
 
     def written(key: bytes) -> Stamp:
@@ -63,13 +73,11 @@ def horizon_of(txn: StoreReadTransaction, token: Token, namespace: NamespaceId) 
     stamp = written(token_key(token.token_hash))
     if token.since:
         stamp = Stamp(max(token.since, min(stamp, written(namespace_key(namespace)))))
-    return Horizon(token, stamp)
+    return Horizon(token, stamp, min(stamp_wall_ms(stamp), now_s * 1_000))
 
 
 def _has_lasted(txn: StoreReadTransaction, row_key: RowKey, row: bytes, stamp: Stamp) -> bool:
-    """Return whether a row that was written up to a stamp was still the value of its key then."""
-    if 0 < row_expires_at(row) * 1_000 <= stamp_wall_ms(stamp):
-        return False
+    """Return whether a row that was written up to a stamp was not yet replaced then."""
     stored = txn.row(*row_key)
     if stored is not None and row in (stored, shown_of(txn, stored)):
         return True

@@ -84,6 +84,10 @@ def test_only_member_that_boots_a_month_ahead_hides_values_but_removes_nothing()
             assert next(watch).event == "reset"
             wait_until(lambda: n1.ask("GET", "/v1/data/session").body == b"alive")
             assert len(list(client.history("data", "price"))) == 2
+            # The stamp of a new token is still a month ahead, and so after the expiry.
+            reader = n1.with_token(n1.new_token("read"))
+            (session,) = client.history("data", "session")
+            assert reader.ask("GET", f"/v1/data/session?version={session.version}").body == b"alive"
             kvp2p_at(n1, "namespace", "undelete", "deleted")
             assert client.get("deleted", "key") == b"kept"
 

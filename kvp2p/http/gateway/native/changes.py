@@ -47,13 +47,13 @@ def changes_page(view: CurrentView, exchange: Exchange) -> AuthoredPage:
     token = view.token(exchange.authorization)
     found = view.token_checker.namespace(view.open(), token, exchange.namespace, READ, [prefix])
     txn = view.open().transaction
-    horizon = horizon_of(txn, token, namespace)
+    now_s = view.replica.now()
+    horizon = horizon_of(txn, token, namespace, now_s)
     asked = member_names(txn) if flag_of(query, b"authors") else {}
     changes_left = limit_of(query, HISTORY_PAGE_DEFAULT)
     if asked:
         changes_left = min(changes_left, AUTHORS_PAGE_MAX)
     bytes_left = LIST_VALUES_BYTES_MAX
-    now_s = view.replica.now()
     items: list[tuple[str, bytes]] = []
     writable: set[str] = set()
     cursor: Version | None = None

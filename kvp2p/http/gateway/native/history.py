@@ -126,7 +126,7 @@ class HistoryHandler:
 
     def _horizon(self, exchange: Exchange, namespace: NamespaceId) -> Horizon:
         token = self.view.token(exchange.authorization)
-        return horizon_of(self.view.open().transaction, token, namespace)
+        return horizon_of(self.view.open().transaction, token, namespace, self.view.replica.now())
 
     async def versions(self, exchange: Exchange) -> Response:
         """Answer `?history`: a page of the versions of a key, the newest first."""

@@ -266,7 +266,9 @@ class Watchers:
         after = newest or query.get(b"after")
         awaited = _AWAITED_PREFIX.search(fields.values.get(b"prefer", b""))
         # The horizon stays when the title moves: the watch then starts over with the present keys.
-        horizon = horizon_of(self._view.open().transaction, token, namespace)
+        horizon = horizon_of(
+            self._view.open().transaction, token, namespace, self._view.replica.now()
+        )
         has_marks = bool(_MARKS.search(fields.values.get(b"prefer", b"")))
         watch = Watch(
             namespace,
