@@ -207,6 +207,13 @@ def test_room_is_not_too_large_if_only_some_shares_are_read(
         assert 0 < room_of(log, namespace) <= room
 
 
+def test_room_is_zero_only_without_a_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history_shares, "_SHARES_READ_MAX", 0)
+    with new_log().store.read() as txn:
+        rooms = [history_shares.Room(txn.tables, limit, limit) for limit in (0, 100_000)]
+    assert [room.for_share(SPACE, 0) for room in rooms] == [0, 1]
+
+
 def test_deleted_and_purged_key_takes_no_more_than_clients_count() -> None:
     log = new_log()
     log.write(Put(SPACE, b"name", b"value", metadata=b"123"))

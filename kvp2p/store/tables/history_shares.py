@@ -96,7 +96,9 @@ class Room:
             return level + others - (min(kept, level) if is_read else kept)
 
         level = bisect_right(range(1, self._bytes_max + 1), self._bytes_max, key=total_at)
-        return level if level == self._bytes_max else level - level // _TURN_DIVISOR
+        if level == self._bytes_max:
+            return level
+        return max(1, level - level // _TURN_DIVISOR)  # 0 says that the node keeps no history
 
 
 class HistoryShares:
