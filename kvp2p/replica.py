@@ -202,7 +202,7 @@ class PublicReplica:
                 if self._is_closed or monotonic() >= deadline:
                     raise
             except RequestError as error:
-                if error.code != "not_ready":
+                if error.code != "not_ready" or monotonic() >= deadline:
                     raise
             sleep(_CHECK_S)
 

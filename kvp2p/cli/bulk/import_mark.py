@@ -161,7 +161,10 @@ class ChangeMarks:
 
 
 _REMEDIES: Final = {
-    "forbidden": "If the token or the site has prefixes, change one at a time, with --prefix.",
+    "forbidden": (
+        "If the token or the site has prefixes, change one at a time, with --prefix. "
+        "That needs nodes of 0.4.0 or later."
+    ),
     "quota_exceeded": "Make room for one key.",
 }
 

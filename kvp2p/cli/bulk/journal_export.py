@@ -172,9 +172,7 @@ class JournalExport:
                 "# The lost epoch has ended this access. It may include your token:"
             )
         for command, row in revocations:
-            # Each child that was revoked with a token has a line of its own.
-            choice = " --keep-children" if command.startswith("token ") else ""
-            self._suggest(command + choice, is_certain=not row.conflict)
+            self._suggest(command, is_certain=not row.conflict)
 
     def _write_namespace(self, keys: dict[str | None, _LastWrites]) -> None:
         own_rows = [write.row for write in _by_time(keys.pop(None, {}))]

@@ -24,7 +24,7 @@ _IMPORT_AGAIN: Final = "import the export of its old outbox, even if you have do
 def rescue_steps(edge: str = "NAME", site: str = "") -> str:
     """Return how to save the queued writes of an edge. The cluster may need to know its `site`."""
     return (
-        "stop it, and run `kvp2p outbox export --dir DIR > outbox.json` on its machine. Then run "
+        "stop it, and run `kvp2p outbox export --dir DIR -o outbox.json` on its machine. Then run "
         f"`kvp2p outbox import {edge} outbox.json{site and f' --site {site}'}` at a member, and "
         "let the machine join again with an empty directory"
     )

@@ -19,6 +19,7 @@ In and out: a restored store and an `ArchiveReader` in; a `LaterAccess` out, who
 import json
 import time
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import batched
 from typing import Final
@@ -44,7 +45,7 @@ from kvp2p.core.data.system_rows import (
     token_key,
 )
 from kvp2p.core.data.trust import TRUST_PREFIX, TrustRule
-from kvp2p.core.errors import ArchiveError, ConfigError
+from kvp2p.core.errors import ArchiveError, ConfigError, RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, version_ms
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction, system_rows_under
@@ -113,11 +114,11 @@ def find_later_access(
         for key, row in system_rows_under(txn, prefix)
         if is_value(row)
     }
-    tokens = {
-        key: decode_token(key, row_body(row))
-        for key, row in rows.items()
-        if key.startswith(TOKEN_PREFIX)
-    }
+    tokens: dict[bytes, Token] = {}
+    for key, row in rows.items():
+        if key.startswith(TOKEN_PREFIX):
+            with suppress(RemoteProtocolError):  # an invalid row lets no caller in
+                tokens[key] = decode_token(key, row_body(row))
     if unknown := sorted({*revived} - {token.token_id for token in tokens.values()}):
         raise ConfigError(
             f"the restored cluster has no token or trust rule with the id {unknown[0][:80]!r}; "

@@ -130,7 +130,7 @@ def test_revocations_are_repeated_after_the_imports(tmp_path: Path) -> None:
         f"kvp2p import {ID} {tmp_path}/s-{ID}.json",
         "kvp2p edge remove till-1",
         "kvp2p join-token revoke " + "cd" * 8,
-        "kvp2p token revoke ab --keep-children",
+        "kvp2p token revoke ab",
     ]
 
 

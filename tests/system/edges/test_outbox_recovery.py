@@ -366,7 +366,7 @@ def test_tills_that_cannot_follow_a_restore_are_named_and_imported(
     )
     for text in (said, member.command("status").stderr):
         assert re.search(r"(may queue writes|in this epoch): till\.", text)
-        assert "`kvp2p outbox export --dir DIR > outbox.json`" in text
+        assert "`kvp2p outbox export --dir DIR -o outbox.json`" in text
         assert "`kvp2p outbox import NAME outbox.json`" in text
 
     assert (till.stop(), late.stop()) == (0, 0)

@@ -264,7 +264,12 @@ class SyncedDirectory:
         """Record that the present files are also those of a state that changes none."""
         manifest = self._labelled(replace(new.old, files=new.files), state)
         if manifest != self.manifest:
-            self._store(replace(self._record, manifest=manifest))
+            try:
+                self._store(replace(self._record, manifest=manifest))
+            except OSError:
+                # Any write moves the positions. A full disk must not fail files that are current.
+                if replace(manifest, positions=new.old.positions) != self.manifest:
+                    raise
         self._layout.repair()
 
     def _labelled(self, manifest: StateManifest, state: KeyState) -> StateManifest:

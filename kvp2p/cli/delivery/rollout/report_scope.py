@@ -92,8 +92,8 @@ def possible_forgers(of_reports: Sequence[SiteAccess]) -> list[str]:
 def require_own_prefixes(client: Client, reports: str) -> None:
     """Refuse unless members check that each site writes only its own reports."""
     if (sites := sites_of(client, reports)) is None:
-        message = "--reports needs members of 0.3.0 or later"
-        raise Failure(REFUSED, "upgrade_required", message, "Upgrade them, and finalize.")
+        message = "this node cannot say which sites may write reports"
+        raise Failure(REFUSED, "refused", message, "Ask a member of 0.3.0 or later.")
     if not (forgers := possible_forgers(sites)):
         return
     found = client.find_namespace(reports)

@@ -455,7 +455,7 @@ class PublisherMachine:
         return (
             f"{EDGE_REMOVED if is_removed else unsure}. To use this machine again, run `kvp2p "
             "init` with an empty directory. First save its queued writes with `kvp2p outbox "
-            "export` and `import`"
+            "export --dir DIR` and `import`"
         )
 
     def _on_proof(self, session: _Session, proof: messages.EdgeProof) -> None:
