@@ -451,8 +451,9 @@ class MirrorSource:
     def _load(self, mirror: Mirror) -> None:
         if self.file is None:
             return
+        content = b""
         try:
-            saved = json.loads(_read_unless_planted(self.file))
+            saved = json.loads(content := _read_unless_planted(self.file))
             if saved["format"] != FILE_FORMAT:
                 found = f"it has format {saved['format']}"
                 raise ValueError(f"{found}, and this client reads format {FILE_FORMAT}")
@@ -470,6 +471,9 @@ class MirrorSource:
         except FileNotFoundError:
             pass
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            if not may_be_state_file(content):
+                message = f"{self.file} is not the file of a mirror, and would be replaced"
+                raise ValueError(f"{message}; name another file") from None
             _LOG.warning("the mirror cannot read %s, and starts without it: %s", self.file, error)
 
     def _is_save_due(self, mirror: Mirror) -> bool:
@@ -512,6 +516,11 @@ class MirrorSource:
             Path(name).replace(file)
         finally:
             Path(name).unlink(missing_ok=True)
+
+
+def may_be_state_file(content: bytes) -> bool:
+    """Return whether a file begins as ours do, or is empty or zeroed, as after a crash."""
+    return not content.strip(b"\0") or content.startswith(b'{"format":')
 
 
 def _read_unless_planted(file: Path) -> bytes:

@@ -58,7 +58,11 @@ def test_mirror_starts_from_its_file_and_catches_up(
     connect: Connect, admin: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "copy"
-    file.write_text("damaged")
+    file.write_text("PASSWORD=only copy")
+    with pytest.raises(ValueError, match="not the file of"), connect().mirror(space, file=file):
+        pass
+    assert file.read_text() == "PASSWORD=only copy"
+    file.write_text('{"format": damaged')
     with connect().mirror(space, file=file) as mirror:
         headers = {"content-encoding": "br"}
         admin.write(space, [KeyPut("kept", b"\xff", headers=headers), KeyPut("gone", "")])

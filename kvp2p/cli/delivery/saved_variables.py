@@ -18,7 +18,9 @@ import msgspec
 from msgspec import field
 
 from kvp2p.cli.delivery.followed_keys import StateRefused
+from kvp2p.cli.failures import usage
 from kvp2p.cli.output import say
+from kvp2p.client.mirror import may_be_state_file
 from kvp2p.core.formats import MapStruct
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
@@ -47,15 +49,18 @@ class SavedVariables:
         return self._in_file.positions if self._in_file else {}
 
     def load(self) -> dict[str, str] | None:
-        """Return the variables, or None if there is no file. Raises StateRefused."""
+        """Return the variables, or None if there is no file. Raises StateRefused and Failure."""
         try:
             # Without O_NONBLOCK, a pipe in its place would keep the program from starting.
             with os.fdopen(os.open(self.path, os.O_RDONLY | os.O_NONBLOCK), "rb") as stream:
                 status = os.fstat(stream.fileno())
                 is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
+                content = stream.read() if is_own else b""
+                if not may_be_state_file(content):
+                    usage(f"{self.path} is not a state file, and would be replaced; name a new one")
                 if not is_own or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
                     raise StateRefused("it must be a file of this user that no other can write")
-                found = msgspec.json.decode(stream.read(), type=_SavedState)
+                found = msgspec.json.decode(content, type=_SavedState)
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:

@@ -1680,13 +1680,15 @@ class MirrorFile {
   }
 
   async load() {
+    let text = "";
     try {
       const folder = process.getBuiltinModule("node:path").dirname(this.path);
       const isShared = (await this.#fs.stat(folder)).mode & 0o1000; // sticky, as /tmp is
       if (isShared && (await this.#fs.lstat(this.path)).uid !== process.geteuid()) {
         throw new Error("another user has put it into a shared folder");
       }
-      const saved = JSON.parse(await this.#fs.readFile(this.path, "utf8"));
+      text = await this.#fs.readFile(this.path, "utf8");
+      const saved = JSON.parse(text);
       if (saved.format !== FILE_FORMAT) {
         const found = `it has format ${saved.format}`;
         throw new Error(`${found}, and this client reads format ${FILE_FORMAT}`);
@@ -1698,6 +1700,11 @@ class MirrorFile {
       this.#position = String(saved.position ?? "");
       return { values, currentAt: saved.current_at, position: this.#position };
     } catch (error) {
+      // Ours begin with their format. After a crash, one may be empty or zeroed.
+      if (!/^(\{"format":|\0*$)/.test(text)) {
+        const message = `${this.path} is not the file of a mirror, and would be replaced`;
+        throw new TypeError(`${message}; name another file`);
+      }
       const message = `the mirror cannot read ${this.path}, and starts without it: ${error}`;
       if (error.code !== "ENOENT") console.warn(message);
       return null;

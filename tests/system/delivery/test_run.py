@@ -53,7 +53,10 @@ def test_state_file_is_private_and_counts_only_for_the_same_keys_and_rules(fleet
     file.chmod(0o620)
     assert "no other can write" in run(status=1)
     fleet.kv.delete(space, "env/LD_PRELOAD")
-    file.write_text("damaged")
+    file.write_text("PASSWORD=only copy")
+    assert "is not a state file" in run(status=2)
+    assert file.read_text() == "PASSWORD=only copy"
+    file.write_text('{"format":damaged')
     assert run().endswith("has 2\n")
     assert run(*offline).endswith("has 2\n")
 
