@@ -1,8 +1,8 @@
 """The files that `kvp2p sync --template` renders from the keys, with Jinja.
 
 Decides: a template is a local file. Values are only its data, and are never rendered themselves.
-Keeps true: an undefined name or key is an error. A value is read only if the template uses it, and
-the output has a limit [I9].
+Keeps true: an undefined name or key is an error, and so is an invalid number without a default.
+A value is read only if the template uses it, and the output has a limit [I9].
 In and out: a state of the keys in; the parts of a file out. Raises StateRefused, and the errors of
 the client.
 """
@@ -11,11 +11,13 @@ import json
 import shlex
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Final
 
 from jinja2 import StrictUndefined, TemplateSyntaxError, Undefined
+from jinja2.filters import do_float, do_int
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from kvp2p.cli.delivery.followed_keys import FollowedKey, FollowedKeys, StateRefused
@@ -40,6 +42,9 @@ class FileTemplate:
             undefined=_UndefinedName, keep_trailing_newline=True, finalize=_require_data
         )
         environment.filters["fromjson"] = lambda text: json.loads(str(text))
+        # Jinja's own filters turn a text that is no number into 0.
+        environment.filters["int"] = partial(_number, do_int)
+        environment.filters["float"] = partial(_number, do_float)
         environment.filters["quote"] = lambda text: shlex.quote(str(text))
         try:
             with open_file(Path(file)) as stream:
@@ -68,6 +73,18 @@ class FileTemplate:
             raise
         except Exception as error:  # the expressions of a template can raise any error
             raise StateRefused(f"the template of {self.name} has failed: {error}") from error
+
+
+def _number(
+    convert: Callable[..., float | None],
+    text: object,
+    default: float | None = None,
+    *base: int,
+    **options: int,
+) -> float:
+    if (number := convert(text, default, *base, **options)) is None:
+        raise ValueError("a value is not a number, and its filter has no default")
+    return number
 
 
 class TemplateValues:

@@ -132,11 +132,13 @@ def test_sync_ends_when_its_directory_is_gone(fleet: Fleet) -> None:
 @pytest.mark.long
 def test_template_follows_its_keys_and_a_missing_key_keeps_the_files(fleet: Fleet) -> None:
     space = fleet.namespace({"app/port": b"80", "other": b"1"})
-    write_files(fleet.folder, {"app.conf.j2": b'listen {{ keys["port"] }};\n'})
+    write_files(fleet.folder, {"app.conf.j2": b'listen {{ keys["port"] | int }};\n'})
     options = ("--prefix", "app/", "--template", "app.conf.j2", "--with-keys")
     machine = fleet.machine("till", space, *options)
     fleet.kv.put(space, "app/port", "81")
     machine.wait_for("Switched", 2)
+    fleet.kv.put(space, "app/port", "82a")
+    machine.wait_for("a value is not a number")
     fleet.kv.delete(space, "app/port")
     machine.wait_for("there is no key 'port'")
     assert fleet.files("till") == {"port": b"81", "app.conf": b"listen 81;\n"}
