@@ -3,7 +3,7 @@
 import json
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -89,7 +89,7 @@ class Case(NamedTuple):
     call: str
     attempts: str
     result: str
-    addresses: str = "ab"
+    addresses: Sequence[str] = "ab"
     retry_s: int = 0
 
 
@@ -115,7 +115,7 @@ CASES = [
     Case("increment", "a+moved a+moved b+ok", "ok"),
     Case("increment", "a+moved a+moved", "title_changed", "a"),
     Case("increment", "a+lost b+moved", "unknown 10 with key"),
-    Case("increment", "a+lost b+moved c+repeated", "ok", "abc"),
+    Case("increment", "a+lost b+moved b+repeated", "ok", ("a", "b1", "b2")),  # in either order
     Case("copy", "a+queued b+moved", "1 at a"),
     # A key is dropped only if the client has made it, and no attempt was unknown.
     Case("increment", "a+old a-ok", "ok"),
@@ -168,7 +168,7 @@ class ScriptedNodes(ThreadingHTTPServer):
         self.pages: dict[str, list[list[dict[str, Any]]]] = {}
         self.awaited = ""  # by the last read
 
-    def urls(self, addresses: str) -> list[str]:
+    def urls(self, addresses: Sequence[str]) -> list[str]:
         return [f"http://127.0.0.1:{self.server_port}/{address}" for address in addresses]
 
     def expect(self, attempts: str) -> None:
