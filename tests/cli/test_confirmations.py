@@ -69,6 +69,12 @@ def test_shop_keeps_its_prices_and_sales_when_a_script_names_too_few_rights(
     run(cluster, "edge remove till --yes")
 
 
+def test_rename_names_the_sites_that_would_get_the_keys(cluster: EdgeCluster) -> None:
+    cluster.admin.set_site("cafe", read=["drinks-*"])
+    said = assert_refused(cluster, "namespace rename secrets drinks-secrets")
+    assert "the edges of cafe get all its keys" in said
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("harmless", "harmful"),

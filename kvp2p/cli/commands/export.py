@@ -92,6 +92,13 @@ def export(
         bucket = bucket_url(bucket)
     if (from_backup, from_archive) != (None, None):
         require_extra("server", "an export from a backup or an archive")
+    keys = [
+        Path(place.removeprefix("file:"))
+        for place in (key, master_key)
+        if place and place.startswith("file:")
+    ]
+    if output is not None and any(output.resolve() == file.resolve() for file in keys):
+        usage(f"--output would replace the key {output}; choose another file")
     if from_archive is not None:
         with (
             exiting_on_signals(),

@@ -85,7 +85,8 @@ def import_file(
 
     In a directory, each path is a key, and its name gives the content type. .git and links that
     leave the directory are never read. --dry-run prints a diff. If git ignores some of the files,
-    such as .env, the command refuses until --exclude or --include decides about each.
+    such as .env, the command refuses until --exclude or --include decides about each. In a
+    directory that git ignores as a whole, such as dist, all files are published.
 
     A flat JSON object has a key in each field: {"theme": "dark", "port": 8080}.
 
@@ -164,6 +165,9 @@ def import_file(
         "--continue is only for --replace; without that, the same command continues": (
             continues and not replaces
         ),
+        "the next import would publish the file of --save-old; put it outside the directory": (
+            is_directory and old_values_file is not None and _is_below(old_values_file, file)
+        ),
         "--exit-code is only for --dry-run": fails_on_difference and not is_dry_run,
     }.items():
         if is_wrong:
@@ -212,3 +216,9 @@ def import_file(
         result = import_writes(session, namespace, writes, spool, skipped, import_options)
     if result is not None:
         report_tally(session, result.tally, "import", result.advice, result.counts, wait)
+
+
+def _is_below(file: Path, directory: Path | None) -> bool:
+    return directory is not None and Path(os.path.realpath(file)).is_relative_to(
+        directory.resolve()
+    )

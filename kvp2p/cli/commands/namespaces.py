@@ -13,6 +13,7 @@ from typing import Annotated, Final, Literal
 from msgspec import structs
 
 from kvp2p.cli.admin.object_stores import require_bucket, wait_for_move
+from kvp2p.cli.admin.withdrawn_rights import rights_by_name
 from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.output import confirm, print_table, say
@@ -43,6 +44,7 @@ from kvp2p.client.status.bucket import shown_storage
 from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.quotas import used_of_quota
 from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
+from kvp2p.core.data.edges import matches_title
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MAX,
@@ -346,6 +348,8 @@ def rename(
             f"Warning: edges of {names} hold or write this namespace. They lose it unless the "
             "rights of their site match the new title. Their queued writes may be rejected."
         )
+    if gaining := sorted(_sites_holding(session, title) - {site.name for site in sites}):
+        say(f"With the new title, the edges of {some_of(gaining, len(gaining))} get all its keys.")
     if not yes:
         question = f"Rename {found.title!r} to {title!r}? Programs that use the old title fail."
         confirm(question, "nothing was renamed")
@@ -412,6 +416,18 @@ def _sites_of(session: Session, namespace: str) -> list[SiteAccess]:
     with suppress(Failure), session.client() as client:
         return client.namespace_sites(namespace)
     return []
+
+
+def _sites_holding(session: Session, title: str) -> set[str]:
+    """Return the sites that would hold a namespace with a title, if this token can know."""
+    with suppress(Failure), session.client() as client:
+        return {
+            name
+            for name, rights in rights_by_name(client.sites()).items()
+            if any(matches_title(pattern, title) for pattern in rights.held)
+            and not any(matches_title(pattern, title) for pattern in rights.write_only)
+        }
+    return set()
 
 
 def _delete_forever(session: Session, name: str, *, is_confirmed: bool) -> None:

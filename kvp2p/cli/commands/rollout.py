@@ -146,7 +146,8 @@ def rollout(
     far. If it fails before the change, the stage stays as it is. $KVP2P_PHASE is then `waiting`.
 
     If git ignores some of the files, such as .env, the command refuses until --exclude or
-    --include decides about each. Keys that --exclude matches stay as they are.
+    --include decides about each. Keys that --exclude matches stay as they are. In a directory that
+    git ignores as a whole, such as dist, all files are published.
 
     All stages so far are undone if a machine refuses the change or falls silent, if the check
     fails, or if another writer changes a key. That key is left alone. A machine that runs the

@@ -176,6 +176,7 @@ def test_options_that_do_not_fit_together_are_wrong_usage(
     for options, reason in [
         (("--from-backup", backups.plain, "--url", "http://127.0.0.1:1"), "asks no node"),
         (("--from-backup", backups.plain, "-o", backups.plain), "would replace the backup"),
+        (("--from-archive", "file:///a", "--key", "file:k", "-o", "k"), "would replace the key"),
         (("--master-key", "file:key"), "only for --from-backup"),
     ]:
         result = run_command("export", "settings", *options)

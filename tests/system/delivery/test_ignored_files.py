@@ -95,6 +95,18 @@ def test_only_a_directory_that_is_ignored_as_a_whole_needs_no_option(
         assert refusal_of(dist).document == {"ignored": ignored}
 
 
+def test_pattern_that_is_typed_as_a_path_of_the_shell_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = write_files(tmp_path, FILES) / "config"
+    monkeypatch.chdir(tmp_path)
+    for pattern in ("config/.env", "./config/.env", "./.env", f"{config}/.env"):
+        assert refusal_of(config, exclude=[pattern]).message.endswith("; write /.env")
+    for folder in (tmp_path, config):
+        monkeypatch.chdir(folder)
+        assert keys_of(config, exclude=["/.env", "/config/key", "a/b", "**/c"]) == ["app.conf"]
+
+
 def test_tracked_file_is_not_ignored(tmp_path: Path) -> None:
     write_files(checkout(tmp_path), FILES)
     subprocess.run(["git", "add", "--force", "config/.env"], cwd=tmp_path, check=True)

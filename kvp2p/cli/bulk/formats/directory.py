@@ -80,6 +80,8 @@ def read_directory(
         directory.stat()  # `resolve` would raise another error for a loop of links
         refuse_link_of_checkout(directory)
         targets = {directory: directory.resolve()}
+        for pattern in (*skipped.excluded.lines, *(include or ())):
+            _refuse_path_of_the_shell(pattern, targets[directory])
         paths = _paths([targets[directory]], "", skipped, targets)
         for count, (key, path) in enumerate(paths, start=1):
             if count > PATHS_MAX:
@@ -105,6 +107,21 @@ def read_directory(
     if others := len(files) - len(writes):
         say(f"Skipped, because they lack the prefix: {others}")
     return writes
+
+
+def _refuse_path_of_the_shell(pattern: str, root: Path) -> None:
+    """Refuse a pattern such as `config/.env` for the directory `config`. It would match nothing."""
+    path = Path(os.path.realpath(Path(pattern).parent), Path(pattern).name)
+    meant = path.relative_to(root).as_posix() if root in path.parents else None
+    is_misplaced = (
+        meant not in (None, pattern.strip("/"))
+        and "/" in pattern.rstrip("/")
+        and not pattern.startswith("*")
+        and not exists(root / pattern.lstrip("/"))
+    )
+    if is_misplaced or pattern.startswith(("./", "../")):
+        right = shlex.quote(f"/{meant or Path(pattern).as_posix().removeprefix('../')}")
+        usage(f"the pattern {pattern!r} must be relative to the directory; write {right}")
 
 
 def _refuse_ignored(
