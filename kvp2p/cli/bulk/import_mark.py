@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.bulk.reads import pages_ahead, unless_forbidden
@@ -28,6 +29,7 @@ from kvp2p.cli.reserved_keys import (
     ROLLOUT_KEY,
     change_mark,
     holds_back,
+    is_reserved,
     marks_incomplete,
 )
 from kvp2p.cli.session import Session
@@ -208,7 +210,7 @@ class UndoneMarks(ChangeMarks):
             for listed in (IMPORT_PREFIX, _start_of_marks(prefix), ROLLOUT_KEY):
                 with unless_forbidden():
                     for mark in _marks_at(client, namespace, point, listed):
-                        _require_whole(mark, prefix)
+                        _require_whole(client, namespace, point, mark, prefix)
                         earlier.add(mark.name)
             self._read(client, lambda key, is_within: is_within and key not in earlier)
 
@@ -226,12 +228,32 @@ def _marks_at(client: Client, namespace: str, point: int | str, start: str) -> I
         yield from (key for key in page.keys if key.then)
 
 
-def _require_whole(mark: KeyAt, prefix: str) -> None:
-    """Refuse a point within a change, unless its mark still holds the readers back."""
+def _require_whole(
+    client: Client, namespace: str, point: int | str, mark: KeyAt, prefix: str
+) -> None:
+    """Refuse a point within a change, unless its mark still holds the readers back.
+
+    The point may lie between the last write of the change and the delete of its mark.
+    """
+
+    def changed_since(at: int | str) -> Iterator[tuple[str, str | None]]:
+        pages = pages_ahead(
+            lambda cursor: client.list_at(namespace, at, prefix, changed=True, cursor=cursor)
+        )
+        keys = (key for page in pages for key in page.keys if not is_reserved(key.name))
+        return ((key.name, key.then.version if key.then else None) for key in keys)
+
     then, now = mark.then, mark.now
     if then is None or not holds_back(mark.name, then.metadata, prefix):
         return
     if now is None or not marks_incomplete(now.metadata):
+        later = [
+            past for past in client.history(namespace, mark.name) if past.version > then.version
+        ]
+        if later and later[-1].event == "delete":
+            pairs = zip_longest(changed_since(point), changed_since(later[-1].version))
+            if all(first == second for first, second in pairs):
+                return
         before = shown_time(version_ms(Version(bytes.fromhex(then.version))) - 1)
         raise Failure(
             REFUSED,

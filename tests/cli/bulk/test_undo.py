@@ -133,6 +133,18 @@ def test_mark_of_an_import_stays_unless_all_of_that_import_is_undone(
     assert undone(amid, "--prefix", "g", "--yes")[0] == 0
 
 
+def test_undo_goes_back_to_the_last_write_of_a_finished_import(
+    run_command: Run, kv: Client, space: str
+) -> None:
+    kv.put(space, mark := f".kvp2p/import/{'0' * 16}", '""', metadata={"incomplete": True})
+    first, last = (kv.put(space, key, "imported") for key in "ab")
+    kv.delete(space, mark)
+    kv.put(space, "b", "wrong")
+    assert run_command("undo", space, "--to", first, "--yes").status == 3
+    assert run_command("undo", space, "--to", last, "--yes").status == 0
+    assert kv.get(space, "b") == b"imported"
+
+
 def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history(
     run_command: Run, kv: Client, space: str
 ) -> None:
