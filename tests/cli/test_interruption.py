@@ -249,8 +249,8 @@ def test_page_of_another_program_is_not_taken_for_a_value(kvp2p: Run, node: Node
     assert "not from a kvp2p node" in result.err
 
 
-def test_error_page_with_403_means_that_nothing_was_written(kvp2p: Run, node: Node) -> None:
+def test_error_page_with_403_leaves_the_outcome_unknown(kvp2p: Run, node: Node) -> None:
     node.page = (403, b"<html>Forbidden</html>")
     result = kvp2p("token", "create", "web", "-p", "read")
-    assert result.status == 3
-    assert "Check the address" in result.err
+    assert result.status == 4
+    assert "answered 403, but not like a kvp2p node" in result.err

@@ -130,7 +130,7 @@ def test_expiry_is_sent_and_shown(kvp2p: Run, node: Node) -> None:
     ]
     node.expiries[b"a"] = 2**53 - 1
     assert "285428751-11-12T07:36:31Z" in kvp2p("list", "settings", "-l").out.decode()
-    assert kvp2p("list", "settings").out == b"a\n"
+    assert kvp2p("list", "settings").out == b"a\nb\nc\n"
 
 
 # --- Ctrl-C and a terminal

@@ -197,9 +197,9 @@ def restore(
     Tokens and trust rules that were revoked after the restored time stay revoked. The command
     lists them, and the machines that were removed later. It asks if it cannot read all of that.
 
-    From a backup, the node has the id and the settings of the original node. The original node
-    must not run any more. The restored node cannot lead until it has copied the newer writes of
-    another member.
+    From a backup, the node has the id and the settings of the original node.
+    The original node must not run any more. The restored node cannot lead until it has copied the
+    newer writes of another member.
 
     WARNING: with --lead-alone, the node starts a new epoch and leads at once. It gets no newer
     writes from other members. Use it only if there is no other member. It knows later
