@@ -17,6 +17,7 @@ from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.core.data.system_rows import hash_token
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.server.offline.data_directory import create_edge, create_member
+from kvp2p.store.reads.replica import Replica as StoreReader
 from kvp2p.testing.ports import choose_ports
 from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
@@ -80,7 +81,7 @@ def assert_cut_off(cluster: EdgeCluster, *stolen: Node) -> None:
     for node in stolen:
         wait_until(lambda: b"removed" in node.ask("GET", "/readyz").body)  # noqa: B023
         assert node.stop() == 0
-        with Replica(node.directory) as replica:
+        with StoreReader(node.directory) as replica:  # a thief ignores the removal
             assert replica.get("menu", key) is None
 
 
