@@ -15,8 +15,10 @@ ACCEPTED = frozenset(
     {
         # Only a store of format 3 has the new fields, and 0.2 cannot open it. Without them, the
         # bytes are those of 0.2 (`short_array`), as the saved records of the releases show.
-        "outbox message: fields was 6, and is now 8",
+        "outbox message: fields was 6, and is now 9",
         "outbox record: fields was 2, and is now 4",
+        # The ninth is written only from cluster version 4 on, when 0.3 cannot open the store.
+        "outbox message: fields was 8, and is now 9",
         # They stopped at a page with the exit code 0, so a script took a part for all.
         "kvp2p history > --limit: default was 100, and is now none",
         "kvp2p list > --limit: default was 1000, and is now none",

@@ -45,6 +45,8 @@ def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Ite
     monkeypatch.setenv("KVP2P_TOKEN", cluster.token)
     with Client() as client:
         yield client
+        for namespace in client.namespaces():  # each would keep its share of the history
+            client.admin("DELETE", f"/namespaces/{namespace.id}")
 
 
 @pytest.fixture
@@ -362,7 +364,8 @@ def test_export_and_unchanged_import_of_large_values_wait_for_the_rate(
     versions = kv.put_many(space, {f"{number:02}": os.urandom(40_000) for number in range(25)})
     options = token_for(kv, "read", "write", requests_per_second=10)
     exported = run_command("export", space, *options)
-    assert (exported.status, len(json.loads(exported.out))) == (0, 25)
+    assert exported.status == 0, exported.err
+    assert len(json.loads(exported.out)) == 25
     time.sleep(1)  # the command looks the title up only once
     imported = run_command("import", space, "-", *options, stdin=exported.out)
     assert (imported.status, "nothing to write" in imported.err) == (0, True)
