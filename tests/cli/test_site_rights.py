@@ -82,7 +82,7 @@ def test_only_set_and_import_remove_a_write_prefix_and_name_it(cli: Cli, tmp_pat
     assert cli("site", "import", str(file), "--json").document["changes"] == []
     assert b"\ta=rome/\n" in cli("site", "list").out
     file.write_text('[sites.rome]\nqueue = ["a"]')
-    assert "rome: write-prefix a=rome/" in cli("site", "import", str(file)).err
+    assert "rome: write-prefix a=rome/" in cli("site", "import", str(file), "--yes").err
 
 
 def test_undo_changes_only_the_keys_below_the_write_prefix_of_its_token(cli: Cli) -> None:
