@@ -19,6 +19,7 @@ from typing import Final
 from kvp2p.cli.failures import usage
 
 OUTPUT_BYTES_MAX: Final = 1_000  # a report carries them; guess
+_KILLED_S_MAX: Final = 5.0  # guess
 _POLL_S: Final = 0.05
 
 
@@ -79,7 +80,9 @@ def _wait_for(
     finally:
         if process.returncode is None:
             signal_group(process, signal.SIGKILL)
-            process.wait()
+            # Ctrl-C within `wait` can leave its lock held. Without a limit, this would then hang.
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_KILLED_S_MAX)
 
 
 def reap_orphans(own: subprocess.Popen[bytes] | None = None) -> None:
