@@ -177,7 +177,7 @@ def test_removed_edge_refuses_a_linearizable_read_for_good() -> None:
     world.change_edge("till")
     world.run_until(edge.machine.unready_reason, 20)
     refusal = edge.outcome(edge.write())
-    assert (refusal.code, "it was removed" in refusal.message) == ("member_required", True)
+    assert (refusal.code, "edge was removed" in refusal.message) == ("member_required", True)
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
