@@ -109,7 +109,7 @@ def test_status_has_the_command_that_adds_a_name(cluster: EdgeCluster, tmp_path:
     assert not python(old, port, "kv.example")
     (problem,) = member.status()["problems"]
     _, *command = problem.split("`")[1].split()
-    assert member.command(*command).returncode == 0
+    assert member.command(*command, "--yes").returncode == 0
     wait_until(lambda: python(ca_file, port, "kv.example"))
     assert not python(old, port, "kv.example")
     assert (
