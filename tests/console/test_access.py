@@ -47,9 +47,11 @@ def test_read_only_token_sees_its_namespace_and_no_button_that_would_fail(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
     kv.create_namespace("secret")
-    for value in ("old", "new"):
-        kv.put(namespace, "theme", value)
-    sign_in(page, node.url, node.new_token("read", name="web", namespaces=[namespace]), "tokens")
+    kv.put(namespace, "theme", "gone before the token")
+    kv.put(namespace, "theme", "old")
+    token = node.new_token("read", name="web", namespaces=[namespace])
+    kv.put(namespace, "theme", "new")
+    sign_in(page, node.url, token, "tokens")
     expect(page.get_by_role("link")).to_have_text(["Keys", "Flags", "Rollouts", namespace])
     expect(page.get_by_role("button")).to_have_text(["Sign out"])
     link(page, namespace).click()

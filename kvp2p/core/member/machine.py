@@ -226,7 +226,7 @@ class MemberMachine:
             self._timers[timer](*() if key is None else (key,))
 
     def _on_digest_timer(self) -> None:
-        if self.shared.is_jump_undone(self.shared.settled_ms()):
+        if self.shared.is_jump_undone(self.shared.clock_ms(), self.shared.settled_ms()):
             # Followers set their estimates back only for the leader of a later term.
             self.election.resign("its clock was set back")
             self.shared.clock.distrust()

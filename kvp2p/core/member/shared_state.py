@@ -349,7 +349,7 @@ class SharedState:
             return 0
         return self.settled.follow(clock_ms, self.now, has_one_voter=len(self.voters.nodes()) == 1)
 
-    def is_jump_undone(self, settled_ms: int) -> bool:
+    def is_jump_undone(self, clock_ms: int, settled_ms: int) -> bool:
         """Return whether this node is the only voter, and all clocks have left a jump that waits.
 
         A wall clock that is far before the settled time is wrong, and no correction.
@@ -359,7 +359,7 @@ class SharedState:
             return False
         peers_ms = max([0, *(peer.skew_ms(self.now) or 0 for peer in self.peers.values())])
         wall_ms = self.now.wall_ms
-        return settled_ms - skew_ms <= wall_ms < self.clock_ms() - skew_ms - peers_ms
+        return settled_ms - skew_ms <= wall_ms < clock_ms - skew_ms - peers_ms
 
     def clock_ahead_ms(self) -> int:
         """Return `clock_ms` minus the monotonic clock, or 0 if the leader's clock is unknown.

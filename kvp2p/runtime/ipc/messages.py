@@ -63,7 +63,7 @@ _Token = Annotated[bytes, length(0, 4_096)]
 
 
 # Raise it when a message changes. A new message, or a new field at the end of Hello, needs no rise.
-SOCKET_VERSION: Final = 2
+SOCKET_VERSION: Final = 3
 
 
 class Hello(ArrayStruct, frozen=True, tag=1, forbid_unknown_fields=False):

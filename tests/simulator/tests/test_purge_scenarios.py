@@ -212,8 +212,9 @@ def test_values_expire_in_time_although_the_leaders_clock_is_set_back() -> None:
     sim.assert_recovered()
 
 
-def test_values_expire_on_all_nodes_only_when_most_clocks_are_set_forward() -> None:
-    sim = cluster_of()
+@pytest.mark.parametrize("voters", [1, 3])
+def test_values_expire_on_all_nodes_only_when_most_clocks_are_set_forward(voters: int) -> None:
+    sim = cluster_of(voters=voters)
     leader, other = sim.node(1), sim.node(2)
     assert put_for(sim, leader, b"key", 1_800) is Ending.ACKED
     before = latest_stamp(leader)
@@ -229,8 +230,8 @@ def test_values_expire_on_all_nodes_only_when_most_clocks_are_set_forward() -> N
     )
     leader.clock_offset_ms = other.clock_offset_ms = 0
     sim.run(10)
-    assert not any(sim.shows(host, b"key") for host in sim.cluster.hosts), (
-        "an expired value stays hidden"
+    assert {sim.shows(host, b"key") for host in sim.cluster.hosts} == {voters == 1}, (
+        "only a single voter takes a jump back, and only within ten minutes"
     )
     assert sim.put(leader, b"other", b"value") is Ending.ACKED
     assert latest_stamp(leader) > before
