@@ -50,7 +50,7 @@ def test_put_keeps_its_expiry_through_two_restores(loses_answers: bool) -> None:
     world, backup = till.world, till.world.store.copy()
     if loses_answers:
         world.member.filter = lambda _, sent: None if isinstance(sent, OutboxResponse) else sent
-    queue(till, VOUCHER)
+    queue(till, VOUCHER, Put(MENU, b"lasting", b"", is_atomic=True))
     world.run(50)
     world.member.filter = lambda _, sent: sent
     world.run_until(lambda: not till.machine.outbox.stored.waiting, 60)
@@ -60,6 +60,7 @@ def test_put_keeps_its_expiry_through_two_restores(loses_answers: bool) -> None:
     for epoch in (b"next", b"last"):
         restore_and_rewind(till, backup, epoch)
         assert (expiry_of(world.store), till.value(b"sold")) == (first_s, b"1")
+        assert (till.value(b"lasting"), expiry_of(world.store, b"lasting")) == (b"", 0)
 
 
 def test_no_time_is_stored_or_sent_before_finalize() -> None:
