@@ -50,7 +50,7 @@ def test_put_keeps_its_expiry_through_two_restores(loses_answers: bool) -> None:
     world, backup = till.world, till.world.store.copy()
     if loses_answers:
         world.member.filter = lambda _, sent: None if isinstance(sent, OutboxResponse) else sent
-    queue(till, VOUCHER, Put(MENU, b"lasting", b"", is_atomic=True))
+    queue(till, VOUCHER)
     world.run(50)
     world.member.filter = lambda _, sent: sent
     world.run_until(lambda: not till.machine.outbox.stored.waiting, 60)
@@ -60,7 +60,6 @@ def test_put_keeps_its_expiry_through_two_restores(loses_answers: bool) -> None:
     for epoch in (b"next", b"last"):
         restore_and_rewind(till, backup, epoch)
         assert (expiry_of(world.store), till.value(b"sold")) == (first_s, b"1")
-        assert (till.value(b"lasting"), expiry_of(world.store, b"lasting")) == (b"", 0)
 
 
 def test_no_time_is_stored_or_sent_before_finalize() -> None:
@@ -99,6 +98,16 @@ def test_import_keeps_the_expiry_and_a_repetition_still_matches(office: Office, 
 @pytest.mark.parametrize("put", [VOUCHER, structs.replace(VOUCHER, expires_in=0, expires_at=1)])
 def test_value_that_has_expired_since_is_applied_and_stays_hidden(office: Office, put: Put) -> None:
     assert import_again(office, put, ago_s=86_400) == -LEADER_SKEW_MS_MAX // 1_000
+
+
+def test_key_without_a_lifetime_gets_none_from_the_rest_of_its_write(office: Office) -> None:
+    lasting = Put(MENU, b"lasting", b"1", is_atomic=True)
+    applied = make_version(1, first_stamp_at(office.now().wall_ms - 600_000), EpochId(b"lost"))
+    lost = entry(VOUCHER, applied=applied, idempotency_key=RECEIPT)
+    lost = structs.replace(lost, operations=(VOUCHER, lasting))
+    assert office.run_import(export(lost)) == ["applied"]
+    assert expiry_of(office.store) - office.now().wall_ms // 1_000 in range(2_990, 3_002)
+    assert expiry_of(office.store, lasting.key) == 0
 
 
 def test_time_in_the_future_extends_no_lifetime(office: Office) -> None:
