@@ -378,6 +378,12 @@ def test_proxies_prefer_a_current_member_and_use_a_lagging_one_if_none_is_left(
         def statuses(method: str, key: str) -> set[int]:
             return {client.request(method, f"/v1/sessions/{key}").status_code for client in clients}
 
+        def all_read(key: str, status: int) -> bool:
+            try:
+                return statuses("GET", key) == {status}
+            except httpx.TransportError:  # haproxy ends the requests at a member that it leaves
+                return False
+
         kv = stack.enter_context(current.client(retry_s=WAIT_S))
         kv.create_namespace("sessions")
         for key in ("ended", "stays"):
@@ -394,11 +400,11 @@ def test_proxies_prefer_a_current_member_and_use_a_lagging_one_if_none_is_left(
         assert cut_off.ask("GET", "/v1/sessions/ended").status == 200
         with pytest.raises(httpx.RemoteProtocolError):
             watch.read()
-        wait_until(lambda: statuses("GET", "ended") == {404})
+        wait_until(lambda: all_read("ended", 404))
         assert statuses("PUT", "new") == {200}
 
         cluster.kill("n1")
-        wait_until(lambda: statuses("GET", "stays") == {200})
+        wait_until(lambda: all_read("stays", 200))
 
 
 def test_haproxy_keeps_ready_nodes_up(cluster: Cluster, tmp_path: Path, capfd: Any) -> None:
