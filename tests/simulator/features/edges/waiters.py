@@ -205,6 +205,12 @@ class Waiters:
             head = max(txn.position, txn.uncovered, version)
             if head not in self._log.states or namespace not in self._log.states[head].titles:
                 return
+            # An old copy of the only voter gives one epoch two logs, and an edge may follow either.
+            ledger = self._cluster.recorder.ledger
+            if Exemption.AFTER_A_FORK.applies(
+                ledger.may_fork and version not in ledger.branch(head)
+            ):
+                return
             # During a snapshot, each key may be as it was at any position up to the head.
             later = (state for _, state in self._log.between(version, head))
             states = [self._log.states[version], *later]
