@@ -519,8 +519,12 @@ class MirrorSource:
 
 
 def may_be_state_file(content: bytes) -> bool:
-    """Return whether a file begins as ours do, or is empty or zeroed, as after a crash."""
-    return not content.strip(b"\0") or content.startswith(b'{"format":')
+    """Return whether a file is one of ours, also of a later format, or what a crash left of it."""
+    try:
+        saved = json.loads(content)
+    except ValueError:
+        return not content.strip(b"\0") or content.startswith(b'{"format":')
+    return isinstance(saved, dict) and saved.keys() >= {"format", "prefix"}
 
 
 def _read_unless_planted(file: Path) -> bytes:

@@ -576,6 +576,8 @@ test("fields, events and files of a later release are ignored", async (context) 
   const { mock } = context.mock.method(console, "warn", () => {});
   await assert.rejects(connect(nowhere, { retrySeconds: 0 }).mirror(space, "a", { file }));
   assert.match(mock.calls[0].arguments[0], /it has format 2, and this client reads format 1/);
-  writeFileSync(file, '{"name": "mine"}');
-  await assert.rejects(later.mirror(space, "a", { file }), /not the file of a mirror/);
+  for (const foreign of ['{"name": "mine"}', '{"format": "A4"}', "null", "PORT=80"]) {
+    writeFileSync(file, foreign);
+    await assert.rejects(later.mirror(space, "a", { file }), /not the file of a mirror/);
+  }
 });

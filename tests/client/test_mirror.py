@@ -58,10 +58,11 @@ def test_mirror_starts_from_its_file_and_catches_up(
     connect: Connect, admin: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "copy"
-    file.write_text("PASSWORD=only copy")
-    with pytest.raises(ValueError, match="not the file of"), connect().mirror(space, file=file):
-        pass
-    assert file.read_text() == "PASSWORD=only copy"
+    for foreign in ("PASSWORD=only copy", '{"format": "A4"}', "null"):
+        file.write_text(foreign)
+        with pytest.raises(ValueError, match="not the file of"), connect().mirror(space, file=file):
+            pass
+        assert file.read_text() == foreign
     file.write_text('{"format": damaged')
     with connect().mirror(space, file=file) as mirror:
         headers = {"content-encoding": "br"}

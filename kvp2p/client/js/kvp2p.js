@@ -1681,6 +1681,7 @@ class MirrorFile {
 
   async load() {
     let text = "";
+    let saved;
     try {
       const folder = process.getBuiltinModule("node:path").dirname(this.path);
       const isShared = (await this.#fs.stat(folder)).mode & 0o1000; // sticky, as /tmp is
@@ -1688,7 +1689,7 @@ class MirrorFile {
         throw new Error("another user has put it into a shared folder");
       }
       text = await this.#fs.readFile(this.path, "utf8");
-      const saved = JSON.parse(text);
+      saved = JSON.parse(text);
       if (saved.format !== FILE_FORMAT) {
         const found = `it has format ${saved.format}`;
         throw new Error(`${found}, and this client reads format ${FILE_FORMAT}`);
@@ -1700,8 +1701,9 @@ class MirrorFile {
       this.#position = String(saved.position ?? "");
       return { values, currentAt: saved.current_at, position: this.#position };
     } catch (error) {
-      // Ours begin with their format. After a crash, one may be empty or zeroed.
-      if (!/^(\{"format":|\0*$)/.test(text)) {
+      // After a crash, one of ours may be cut short, empty or zeroed.
+      const isDamaged = saved === undefined && /^(\{"format":|\0*$)/.test(text);
+      if (!isDamaged && (saved?.format === undefined || saved.prefix === undefined)) {
         const message = `${this.path} is not the file of a mirror, and would be replaced`;
         throw new TypeError(`${message}; name another file`);
       }
