@@ -21,8 +21,10 @@ from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.client import BatchIncomplete, KeyPut, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
+from kvp2p.store.tables.history_shares import size_after_drop
 from scripts.programs.cluster.cluster import Cluster
 from tests.system.cluster.rig import running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +35,8 @@ _numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with running_cluster(1, settings={"store.history_bytes_max": HISTORY_BYTES}) as running:
+    settings = {"store.history_bytes_max": HISTORY_BYTES, "replication.purge_interval_ms": 100}
+    with running_cluster(1, settings=settings) as running:
         yield running
 
 
@@ -51,8 +54,11 @@ def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Ite
 
 @pytest.fixture
 def space(kv: Client) -> str:
+    """A new namespace, once the next trim has left it the whole history."""
     title = f"space{next(_numbers)}"
     kv.create_namespace(title)
+    whole = size_after_drop(HISTORY_BYTES)
+    wait_until(lambda: [found.history_room_bytes for found in kv.namespaces()] == [whole])
     return title
 
 

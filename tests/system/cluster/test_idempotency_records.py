@@ -225,9 +225,10 @@ def test_operator_changes_the_shares_and_sees_the_refusals(cluster: EdgeCluster)
     assert settings() == [["direct", "10 min", "250000"], ["queued", "30 days", "2000000"]]
     changed = settings("--direct-max", 1, "--keep", "90 days")
     assert changed == settings() == [["direct", "10 min", "1"], ["queued", "90 days", "2000000"]]
-    statuses = [sell(member, name)[0] for name in ("fills", "exceeds")]
+    # A namespace to which a site may queue writes, such as the menu, has another share.
+    statuses = [sell(member, name, "secrets")[0] for name in ("fills", "exceeds")]
     assert statuses[-1] == 429
     assert member.metric("kvp2p_node_refused_idempotent_writes_total") == statuses.count(429)
     assert_remembers(member, "first")
     assert settings("--direct-max", 250_000)[1][1] == "90 days"
-    assert sell(member, "exceeds") == (200, False)
+    assert sell(member, "exceeds", "secrets") == (200, False)

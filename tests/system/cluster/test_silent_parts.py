@@ -122,7 +122,9 @@ def test_lines_are_written_when_the_log_is_read_again() -> None:
             def has_all_lines() -> bool:
                 with suppress(BlockingIOError):
                     log.extend(os.read(reader, 65_536))
-                return b"all_children_ready" in log and not has_fault(node, "log")
+                # Two processes write these lines, so either may come first.
+                has_both = b"node_serving" in log and b"all_children_ready" in log
+                return has_both and not has_fault(node, "log")
 
             wait_until(has_all_lines)
             assert log.count(b"node_serving") == log.count(b"all_children_ready") == 1
