@@ -56,6 +56,17 @@ def test_token_with_a_child_is_revoked_only_with_a_choice(
     assert (works(leaked), works(child)) == (False, choice == "--keep-children")
 
 
+def test_token_itself_names_a_token_and_is_never_shown(member: Node, run_command: Revoke) -> None:
+    leaked, access = child_of(member, "found"), ("--url", member.url, "--token", member.token)
+    runs = [
+        run_command("token", action, leaked.token, *options, *access)
+        for action, *options in (("grant", "--permission", "read"), ("revoke",), ("revoke",))
+    ]
+    assert ([run.status for run in runs[:2]], works(leaked)) == ([0, 0], False)
+    assert "no token has the id" in runs[2].err
+    assert not any(leaked.token in run.err + run.out.decode() for run in runs)
+
+
 def test_trust_rule_counts_as_a_child(member: Node, revoke: Revoke) -> None:
     leaked, signer = child_of(member, "leaked"), JwtSigner()
     trusted = {"issuer": signer.issuer, "keys": signer.key_set, "claims": {"sub": "job"}}

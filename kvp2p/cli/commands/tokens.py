@@ -48,7 +48,14 @@ CONNECT_SECONDS: Final = 5.0
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
 WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
-_TokenId = Annotated[str, Argument(help="Id of the token, from `token list`.")]
+_TokenId = Annotated[str, Argument(help="Id of the token, from `token list`, or the token itself.")]
+
+
+def _id_of(given: str) -> str:
+    """Return the id for a token or an id. A token must stay out of paths, which proxies log."""
+    from kvp2p.core.data.system_rows import TOKEN_MARK, hash_token
+
+    return hash_token(given).hex()[:16] if given.startswith(TOKEN_MARK) else given
 
 
 @with_session
@@ -200,7 +207,7 @@ def grant(
         admin=admin,
         write_prefix=write_prefix,
     )
-    path = f"/tokens/{quote(token_id, safe='')}/grant"
+    path = f"/tokens/{quote(_id_of(token_id), safe='')}/grant"
     token = session.ask(TokenInfo, "POST", path, RightsRequest(**rights))
     options.warn_of_open_prefixes(options.prefixes_in(rights))
     text = (
@@ -309,6 +316,7 @@ def revoke(
     """
     if with_children and keep_children:
         usage("--with-children and --keep-children exclude each other; remove one")
+    token_id = _id_of(token_id)
     tokens = session.ask(TokenList, "GET", "/tokens").tokens
     _refuse_last_admin(token_id, tokens)
     before = [token for token in tokens if token_id in token.ancestors]

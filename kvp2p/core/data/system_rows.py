@@ -75,6 +75,7 @@ SETTINGS_KEY = b"settings"
 LEADER_KEY = b"leader"
 VOTERS_KEY = b"voters"
 ALL_KEYS: Final = (b"",)  # as prefixes
+TOKEN_MARK: Final = "kv_"
 # The name of a field that is stored in the key of its row, and not in the value.
 _IN_KEY: Final = "in_key"
 _VoterIds = Annotated[tuple[tuple[NodeField, DiskField], ...], length(1, VOTERS_MAX)]

@@ -81,7 +81,6 @@ from kvp2p.store.upgrade import upgrade_store
 from kvp2p.version import CLUSTER_VERSIONS
 
 NAME_FORM = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-TOKEN_MARK = "kv_"
 TOKEN_RANDOM_BYTES = 32
 _IGNORE_ALL = "# Do not commit the keys and data of this node.\n*\n"
 
@@ -192,7 +191,7 @@ def create_edge(
 def make_token() -> str:
     """Return a new random token with 256 bits."""
     return (
-        TOKEN_MARK
+        system_rows.TOKEN_MARK
         + base64.urlsafe_b64encode(secrets.token_bytes(TOKEN_RANDOM_BYTES)).rstrip(b"=").decode()
     )
 
