@@ -88,7 +88,8 @@ def _undo(
     }
     if not keys and not marks:
         marks.end(Tally(0))
-        report(session, document, f"Nothing to undo: the keys are as they were at {_shown(point)}.")
+        which = f"the keys that begin with {prefix!r}" if prefix else "the keys"
+        report(session, document, f"Nothing to undo: {which} are as they were at {_shown(point)}.")
         return
     say(
         f"Since {_shown(point)}: {counted(counts['changed'], 'key')} changed, "
