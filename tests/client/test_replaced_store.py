@@ -201,3 +201,21 @@ def test_watch_ends_if_no_store_returns(
         shutil.rmtree(directory)
         with pytest.raises(StoreError, match="there is no store"):
             next_put(changes)
+
+
+def test_watch_ends_if_the_next_store_stays_without_a_whole_copy(
+    stores: dict[bytes, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvp2p.replica.STORE_WAIT_S_MAX", 0)
+    directory = shutil.copytree(stores[b"1"], tmp_path / "node")
+    following = shutil.copytree(stores[b"2"], tmp_path / "following")
+    with LmdbStore.open(following) as store, store.write() as txn:
+        txn.set_bootstrapped(False)
+    with Replica(directory) as replica:
+        changes = replica.watch("secrets")
+        assert next_put(changes) == b"1"
+        shutil.rmtree(directory)
+        following.rename(directory)
+        with pytest.raises(RequestError) as raised:
+            next_put(changes)
+    assert raised.value.code == "not_ready"

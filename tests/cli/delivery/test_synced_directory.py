@@ -12,6 +12,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -119,6 +120,22 @@ def test_error_of_the_disk_at_any_step_leaves_a_whole_state(
         assert files_in(top) == NEW
         assert len(list(top.rglob("..kvp2p-*"))) == (0 if is_in_place else 1)
     assert step > 15
+
+
+def test_full_disk_does_not_fail_a_state_that_only_has_a_later_position(tmp_path: Path) -> None:
+    def relabel_on_a_full_disk(state: KeyState) -> None:
+        with (directory := directory_at(top, is_in_place=False)).locked():
+            directory.recover()
+            with directory.building() as new:
+                fill(new, OLD)
+                with patch("os.fsync", side_effect=OSError(errno.ENOSPC, "full")):
+                    directory.relabel(new, state)
+
+    switch(top := tmp_path / "top", OLD)
+    relabel_on_a_full_disk(KeyState({}, {}, {}, {"settings": "later"}))
+    with pytest.raises(OSError, match="full"):
+        relabel_on_a_full_disk(KeyState({}, {"settings": "newer"}, {}, {"settings": "later"}))
+    assert files_in(top) == OLD
 
 
 @both_layouts

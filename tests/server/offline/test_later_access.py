@@ -107,6 +107,16 @@ def test_revocation_in_a_gap_is_found_although_its_tombstone_is_purged() -> None
     assert ended_names(world, world.folder, NEWEST_MS) == []
 
 
+def test_invalid_row_of_a_token_does_not_stop_a_restore() -> None:
+    world = started()
+    create(world, "stolen")
+    world.log.write(Put(SYSTEM_NAMESPACE, token_key(hash_of("invalid")), b"not a token"))
+    moment = archived_now(world)
+    revoke(world, "stolen")
+    world.settle()
+    assert ended_names(world, *moment) == ["stolen"]
+
+
 @pytest.mark.parametrize("is_too_new", [False, True])
 def test_unusable_segment_is_a_hole_until_a_snapshot_follows(is_too_new: bool) -> None:
     world = started()

@@ -63,6 +63,9 @@ def test_change_that_the_history_cannot_hold_needs_a_file_that_brings_it_back(
     }[kind]
     assert "--save-old FILE" in fleet.run(*command, status=3)
     assert {key: fleet.kv.get(space, key) for key in videos} == videos
+    if kind == "replace":
+        inside = ("--save-old", f"{source}/old.json")
+        assert "outside the directory" in fleet.run(*command, *inside, status=2)
     printed = fleet.run(*command, "--save-old", "old.json")
     assert fleet.kv.get(space, "v/0") in (None, b"wrong")
     assert stat.S_IMODE((fleet.folder / "old.json").stat().st_mode) == 0o600
