@@ -108,7 +108,10 @@ def test_values_are_swept_archived_and_restored_amid_foreign_objects(
             for failed in (kvp2p("archive", "verify"), kvp2p(*restore, f"{short_tmp_path}/n3")):
                 assert failed.status == 3
                 assert re.search(r'the name "kv/my\\+tnote".* Delete or rename', failed.err)
-            succeeded(kvp2p(*restore, f"{short_tmp_path}/n3", "--epoch", epoch))
+            of_one_epoch = (*restore, f"{short_tmp_path}/n3", "--epoch", epoch)
+            asked = kvp2p(*of_one_epoch)  # another epoch may have revoked a token
+            assert (asked.status, "may have further revocations" in asked.err) == (2, True)
+            succeeded(kvp2p(*of_one_epoch, "--yes"))
 
         with running(cluster.adopt("n2")) as copy, copy.client() as client:
             wait_until(lambda: progress_in(copy.directory).is_copied)
