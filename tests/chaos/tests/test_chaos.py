@@ -26,7 +26,6 @@ from tests.chaos.faults.fault_plan import (
     one_side,
 )
 from tests.chaos.presets import Preset
-from tests.tiers import sample
 
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(300)]
 
@@ -113,9 +112,16 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 
 @pytest.mark.long
 @pytest.mark.deadline_s(1_200)
-@pytest.mark.parametrize("release", sample(read_releases(), in_ci=[*read_releases()][-1:]))
+@pytest.mark.parametrize(
+    ("release", "has_objects"),
+    [
+        # An archive and a bucket add six processes, and a restore under load.
+        ([*read_releases()][-1], False),
+        *(pytest.param(name, True, marks=pytest.mark.exhaustive) for name in read_releases()),
+    ],
+)
 async def test_cluster_is_upgraded_under_load_from_each_release(
-    directory: Path, release: str, monkeypatch: pytest.MonkeyPatch
+    directory: Path, release: str, has_objects: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The steps take minutes, so a light load is enough. `scripts/chaos` has the full one.
     monkeypatch.setattr("tests.chaos.chaos_run.SESSIONS", 5)
@@ -123,7 +129,7 @@ async def test_cluster_is_upgraded_under_load_from_each_release(
     # A copy without the history can only rehearse the steps, with its own code on both sides.
     old = release if has_history() else str(ROOT)
     kinds = {"kill_gateway": KINDS["kill_gateway"]}
-    preset = replace(SMALL, kinds=kinds, edges=3, has_archive=True, has_bucket=True)
+    preset = replace(SMALL, kinds=kinds, edges=3, has_archive=has_objects, has_bucket=has_objects)
     document = await run(replace(preset, upgrade_from=old), 1, directory)
     assert document["violations"] == []
     expected = {
@@ -148,8 +154,9 @@ async def test_cluster_is_upgraded_under_load_from_each_release(
         expected |= {"early finalize refused": 1, "old member refused to start": 1}
     assert {step: steps.get(step) for step in expected} == expected
     assert steps["reads with several addresses"] > 10
-    assert steps["rows restored from the old archive"] > 10
-    assert document["archive"]["rows restored"] > 10
+    if has_objects:
+        assert steps["rows restored from the old archive"] > 10
+        assert document["archive"]["rows restored"] > 10
     assert document["outbox"]["applied"] >= 2
     done = document["old_clients"]
     assert min(done["Client writes"], done["command writes"], done["Replica reads"]) >= 5

@@ -13,7 +13,7 @@ EFFORT = Effort(seconds=0.2, repetitions=1, is_quick=True)
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_both_clusters_get_the_delay_and_each_kind_of_node_shows_the_write() -> None:
     *shown, ours, theirs = next_node.measure(EFFORT, round_trips_ms=[20]).rows
     assert min(row.cells["put_p50_ms"].least for row in (ours, theirs)) >= 20

@@ -128,7 +128,7 @@ def test_pause_of_the_server_counts_for_each_paced_read_that_it_delays() -> None
     assert found == pytest.approx([0.0001, 0.0031, 0.0022, 0.0013, 0.0004, 0.0001])
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_each_goal_is_measured_if_its_servers_are_installed() -> None:
     figure = peers.measure(Effort(seconds=0.1, repetitions=1, is_quick=True), ROOT)
     goals = Counter(budget.column for row in figure.rows for budget in row.budgets)

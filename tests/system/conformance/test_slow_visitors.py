@@ -29,9 +29,13 @@ from tests.programs import output_of
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.test_recipes import environment, example, running_worker
 from tests.system.disks.test_readers_in_containers import OWN_PIDS
+from tests.tiers import sample
 from tests.waiting import WAIT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("storage", ["local", "bucket"])]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("storage", sample(["local", "bucket"], in_ci=["local"])),
+]
 
 VIDEO: Final = os.urandom(VALUE_BYTES_MAX)
 PICTURE: Final = os.urandom(300_000)

@@ -157,7 +157,7 @@ def test_sync_reads_all_keys_with_a_token_that_has_a_write_prefix(
     ]
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_edge_of_an_earlier_release_serves_reads_and_members_check_its_writes(
     cluster: EdgeCluster,
 ) -> None:
