@@ -95,6 +95,7 @@ def test_undo_brings_everything_back_and_can_be_undone(
     done = run_command("undo", space, "--to", to, "--yes")
     assert (done.status, run_command("export", space).out) == (0, good)
     assert "Nothing to undo" in run_command("undo", space, "--to", to).err
+    assert "begin with 'other/'" in run_command("undo", space, "--to", to, "--prefix=other/").err
     (command,) = re.findall("To undo this undo: kvp2p (.*)", done.err)
     assert run_command(*shlex.split(command), "--yes").status == 0
     assert run_command("export", space).out == wrong
