@@ -8,6 +8,8 @@ In and out: `main` is the entry point. Only the module of the chosen command is 
 module can be imported without an extra, because the help page needs them all.
 """
 
+import atexit
+import gc
 import inspect
 import os
 import sys
@@ -228,6 +230,8 @@ def main() -> None:
         # Start again with UTF-8 for arguments and file names, as Python 3.15 does by default.
         restart = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]
         os.execv(restart[0], restart)  # noqa: S606  no shell is needed
+    # Otherwise Python looks for garbage in all modules when it ends: a tenth of a short command.
+    atexit.register(gc.freeze)
     run_program("kvp2p", _run)
 
 
