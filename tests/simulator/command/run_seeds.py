@@ -4,6 +4,7 @@ Keeps true: reports come in the order of their seeds. `run_seeds` removes the hi
 reports, because the histories of many runs would fill the memory.
 """
 
+import gc
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -42,6 +43,8 @@ class AnyReport(Protocol):
 
 
 SEEDS_AHEAD = 8  # for each process; few seeds take eight times as long as the usual one
+# A run keeps most of its objects until its end. Rare collections save a sixth of its time.
+OBJECTS_PER_COLLECTION = 100_000
 
 
 def has_failed(report: AnyReport) -> bool:
@@ -62,7 +65,8 @@ def in_processes[AReport: AnyReport](
     run: Callable[[int], AReport], seeds: Iterable[int], jobs: int
 ) -> Iterator[AReport]:
     """Run seeds in `jobs` processes, and yield the reports in the order of the seeds."""
-    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
+    collect_rarely = partial(gc.set_threshold, OBJECTS_PER_COLLECTION)
+    with ProcessPoolExecutor(jobs, get_context("spawn"), initializer=collect_rarely) as pool:
         running: deque[Future[AReport]] = deque()
         for seed in seeds:
             running.append(pool.submit(run, seed))
