@@ -14,8 +14,7 @@ import os
 import re
 import signal
 import sys
-import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -122,25 +121,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=place)
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Measure coverage only where 100 % is required. Measuring takes three times as long, also in
-    the fixtures and the threads of a test.
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests that must cover each branch of the core.
 
-    Tests with random examples are not measured, because the branches that they reach may depend on
-    chance. The marker `no_cover` of pytest-cov does not help: in a test process of xdist two
-    tracers are active, and the marker stops only one of them.
+    Tests with random examples do not count, because the branches that they reach depend on chance.
     """
-    tracer, tracer_of_threads = sys.gettrace(), threading.gettrace()
     is_random = is_hypothesis_test(getattr(item, "obj", None)) or item.nodeid.startswith(RANDOM)
-    if is_random or not item.nodeid.startswith(MEASURED):
-        sys.settrace(None)
-        threading.settrace(None)
-    try:
-        return (yield)
-    finally:
-        sys.settrace(tracer)
-        threading.settrace(tracer_of_threads)
+    if item.nodeid.startswith(MEASURED) and not is_random:
+        item.add_marker("measured")
 
 
 def pytest_collection_finish() -> None:

@@ -149,7 +149,7 @@ def server_path(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
     return path_in(folder)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_examples_of_the_testing_guide_pass_outside_the_clone(
     server_path: str, tmp_path: Path
 ) -> None:

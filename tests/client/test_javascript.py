@@ -154,7 +154,7 @@ for await (const event of new Client({ url, token }).watch(space, { onBreak })) 
 """
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_watch_outlives_its_url_token_and_its_node(
     cluster: Cluster, admin: Client, space: str, urls: list[str]
 ) -> None:

@@ -103,7 +103,7 @@ def test_call_goes_on_as_long_as_it_makes_progress() -> None:
     assert (len(sent), incomplete) == (50, None)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_many_keys_of_any_size_are_written_and_read_at_once(
     connect: Connect, space: str, urls: list[str]
 ) -> None:

@@ -81,7 +81,7 @@ def test_checker_rejects_each_state_with_a_part_of_a_write() -> None:
             check(wrong)
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_readers_see_only_whole_writes_while_nodes_are_killed() -> None:
     with ExitStack() as stack:
         # Without a history, a watch that was away gets `skipped`.

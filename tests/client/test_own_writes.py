@@ -92,7 +92,7 @@ def test_reads_wait_after_a_swap_and_for_a_new_namespace(
 
 
 @pytest.mark.slow
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_till_reads_prices_after_a_sale_and_a_broken_line() -> None:
     with edge_cluster({"http.min_version_wait_ms": 300}) as cluster:
         cluster.admin.put("menu", "soup", "7")

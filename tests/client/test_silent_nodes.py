@@ -70,7 +70,7 @@ def wait_for_all(reads: Sequence[Callable[[], object]], value: str | None) -> No
     wait_until(lambda: [read() for read in reads] == [value] * len(reads))
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_clients_leave_a_member_that_is_cut_off_and_return_to_it(
     cluster: Cluster, admin: Client, filled: str, run_command: Callable[..., Result]
 ) -> None:
@@ -97,7 +97,7 @@ def test_clients_leave_a_member_that_is_cut_off_and_return_to_it(
         wait_for_all(reads, "new")
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_cancelled_calls_move_the_client_on(cluster: Cluster, filled: str) -> None:
     urls = [cluster.urls[2], cluster.urls[0]]
 

@@ -195,6 +195,7 @@ def test_revocation_asks_about_a_child_that_is_newer_than_the_page(page: Page, n
     expect(row_with(page, "heir")).to_contain_text("(revoked)")
 
 
+@pytest.mark.exhaustive
 def test_revocation_says_that_a_person_keeps_other_tokens(page: Page, node: Node) -> None:
     signer = JwtSigner()
     trusted = {"issuer": signer.issuer, "keys": signer.key_set, "claims": {"sub": "job"}}
@@ -244,6 +245,7 @@ def test_revocation_shows_the_edge_that_goes_on(page: Page, node: Node, tmp_path
     assert node.ask("DELETE", "/admin/v1/edges/planted").status == 204
 
 
+@pytest.mark.exhaustive
 def test_unreachable_node_is_reported_until_it_answers(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
@@ -258,6 +260,7 @@ def test_unreachable_node_is_reported_until_it_answers(
     expect(problem).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 def test_keyboard_alone_finds_and_edits_a_key(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:

@@ -209,6 +209,7 @@ def test_flag_that_is_no_longer_valid_does_not_return(
     assert values_in(kv, namespace) == {"dark": b"false"}
 
 
+@pytest.mark.exhaustive
 def test_large_namespace_shows_more_on_request_and_hides_reserved_keys(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
@@ -225,6 +226,7 @@ def test_large_namespace_shows_more_on_request_and_hides_reserved_keys(
     assert (kv.get(namespace, "file"), kv.get(namespace, ".kvp2p/rollout")) == (None, b"{ }")
 
 
+@pytest.mark.exhaustive
 def test_change_is_found_behind_the_heartbeats_of_a_long_bake(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
@@ -235,6 +237,7 @@ def test_change_is_found_behind_the_heartbeats_of_a_long_bake(
     expect(page.get_by_role("main")).to_contain_text("till.json")
 
 
+@pytest.mark.exhaustive
 def test_search_for_a_rare_prefix_ends_and_does_not_claim_that_nothing_has_changed(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:

@@ -108,6 +108,7 @@ def test_node_of_another_epoch_rejoins_and_shows_its_journal(page: Page, node: N
     expect(dialog(page)).to_contain_text("conflict; why")
 
 
+@pytest.mark.exhaustive
 def test_join_token_admits_a_machine_that_can_be_removed_again(
     page: Page, node: Node, cluster: Cluster, short_tmp_path: Path
 ) -> None:

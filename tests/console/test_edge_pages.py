@@ -116,6 +116,7 @@ def test_page_of_sites_says_why_one_is_behind_and_manages_its_join_tokens(
     expect(page.get_by_text("0 usable join tokens.")).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
     page: Page, node: Node, kv: Client, add_edges: AddEdges
 ) -> None:
@@ -134,6 +135,7 @@ def test_right_to_queue_and_outbox_are_shown_and_a_removal_warns(
     expect(page.get_by_role("dialog")).to_contain_text(f"reported queued writes: {writes}")
 
 
+@pytest.mark.exhaustive
 def test_silent_till_has_an_unknown_outbox_and_the_delete_of_its_namespace_warns(
     page: Page, node: Node, kv: Client, add_edges: AddEdges
 ) -> None:

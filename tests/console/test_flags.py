@@ -93,6 +93,7 @@ def test_person_creates_a_flag_and_tries_it_before_it_is_saved(
     assert accessibility_faults(page) == []
 
 
+@pytest.mark.exhaustive
 def test_keyboard_alone_adds_a_rule_moves_it_and_moves_a_slider(
     page: Page, node: Node, features: str
 ) -> None:
@@ -201,6 +202,7 @@ def test_form_says_that_a_number_does_not_match_a_text(
     expect(hint).to_be_hidden()
 
 
+@pytest.mark.exhaustive
 def test_plain_value_stays_plain_until_it_gets_rules(page: Page, node: Node, features: str) -> None:
     sign_in(page, node.url, node.token, f"flags/{features}")
     button(page, "Edit page-size").click()
@@ -296,6 +298,7 @@ def test_switch_and_delete_refuse_a_flag_that_has_changed_unseen(
     assert kv.get(features, "page-size") is None
 
 
+@pytest.mark.exhaustive
 def test_focus_stays_with_its_flag_while_other_flags_come_and_go(
     page: Page, node: Node, kv: Client, features: str
 ) -> None:
@@ -317,6 +320,7 @@ def test_focus_stays_with_its_flag_while_other_flags_come_and_go(
     expect(page.locator("tr :focus")).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 def test_tokens_get_only_the_parts_of_the_page_that_work(
     page: Page, node: Node, features: str
 ) -> None:
@@ -348,6 +352,7 @@ def test_tokens_get_only_the_parts_of_the_page_that_work(
     assert accessibility_faults(page) == []
 
 
+@pytest.mark.exhaustive
 def test_key_of_a_namespace_of_flags_opens_in_the_flag_editor(
     page: Page, node: Node, features: str
 ) -> None:
@@ -370,6 +375,7 @@ def test_recent_changes_say_the_change_of_a_flag_in_words(
     expect(control(page, "Changes in words").locator("ins")).to_have_text(["Otherwise off"])
 
 
+@pytest.mark.exhaustive
 def test_flag_is_tried_and_saved_at_an_edge(page: Page) -> None:
     with edge_cluster() as cluster:
         create_flags(cluster.member, cluster.admin, "menu", USUAL_FLAGS)

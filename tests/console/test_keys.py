@@ -110,6 +110,7 @@ def test_admin_undeletes_a_namespace_under_another_title_and_deletes_it_forever(
     expect(page.get_by_role("cell", name="rescued")).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 def test_tree_and_open_key_follow_the_writes_of_others(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:
@@ -259,6 +260,7 @@ def test_history_names_who_had_signed_in_and_says_unknown_for_others(
     expect(row_with(page, "6 bytes")).to_contain_text("job (jobs)")
 
 
+@pytest.mark.exhaustive
 def test_values_are_shown_as_image_or_hex_and_files_go_in_and_out_unchanged(
     page: Page, node: Node, kv: Client, namespace: str, tmp_path: Path
 ) -> None:
@@ -619,6 +621,7 @@ def test_history_shows_what_a_version_changed_and_what_its_restore_would_change(
     assert list(map(tuple, page.evaluate(program, pairs))) == pairs
 
 
+@pytest.mark.exhaustive
 def test_search_finds_text_within_the_keys_that_the_token_may_read(
     page: Page, node: Node, kv: Client, namespace: str
 ) -> None:

@@ -86,6 +86,7 @@ def test_page_follows_a_rollout_to_its_end_by_keyboard(
     assert fleet.keys(canary) == NEW
 
 
+@pytest.mark.exhaustive
 def test_each_refusal_is_still_shown_after_the_undo_but_not_for_the_next_rollout(
     page: Page, node: Node, fleet: Fleet
 ) -> None:
@@ -104,6 +105,7 @@ def test_each_refusal_is_still_shown_after_the_undo_but_not_for_the_next_rollout
     expect(refusals).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 def test_killed_rollout_falls_silent_while_another_runs_on_and_its_printed_undo_works(
     page: Page, node: Node, fleet: Fleet
 ) -> None:
@@ -138,6 +140,7 @@ def test_killed_rollout_falls_silent_while_another_runs_on_and_its_printed_undo_
     expect(bar).not_to_have_attribute("value", bar.get_attribute("value") or "")
 
 
+@pytest.mark.exhaustive
 def test_interrupted_rollout_has_stopped_at_once_and_its_printed_command_continues_it(
     page: Page, node: Node, fleet: Fleet
 ) -> None:
@@ -156,6 +159,7 @@ def test_interrupted_rollout_has_stopped_at_once_and_its_printed_command_continu
     assert fleet.keys(canary) == fleet.files("till") == NEW
 
 
+@pytest.mark.exhaustive
 def test_page_agrees_with_the_command_about_silent_forged_and_very_many_machines(
     page: Page, node: Node, fleet: Fleet
 ) -> None:
@@ -203,6 +207,7 @@ def test_page_agrees_with_the_command_about_silent_forged_and_very_many_machines
     expect(rows).to_have_count(1)
 
 
+@pytest.mark.exhaustive
 def test_limited_token_and_forged_records_get_reasons_and_no_wrong_command(
     page: Page, node: Node, fleet: Fleet
 ) -> None:

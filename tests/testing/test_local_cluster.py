@@ -74,7 +74,7 @@ def test_leader_that_is_cut_off_is_replaced_and_reaches_no_data_port(cluster: Lo
     assert cluster.client(old).get("menu", "tea") == b"new"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_worker_at_a_cut_off_member_never_reads_from_the_other_side(cluster: LocalCluster) -> None:
     name = a_follower(cluster)
     url = f"{cluster.node(name).url}/tea?urlencoded=true&cache_ttl={CACHE_TTL_SECONDS_MIN}"
@@ -152,7 +152,7 @@ def test_paused_node_is_silent_and_killed_one_refuses_until_heal(cluster: LocalC
     assert [cluster.client(node).get("menu", "tea") for node in (name, "e1")] == [b"old"] * 2
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_full_disk_and_wrong_clock_outlast_a_restart() -> None:
     with LocalCluster(1) as cluster:
         client = cluster.client()
@@ -238,7 +238,7 @@ def test_nodes_and_data_end_with_a_killed_owner_although_one_is_paused() -> None
     wait_until(lambda: not (directory.exists() or any(map(KnownProcess.is_alive, processes))))
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_nodes_end_when_the_directory_is_deleted_and_a_new_cluster_there_runs(
     tmp_path: Path,
 ) -> None:

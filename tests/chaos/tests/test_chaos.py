@@ -78,7 +78,7 @@ async def test_promises_hold_when_nodes_are_killed_lost_and_cut_off_and_links_re
     assert document["watching"]["resumes at another node"] > 0
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 @pytest.mark.deadline_s(600)
 async def test_each_part_that_falls_silent_is_restarted_or_named(
     directory: Path, monkeypatch: pytest.MonkeyPatch

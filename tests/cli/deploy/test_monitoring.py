@@ -332,7 +332,7 @@ def test_prometheus_fills_the_dashboard_and_alerts_when_the_leader_is_lost(tmp_p
         wait_until(lambda: query(prometheus, "sum(up) == 1") and "Kvp2pNoLeader" in firing())
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_prometheus_of_a_shop_is_quiet_until_its_queue_waits_or_its_uplink_fails(
     tmp_path: Path,
 ) -> None:

@@ -8,6 +8,7 @@ from tests.fuzz.flag_costs import costs_of_seed, excesses
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.exhaustive
 def test_random_flags_take_the_time_and_memory_that_are_counted() -> None:
     assert {seed: found for seed in range(150) if (found := excesses(costs_of_seed(seed)))} == {}
 

@@ -17,7 +17,7 @@ from tests.system.applications.project import Project
 from tests.system.delivery.rig import Fleet
 from tests.system.proxies.programs import PROGRAMS
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.exhaustive
 
 NGINX = """
 daemon off; master_process off; pid nginx.pid; error_log stderr; events {}

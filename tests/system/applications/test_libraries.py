@@ -87,6 +87,7 @@ def test_hono_gets_its_local_secret_and_a_namespace_from_dev(
     assert fleet.keys("notes") == {"a": b"milk"}
 
 
+@pytest.mark.exhaustive
 def test_openauth_finishes_a_login_that_another_machine_has_begun(
     fleet: Fleet, web: httpx.Client
 ) -> None:
@@ -115,6 +116,7 @@ def test_openauth_finishes_a_login_that_another_machine_has_begun(
     assert kinds == {"encryption:key", "signing:key", "oauth:refresh"}
 
 
+@pytest.mark.exhaustive
 def test_oauth_provider_accepts_its_token_only_behind_a_proxy(
     fleet: Fleet, web: httpx.Client
 ) -> None:
@@ -138,6 +140,7 @@ def test_oauth_provider_accepts_its_token_only_behind_a_proxy(
     assert web.get(f"{url}/api").status_code == 401
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("syntax", "options"), [("listener", []), ("module", ["--env=modules"])])
 def test_asset_handler_serves_a_site_in_each_syntax(
     fleet: Fleet, web: httpx.Client, syntax: str, options: list[str]

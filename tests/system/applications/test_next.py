@@ -12,7 +12,7 @@ from tests.system.applications.project import Project
 from tests.system.delivery.rig import Fleet
 from tests.waiting import WAIT_S, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.exhaustive
 
 BINDING = "NEXT_INC_CACHE_KV"
 

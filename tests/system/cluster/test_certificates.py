@@ -97,7 +97,7 @@ def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> No
     assert resumed == [False, *[True] * 11]
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
     cluster: Cluster, tmp_path: Path
 ) -> None:

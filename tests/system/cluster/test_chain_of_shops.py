@@ -18,7 +18,7 @@ from tests.scripts.test_shop_example import zone_with_midnight_at
 from tests.system.cluster.test_changed_addresses import Machine
 from tests.system.cluster.test_shops_behind_nat import Company, build_network
 
-pytestmark = [pytest.mark.long, pytest.mark.deadline_s(400)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.deadline_s(400)]
 TUTORIAL = DOCS / "tutorials/chain-of-shops.md"
 SHOPS = {"berlin": (["berlin-1", "berlin-2"], ""), "paris": (["paris-1"], "")}
 THIN = "root tbf rate 128kbit burst 3000 latency 60s"

@@ -212,6 +212,7 @@ def test_terminated_node_drains_and_restart_shows_the_log_of_one_that_cannot_sta
         settings.write_text(text)
 
 
+@pytest.mark.exhaustive
 def test_stopped_node_is_alive_and_not_ready_until_it_continues(cluster: Cluster) -> None:
     pid = described(cluster, "n2")["pid"]
     for _ in range(2):
@@ -278,6 +279,7 @@ def test_health_checks_and_keys_do_not_need_the_api_process(cluster: Cluster) ->
     assert status_of("/v1/no-api?recursive", "DELETE") == 204
 
 
+@pytest.mark.exhaustive
 def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
     before = script_json(cluster, "start")
     second = cluster.node("n2")
@@ -296,6 +298,7 @@ def test_stopped_cluster_resumes_with_its_data(cluster: Cluster) -> None:
     assert {node.ask("GET", "/v1/places/key").body for node in cluster.nodes} == {b"value"}
 
 
+@pytest.mark.exhaustive
 def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> None:
     name = f"n{cluster.state.last_numbers['n'] + 1}"  # no name is used twice
     added = script_json(cluster, "add")
@@ -314,6 +317,7 @@ def test_added_node_has_the_same_data_and_can_be_removed(cluster: Cluster) -> No
     assert {member["name"] for member in cluster.node("n1").status()["members"]} == {"n1", "n2"}
 
 
+@pytest.mark.exhaustive
 def test_node_whose_data_is_lost_can_be_removed(cluster: Cluster) -> None:
     added = cluster.add_member()
     cluster.kill(added.name)
@@ -333,6 +337,7 @@ def cluster_on_paper(directory: Path) -> Cluster:
     return cluster
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command", ["partition n1", "heal", "link n1 n2", "start --faults", "clock n1 --offset-ms -5"]
 )
@@ -353,6 +358,7 @@ def test_data_directory_stays_when_no_other_node_runs(
     assert cluster.node("n1").directory.is_dir()
 
 
+@pytest.mark.exhaustive
 def test_missing_data_directory_is_reported_before_any_node_starts(tmp_path: Path) -> None:
     cluster = cluster_on_paper(tmp_path)
     for command in (["start"], ["restart", "n2"]):
@@ -371,6 +377,7 @@ def test_help_prints_the_comment_of_a_shell_script_and_does_nothing_else(name: s
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.exhaustive
 def test_start_names_a_taken_port_and_leaves_nothing_behind(
     tmp_path: Path, cluster: Cluster
 ) -> None:
@@ -383,6 +390,7 @@ def test_start_names_a_taken_port_and_leaves_nothing_behind(
     assert "not within 1024 to 65535" in refused
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("setting", "status", "message"),
     [
@@ -403,12 +411,14 @@ def test_start_refuses_a_wrong_setting_and_leaves_nothing_behind(
     assert not (tmp_path / "c" / "cluster.json").exists()
 
 
+@pytest.mark.exhaustive
 def test_start_refuses_settings_for_a_cluster_that_exists(cluster: Cluster) -> None:
     refused = script(cluster, "start", "--set", "log_level=debug", status=2).stderr
     assert "--set and --commit are only for a new cluster" in refused
     assert "edit its kvp2p.toml, then `restart` the node" in refused
 
 
+@pytest.mark.exhaustive
 def test_start_stops_the_nodes_that_it_started_when_one_fails() -> None:
     with running_cluster(2) as broken:
         script(broken, "stop")
@@ -432,6 +442,7 @@ def ask(cluster: Cluster, name: str, method: str, key: str, body: bytes = b"") -
     return cluster.node(name).ask(method, f"/v1/menu{key}", body)
 
 
+@pytest.mark.exhaustive
 def test_commands_take_the_names_of_edges() -> None:
     with running_cluster(1, has_faults=True) as cluster:
         assert "need --edge" in script(cluster, "add", "--site", "berlin", status=2).stderr

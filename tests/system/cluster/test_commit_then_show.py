@@ -403,6 +403,7 @@ async def test_node_that_lags_cannot_write_with_a_revoked_token(cluster: Cluster
             nursery.start_soon(assert_not_listed)
 
 
+@pytest.mark.exhaustive
 async def test_writes_go_on_while_future_voters_fetch_a_large_value(cluster: Cluster) -> None:
     async with clients(cluster, "growing") as nodes:
         await in_thread(choose_voters, cluster, "n1")

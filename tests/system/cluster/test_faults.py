@@ -187,7 +187,7 @@ def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -
     assert script(cluster, "link", "n2", "n1", "--mend").stdout == "n2 -> n1: no fault\n"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_faults_outlive_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> None:
     mend(cluster)
     cluster.set_link("n1", "n2", cut=True)

@@ -88,6 +88,7 @@ def test_no_request_reaches_the_records(cluster: EdgeCluster) -> None:
     assert_remembers(member, "first")
 
 
+@pytest.mark.exhaustive
 def test_edges_of_all_releases_get_no_record_and_work_as_before(cluster: EdgeCluster) -> None:
     cluster.admin.set_site("all", read=["*", RESERVED], queue=["menu"])
     checkout = checkout_of("0.2.0") if has_history() else None
@@ -151,6 +152,7 @@ def test_records_survive_backup_compaction_encryption_and_a_snapshot(tmp_path: P
         cluster.wait_until_equal()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("byte", [17, -1], ids=["value", "key"])
 def test_damaged_record_doubles_no_write_and_is_repaired(byte: int) -> None:
     with cluster_with_things(2) as cluster:

@@ -145,7 +145,7 @@ async def test_replica_stops_pulling_a_value_that_was_replaced(cluster: Cluster)
         assert received < 10 * MIB // 2
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 async def test_member_behind_a_thin_line_gets_and_writes_large_values(cluster: Cluster) -> None:
     """Each value needs 10 s, which is longer than a write and than a pull may be silent."""
     down, up = os.urandom(300_000), os.urandom(300_000)

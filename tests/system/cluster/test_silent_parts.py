@@ -79,6 +79,7 @@ def test_hung_node_process_is_reported_as_lag_and_restarted() -> None:
         assert "Warning: n2 has logged child_died and child_silent" in wait_until_well(leader)
 
 
+@pytest.mark.exhaustive
 def test_status_names_each_hung_process_and_a_hung_gateway_is_restarted() -> None:
     with running_cluster(2, settings={"gateways": 2}) as cluster:
         asked, struck = cluster.members
@@ -97,6 +98,7 @@ def test_status_names_each_hung_process_and_a_hung_gateway_is_restarted() -> Non
         wait_until_well(asked)
 
 
+@pytest.mark.exhaustive
 def test_member_whose_log_is_not_read_votes_says_so_and_stops_on_request() -> None:
     with cluster_with_things(3) as cluster:
         leader, follower, mute = cluster.members
@@ -110,6 +112,7 @@ def test_member_whose_log_is_not_read_votes_says_so_and_stops_on_request() -> No
             assert process.wait(WAIT_S) == 0
 
 
+@pytest.mark.exhaustive
 def test_lines_are_written_when_the_log_is_read_again() -> None:
     with running_cluster(1) as cluster:
         node = cluster.node("n1")
@@ -187,6 +190,7 @@ def with_disk_faults(disk_shim: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.exhaustive
 def test_exit_code_text_and_metrics_agree_about_a_hung_disk_and_a_slow_one(
     with_disk_faults: Cluster,
 ) -> None:
@@ -213,6 +217,7 @@ def test_exit_code_text_and_metrics_agree_about_a_hung_disk_and_a_slow_one(
     wait_until(lambda: not is_slow_after_a_write())
 
 
+@pytest.mark.exhaustive
 def test_edge_names_its_hung_supervisor_and_a_program_that_is_paused_within_a_read() -> None:
     with cluster_with_things(1) as cluster:
         edge = cluster.add_edge(read=["things"])

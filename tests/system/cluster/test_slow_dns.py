@@ -180,6 +180,7 @@ def check_status_names_dns_if_no_name_server_answers(network: Network) -> None:
         machine.wait_for("/admin/v1/status", "DNS has", "n1.example", "/etc/resolv.conf")
 
 
+@pytest.mark.exhaustive
 def test_cluster_works_while_each_lookup_takes_5_s(
     network: Network, capfd: pytest.CaptureFixture[str]
 ) -> None:

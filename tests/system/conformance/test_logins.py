@@ -72,7 +72,7 @@ def test_each_login_succeeds_although_a_follower_is_far_away(
             log_in_and_out(ask, f"member-{number}")
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_each_login_succeeds_at_edges(cluster: Cluster, tmp_path: Path) -> None:
     edges = [cluster.add_edge(write=["logins"]) for _ in range(2)]
     with round_robin([cluster.leader(), *edges], tmp_path, LINEARIZABLE) as ask:

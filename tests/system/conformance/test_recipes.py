@@ -130,7 +130,7 @@ def test_documented_workerd_service_is_the_one_that_kvp2p_dev_writes(
     assert "".join(code.split()) in "".join(printed.split())
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_namespace_with_its_own_port_or_socket_needs_no_headers(project: Path) -> None:
     (command,) = (line for line in recipe("Workers").splitlines() if line.startswith("kvp2p serve"))
     port, worker_port = choose_ports(2)
@@ -276,7 +276,7 @@ for await (const listed of client.accounts.list()) console.log(listed.id === acc
     assert printed == "dark\n{ a: 1 }\nrecipes\ntrue\n"
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_way_back_to_cloudflare_keeps_values_metadata_and_expiry(
     conformance_cluster: Cluster, project: Path
 ) -> None:
@@ -323,7 +323,7 @@ def running_example(name: str, cluster: Cluster) -> Iterator[httpx.Client]:
         yield client
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_texts_example_answers_in_the_language_of_the_request(conformance_cluster: Cluster) -> None:
     with running_example("texts", conformance_cluster) as worker:
         german = worker.get("/greeting", headers={"Accept-Language": "de-AT,de;q=0.9"})
@@ -352,7 +352,7 @@ def test_session_of_the_sessions_example_ends_with_the_logout(conformance_cluste
         assert worker.get("/").status_code == 401
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_site_example_sends_content_types_and_answers_304_to_a_known_etag(
     conformance_cluster: Cluster, tmp_path: Path
 ) -> None:

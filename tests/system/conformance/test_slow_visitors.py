@@ -29,13 +29,9 @@ from tests.programs import output_of
 from tests.system.cluster.rig import running_cluster
 from tests.system.conformance.test_recipes import environment, example, running_worker
 from tests.system.disks.test_readers_in_containers import OWN_PIDS
-from tests.tiers import sample
 from tests.waiting import WAIT_S
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.parametrize("storage", sample(["local", "bucket"], in_ci=["local"])),
-]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.parametrize("storage", ["local", "bucket"])]
 
 VIDEO: Final = os.urandom(VALUE_BYTES_MAX)
 PICTURE: Final = os.urandom(300_000)
@@ -94,7 +90,6 @@ def stall_a_thousand_visitors(storage: str) -> None:
         assert all(response.read() == VIDEO for response in visitors[::333])
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(300)
 def test_thousand_stalled_visitors_keep_no_one_from_a_picture(storage: str) -> None:
     # The program is PID 1, so its nodes end with it, also after a timeout.
@@ -102,7 +97,6 @@ def test_thousand_stalled_visitors_keep_no_one_from_a_picture(storage: str) -> N
     output_of([*OWN_PIDS, "--net", *program], cwd=ROOT, timeout=290)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.deadline_s(600)
 def test_largest_value_arrives_at_one_megabit_a_second(storage: str) -> None:
     with running_site(storage) as (_, site), visitor(site) as response:

@@ -254,7 +254,7 @@ def shop(kind: str, short_tmp_path: Path) -> Iterator[Shop]:
         yield Shop(cluster, short_tmp_path, stack, kind)
 
 
-@pytest.mark.parametrize("kind", sample(TRANSFERS, in_ci=["catch-up", "value outside the prefix"]))
+@pytest.mark.parametrize("kind", sample(TRANSFERS, in_ci=["catch-up"]))
 def test_till_starts_with_a_whole_state_wherever_its_line_breaks(shop: Shop, kind: str) -> None:
     shop.line.allow(0)
     shop.uplink.allow(0)

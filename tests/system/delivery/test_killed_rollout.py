@@ -173,6 +173,7 @@ def test_forged_end_of_a_rollout_that_has_not_reached_a_stage_is_no_success(flee
     assert "has other files" in fleet.run(*command, "--continue", status=3)
 
 
+@pytest.mark.exhaustive
 def test_killed_rollout_without_a_change_can_be_continued(fleet: Fleet) -> None:
     for step in itertools.count(2):
         first, second = fleet.namespace({"a": b"same"}), fleet.namespace({"a": b"same"})

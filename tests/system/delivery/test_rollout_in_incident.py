@@ -177,6 +177,7 @@ def test_last_till_that_closes_fails_the_bake(fleet: Fleet) -> None:
     assert fleet.keys(stage) == OLD
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("why", ["it does not answer", "it has ended"])
 def test_till_that_crashes_or_never_ran_the_change_is_not_closed(fleet: Fleet, why: str) -> None:
     tills(fleet, stage := fleet.namespace(OLD), "stays")
@@ -234,6 +235,7 @@ def answering(fleet: Fleet, stage: str, names: set[str]) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("closing", "status"), [(20, 0), (21, 8)])
 def test_five_percent_of_400_tills_are_20(fleet: Fleet, closing: int, status: int) -> None:
     stage, names = fleet.namespace(OLD), {f"till-{number:03}" for number in range(400)}

@@ -124,11 +124,8 @@ def targets(name: object) -> bytes:
     return json.dumps([{"targets": ["127.0.0.1:2"], "labels": {"shop": str(name)}}]).encode()
 
 
-@pytest.mark.parametrize(
-    "layout",
-    [(), pytest.param(("--in-place",), marks=pytest.mark.exhaustive)],
-    ids=["links", "in-place"],
-)
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("layout", [(), ("--in-place",)], ids=["links", "in-place"])
 def test_prometheus_follows_changes_and_an_invalid_file_fails_its_rollout(
     fleet: Fleet, layout: tuple[str, ...]
 ) -> None:

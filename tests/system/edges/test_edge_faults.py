@@ -75,6 +75,7 @@ def test_encrypted_edge_restarts_without_a_network_and_reports_its_lag(tmp_path:
         assert edge.ask("PUT", "/v1/menu/tea", b"x").status == 200
 
 
+@pytest.mark.exhaustive
 def test_till_that_was_off_catches_up_after_its_shop_has_restarted_offline(tmp_path: Path) -> None:
     key = new_key(tmp_path / "master.key")
     photo = os.urandom(400_000)

@@ -160,7 +160,7 @@ def test_edge_of_0_2_waits_and_drains_and_its_member_knows_the_reasons(shop: Que
     cluster.admin.remove_edge("edge-old")
 
 
-@pytest.mark.long
+@pytest.mark.exhaustive
 def test_till_that_dies_offline_has_an_unknown_outbox_and_its_replacement_asks(
     shop: QueuingShop, tmp_path: Path
 ) -> None:

@@ -304,6 +304,7 @@ def files_in(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.exhaustive
 def test_outbox_on_the_damaged_disk_of_a_removed_till_counts_once(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:
@@ -344,6 +345,7 @@ def test_outbox_on_the_damaged_disk_of_a_removed_till_counts_once(
     assert audit.read_text().count('"subject":"edge till, imported"') == 31
 
 
+@pytest.mark.exhaustive
 def test_tills_that_cannot_follow_a_restore_are_named_and_imported(
     cluster: EdgeCluster, tmp_path: Path
 ) -> None:

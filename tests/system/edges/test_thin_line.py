@@ -22,6 +22,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
+@pytest.mark.exhaustive
 def test_till_writes_and_reads_while_a_large_value_fills_its_line() -> None:
     receipts = os.urandom(24_000)  # they need longer than the usual deadline of a write
     with shop(edges=1) as site:
@@ -35,6 +36,7 @@ def test_till_writes_and_reads_while_a_large_value_fills_its_line() -> None:
         assert till.get(NAMESPACE, "sale") == b"420"
 
 
+@pytest.mark.exhaustive
 def test_edge_that_was_off_for_a_night_gets_little_more_than_the_changed_prices() -> None:
     with shop(1, SHORT_NIGHT) as site:
         keys = fill_with_prices(site, PRICES)
@@ -42,6 +44,7 @@ def test_edge_that_was_off_for_a_night_gets_little_more_than_the_changed_prices(
         assert bytes_after_a_night(site, keys, deleted=3) <= NIGHT_BYTES_MAX + 3 * DELETE_BYTES_MAX
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("edges", [1, 2])
 def test_price_does_not_wait_behind_the_echo_of_a_queued_write(edges: int) -> None:
     report = os.urandom(OWN_WRITE_BYTES)

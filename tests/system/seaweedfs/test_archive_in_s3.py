@@ -20,7 +20,7 @@ from scripts.programs.failures import CannotError
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.exhaustive
 
 URL = f"{BUCKET}/kv"
 HANGS = 100

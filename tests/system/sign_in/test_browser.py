@@ -199,6 +199,7 @@ def test_confidential_client_needs_its_secret(
     expect(link(page, namespace)).to_be_visible()
 
 
+@pytest.mark.exhaustive
 def test_tokens_work_while_the_issuer_is_down_and_its_new_key_needs_no_command(
     page: Page, node: Node, provider: Provider, namespace: str, add_rule: AddRule
 ) -> None:
@@ -241,6 +242,7 @@ def test_login_opens_the_browser_and_later_commands_use_its_token(
     assert own_token(ana) is None
 
 
+@pytest.mark.exhaustive
 def test_expired_sign_in_leads_to_the_sign_in_page(
     page: Page, node: Node, namespace: str, add_rule: AddRule
 ) -> None:
@@ -250,6 +252,7 @@ def test_expired_sign_in_leads_to_the_sign_in_page(
     assert page.url == f"{node.url}/console/#/keys/{namespace}"
 
 
+@pytest.mark.exhaustive
 def test_unsaved_edit_survives_the_end_of_the_token(
     page: Page, node: Node, namespace: str, add_rule: AddRule
 ) -> None:
@@ -270,6 +273,7 @@ def test_unsaved_edit_survives_the_end_of_the_token(
     expect(problem(page).filter(has_text="token")).to_have_count(0)
 
 
+@pytest.mark.exhaustive
 def test_edge_offers_no_sign_in_and_its_refusal_of_a_new_token_is_retried(
     page: Page, cluster: Cluster, node: Node, namespace: str, add_rule: AddRule
 ) -> None:
