@@ -44,7 +44,7 @@ RUN_FIRST = (
     "tests/system/conformance/",
 )
 IS_ALL_LONG = re.compile(rb"^pytestmark = .*mark\.(long|exhaustive)\b", re.MULTILINE).search
-MEASURED = "tests/core/"
+MEASURED = "tests/core/"  # scripts/test names this folder, too
 # These tests run servers and their clients in one event loop, with short timeouts.
 STALL_FREE = (
     "tests/client/",

@@ -91,7 +91,6 @@ def test_reads_wait_after_a_swap_and_for_a_new_namespace(
             creator.namespaces()
 
 
-@pytest.mark.slow
 @pytest.mark.exhaustive
 def test_till_reads_prices_after_a_sale_and_a_broken_line() -> None:
     with edge_cluster({"http.min_version_wait_ms": 300}) as cluster:

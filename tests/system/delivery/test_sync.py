@@ -307,6 +307,7 @@ def test_memory_does_not_grow_with_the_size_of_the_files(fleet: Fleet) -> None:
     ("value", "every"),
     [
         (b"crash", 13),
+        (b"bad", 13),
         *(
             pytest.param(text, 1, marks=pytest.mark.exhaustive)
             for text in (b"new", b"crash", b"bad")
