@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvp2p import Client
-from kvp2p.client import RequestFailed
+from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.runtime.config import edit_settings
 from tests.client.rig import KINDS, client_of_kind, javascript
 from tests.programs import KVP2P, SUPERVISOR, output_of, run_program, running_program
@@ -52,6 +52,8 @@ def ended(call: Callable[[], object]) -> str:
         call()
     except RequestFailed as error:
         return error.code
+    except OutcomeUnknown:  # soon after a success, a write goes to the recorder of a stopped node
+        return "outcome_unknown"
     return "ok"
 
 
