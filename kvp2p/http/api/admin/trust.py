@@ -1,22 +1,19 @@
 """Trust rules: list, add and remove them, and replace their keys.
 
-Decides: which rules are valid. `core/data/trust.py` explains a rule and its anchor.
+`core/data/trust.py` explains a rule and its anchor.
 Keeps true:
-* A rule has a claim that limits who matches. For GitHub, that is an id, and not only a name.
 * No response and no line of the audit log has the secret of a client.
 * A rule's row goes only after all its tokens, so an interrupted removal can be repeated.
 """
 
 import json
 import re
-import ssl
 import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import structs
@@ -29,15 +26,10 @@ from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, matches_title, normal_pattern
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put, unknown
 from kvp2p.core.data.system_rows import Permission, Token, token_key
-from kvp2p.core.data.trust import TrustRule, claim_path, trust_key, trust_put
+from kvp2p.core.data.trust import TrustRule, trust_key, trust_put
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
-from kvp2p.core.limits import (
-    INLINE_VALUE_BYTES_MAX,
-    TRUST_CLAIMS_MAX,
-    TRUST_RULES_MAX,
-    TRUST_TEXT_CHARS_MAX,
-)
+from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TRUST_RULES_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.bodies import read_request
@@ -54,16 +46,11 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.http.api.sign_in.exchange import rule_not_found
 from kvp2p.http.api.sign_in.jwt_check import parse_key_set
+from kvp2p.http.api.sign_in.rule_checks import require_key_set, require_valid
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import require_could_create
 from kvp2p.runtime.tokens.signed_in import StoredRule, all_rules, find_rule, live_sign_ins
 
-# Also the issuers of enterprises, which have a further path or a domain of their own.
-_GITHUB: Final = re.compile(
-    r"https://token\.actions\.(githubusercontent\.com|[^/]+\.ghe\.com)", re.IGNORECASE
-)
-_GITHUB_IDS: Final = (["repository_id"], ["repository_owner_id"])
-_SAME_FOR_ALL: Final = (["iss"], ["aud"], ["email_verified"])
 _DEFAULT_SCOPE: Final = "openid email profile"
 _SWEPT_MAX: Final = 50  # ended rules that one new rule removes; guess
 
@@ -91,7 +78,7 @@ class AdminTrust:
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked = await read_request(request, TrustRequest)
         guarded(request).subject = f"{asked.name} {asked.issuer} {json.dumps(asked.claims)}"
-        _require_valid(asked)
+        require_valid(asked)
         require_acked(await self._node.read_index())  # this node may lack the latest rules
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             txn = view.transaction
@@ -110,7 +97,7 @@ class AdminTrust:
         """Replace the key set of a rule. Its tokens stay."""
         self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         keys = (await read_request(request, TrustKeysRequest)).keys
-        _require_key_set(keys)
+        require_key_set(keys)
         stored = await self._find(request)
         if stored.anchor is None:
             raise rule_not_found(stored.name)
@@ -156,60 +143,6 @@ class AdminTrust:
         if stored is None:
             raise rule_not_found(name)
         return stored
-
-
-def _require_valid(asked: TrustRequest) -> None:
-    paths = [claim_path(name) for name in asked.claims]
-    has_discovery = asked.keys is None or asked.client_id is not None
-    if len(paths) > TRUST_CLAIMS_MAX or any(
-        len(name) > TRUST_TEXT_CHARS_MAX for name in asked.claims
-    ):
-        reason = (
-            f"the limit is {TRUST_CLAIMS_MAX} claims, and {TRUST_TEXT_CHARS_MAX} characters a name"
-        )
-    elif all(path in _SAME_FOR_ALL for path in paths):
-        reason = "each caller of the issuer would match; add a claim such as sub, email or groups"
-    elif _GITHUB.match(asked.issuer) and not any(path in _GITHUB_IDS for path in paths):
-        reason = (
-            "a rule for GitHub needs the claim repository_id or repository_owner_id, because the "
-            "name of a repository can pass to a stranger. `gh api repos/OWNER/NAME --jq .id` "
-            "prints the id"
-        )
-    elif has_discovery and not _is_issuer_url(asked.issuer):
-        reason = (
-            "for discovery, the issuer must be an https:// URL without a query; or give its keys"
-        )
-    elif asked.client_id is None and (asked.client_secret or asked.scope):
-        reason = "a client secret and a scope need a client id"
-    elif asked.scope is not None and "openid" not in asked.scope.split():
-        reason = "the scope must contain openid"
-    else:
-        reason = ""
-    if reason:
-        raise RequestError("bad_request", f"the rule is invalid: {reason}")
-    if asked.keys is not None:
-        _require_key_set(asked.keys)
-    if asked.issuer_ca is not None:
-        try:
-            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=asked.issuer_ca)
-        except (OSError, TypeError, ValueError) as error:
-            raise RequestError("bad_request", "issuer_ca must be certificates as PEM") from error
-
-
-def _is_issuer_url(text: str) -> bool:
-    try:
-        parts = urlsplit(text)
-        has_host = bool(parts.hostname) and parts.port != 0
-    except ValueError:
-        return False
-    return has_host and re.fullmatch(r"https://[!-~]+", text) is not None and not {*"?#@"} & {*text}
-
-
-def _require_key_set(text: str) -> None:
-    try:
-        parse_key_set(text)
-    except ValueError as error:
-        raise RequestError("bad_request", f"the key set is invalid: {error}") from error
 
 
 def _rule_of(asked: TrustRequest, anchor: Token, cluster_id: str, added_by: str) -> TrustRule:

@@ -12,7 +12,7 @@ of all other errors of kvp2p, because clients must know when another node may se
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import parse_qsl
 
@@ -28,7 +28,7 @@ from kvp2p.core.data.edges import NAME_PATTERN, matches
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Token, token_key
-from kvp2p.core.data.trust import TrustRule, claim_in, subject_of
+from kvp2p.core.data.trust import TrustRule, subject_of
 from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, version_stamp
@@ -37,16 +37,10 @@ from kvp2p.http.api.admin.token_rights import TokenRights, requested_rights
 from kvp2p.http.api.admin.tokens import new_token, token_put
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_body, require_acked
+from kvp2p.http.api.sign_in.claims import claims_of_code, claims_of_jwt
 from kvp2p.http.api.sign_in.issuers import Issuers
-from kvp2p.http.api.sign_in.jwt_check import (
-    Claims,
-    parse_key_set,
-    precheck,
-    refused,
-    verified_claims,
-)
+from kvp2p.http.api.sign_in.jwt_check import refused
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.fair_shares import stranger_at
 from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
 from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
 from kvp2p.store.reads.removal import require_not_removed
@@ -96,9 +90,9 @@ class SignIn:
             rule, anchor = self._rule(request)
             grant_type, fields = _parse_form(await read_body(request))
             if grant_type == _EXCHANGE:
-                claims = await self._verified(rule, fields["subject_token"])
+                claims = await claims_of_jwt(self._issuers, rule, fields["subject_token"])
             else:
-                claims = await self._redeemed(rule, fields, entry.address)
+                claims = await claims_of_code(self._issuers, rule, fields, entry.address)
             subject = subject_of(claims, rule.added_by)
             entry.subject = f"{anchor.rule} {subject}"
             if reason := rule.why_no_match(claims):
@@ -124,32 +118,6 @@ class SignIn:
             message = f"the rule {name} allows no sign-in from {describe_address(address)}"
             raise RequestError("address_not_allowed", message)
         return stored.rule, stored.anchor
-
-    async def _verified(
-        self, rule: TrustRule, text: str, *, is_from_issuer: bool = False
-    ) -> Claims:
-        key_id = precheck(text, rule)
-        if rule.keys:
-            keys = parse_key_set(rule.keys)
-        else:
-            keys = await self._issuers.of(rule).keys(key_id, skips_pause=is_from_issuer)
-        return verified_claims(text, keys, key_id)
-
-    async def _redeemed(self, rule: TrustRule, fields: Mapping[str, str], address: str) -> Claims:
-        if not rule.client_id:
-            raise RequestError("bad_request", "this rule has no client id, so it takes only JWTs")
-        issuer = self._issuers.of(rule)
-        with issuer.place_for_code(stranger_at(address)):
-            redeemed = await issuer.redeem(rule, fields)
-            claims = await self._verified(rule, redeemed.id_token, is_from_issuer=True)
-            if all(claim_in(claims, name) is not None for name in (*rule.claims, "email")):
-                return claims
-            more = await issuer.user_info(redeemed.access_token)
-        if more.get("sub") != claims["sub"]:
-            return claims
-        if "email" in more:  # an address and its confirmation must have one source
-            claims |= {name: more.get(name) for name in ("email", "email_verified")}
-        return {name: value for name, value in more.items() if name != "email_verified"} | claims
 
     async def _issue(
         self, request: Request, rule: TrustRule, anchor: Token, subject: str
