@@ -9,6 +9,7 @@ import { request, signInBy, STORED } from "./session.js";
 const PENDING = `${STORED} flow`; // also the name of the channel between tabs
 const REDIRECT_URI = new URL(".", import.meta.url).href;
 const FOREIGN = "this answer belongs to no sign-in that you have begun in this tab; sign in again";
+const OVERLOAD_MS_MAX = 30_000; // guess; a code soon expires
 
 // Leave for the issuer. `finishFlow` continues when the browser returns.
 export async function beginFlow(rule) {
@@ -56,7 +57,7 @@ export async function runFlowBeside(rule, signal) {
 }
 
 async function newFlow(rule) {
-  const terms = await request("GET", pathOf(rule));
+  const terms = await askPatiently("GET", rule);
   const [state, verifier] = [randomText(), randomText()];
   const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(verifier));
   const url = new URL(terms.authorization_endpoint); // members accept only HTTPS
@@ -86,15 +87,25 @@ async function redeem({ rule, verifier }, { code, iss, error, error_description:
     ...(iss && { iss }),
   });
   // Like a read, it needs no warning if its outcome is unknown: no client has that token.
-  const issued = await request("POST", pathOf(rule), { body, isRead: true }).catch((cause) => {
+  const issued = await askPatiently("POST", rule, { body, isRead: true }).catch((cause) => {
     const why = cause.message.replace(/^the JWT is refused, because its /, "your ");
     throw new Error(`you cannot sign in with ${rule}: ${why}`);
   });
   await signInBy(rule, issued);
 }
 
-function pathOf(rule) {
-  return `/sign-in/${encodeURIComponent(rule)}`;
+// All people of an office may share one address, and so its share of the member's places.
+// A member that answers `overloaded` has normally not spent the code.
+async function askPatiently(method, rule, options) {
+  const givesUpAt = performance.now() + OVERLOAD_MS_MAX;
+  for (;;) {
+    try {
+      return await request(method, `/sign-in/${encodeURIComponent(rule)}`, options);
+    } catch (error) {
+      if (error.code !== "overloaded" || performance.now() >= givesUpAt) throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, 500 + 1_000 * Math.random()));
+  }
 }
 
 function randomText() {

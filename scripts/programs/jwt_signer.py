@@ -28,9 +28,10 @@ class JwtSigner:
         return json.dumps({"keys": [self.public_jwk]})
 
     def sign(self, audience: str, headers: dict[str, Any] | None = None, **claims: Any) -> str:
-        """Return a JWT for `job` that expires in ten minutes. Pass None to omit a claim."""
+        """Return a JWT for `job` that expires in ten minutes. None omits a claim or a header."""
         usual = {"iss": self.issuer, "aud": audience, "sub": "job", "exp": int(time.time()) + 600}
         payload = {name: value for name, value in (usual | claims).items() if value is not None}
-        named = {"kid": self.key_id} | (headers or {})
+        header = {"kid": self.key_id} | (headers or {})
+        named = {name: value for name, value in header.items() if value is not None}
         key = jwt.Key.load(self.key, "RS256")
         return jwt.api_jws.encode(json.dumps(payload).encode(), key, "RS256", named)

@@ -109,7 +109,17 @@ def test_person_signs_in_writes_a_key_and_signs_out(
     page.goto(node.url)
     expect(button(page, f"Sign in with {rule}")).to_be_visible()
     assert accessibility_faults(page) == []
+    overloads = [{"code": "overloaded", "message": "busy", "applied": "no"}]
+
+    def refuse_one_code(route: Route) -> None:
+        if route.request.method == "POST" and overloads:
+            route.fulfill(status=503, json={"error": overloads.pop()})
+        else:
+            route.continue_()
+
+    page.route(f"{node.url}/sign-in/{rule}", refuse_one_code)
     ana = enter(page, node, rule, f"keys/{namespace}")
+    assert not overloads
     assert page.url == f"{node.url}/console/#/keys/{namespace}"
     entries = page.context.new_cdp_session(page).send("Page.getNavigationHistory")["entries"]
     assert not [entry["url"] for entry in entries if "code=" in entry["url"]]
@@ -129,7 +139,12 @@ def test_person_signs_in_writes_a_key_and_signs_out(
     ("account", "claims", "subject", "reason"),
     [
         ("ben", {"groups": "ops"}, "ben@example.com", 'claim groups is ["sales"], which the rule'),
-        ("eve", {"email": "ana@example.com"}, "eve", "claim email is not verified"),
+        (
+            "eve",
+            {"email": "ana@example.com"},
+            "unverified:ana@example.com",
+            "claim email is not verified",
+        ),
     ],
 )
 def test_person_who_does_not_match_the_rule_is_refused_with_the_reason(

@@ -1,135 +1,143 @@
 """Checks a JWT against a trust rule and the keys of its issuer. PyJWT does all of JOSE.
 
-Decides: which algorithms and keys count, and the order of the checks.
+Decides: the order of the checks, and which deviations of real issuers are harmless.
 Keeps true:
 * A key comes only from the rule's key set. The headers `jku`, `x5u` and `jwk` are never read.
-* No algorithm with a shared secret is accepted, so a public key cannot serve as one.
 * `precheck` needs no key and no signature. So most invalid JWTs cost only their parsing.
-* No error repeats the JWT, or a key.
+* A refusal names the field and its value. No error repeats the JWT, or a key.
 In and out: the functions raise RequestError `sign_in_refused`, except for `parse_key_set`.
-Source: JWT Best Current Practices (RFC 8725, 2020), section 3.
+Source: JWT Best Current Practices (RFC 8725, 2020), section 3; OpenID Connect Core 1.0 (2014),
+sections 3.1.3.7 and 5.3.2.
 """
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from functools import lru_cache
+import time
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import jwt
-from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from kvp2p.core.data.trust import TrustRule
+from kvp2p.core.data.trust import TrustRule, claim_path
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import JWT_BYTES_MAX, JWT_LEEWAY_SECONDS, TRUST_RULES_MAX
+from kvp2p.core.limits import JWT_BYTES_MAX, JWT_LEEWAY_SECONDS
+from kvp2p.http.api.sign_in.key_sets import ALGORITHMS, INVALID, KeySet, key_set_in, shown
 
 Claims = dict[str, Any]
-_ALGORITHMS: Final = (
-    *(f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)),
-    "EdDSA",
-)
-_RSA_BITS_MIN: Final = 2_048  # RFC 7518 (2015), section 3.3
-_KEYS_MAX: Final = 64  # of an issuer; guess
-# PyJWT leaves some hostile input to the errors of `json` and of `cryptography`.
-_INVALID: Final = (jwt.PyJWTError, ValueError, TypeError, LookupError, RecursionError)
+REFUSED: Final = "the JWT is refused, because "
+_OTHER_NAMES: Final = {"https://accounts.google.com": "accounts.google.com"}  # Google sends both
+_ENCRYPTED_DOTS: Final = 4  # RFC 7516 (2015), section 9
 
 
 def refused(reason: str) -> RequestError:
     """Return the error for a JWT. `reason` continues "the JWT is refused, because"."""
-    return RequestError("sign_in_refused", f"the JWT is refused, because {reason}")
+    return RequestError("sign_in_refused", REFUSED + reason)
 
 
-@lru_cache(TRUST_RULES_MAX)
 def parse_key_set(text: str) -> Sequence[jwt.PyJWK]:
-    """Return the public keys for signatures in a key set (RFC 7517). Raises ValueError."""
-    try:
-        listed = [{**entry} for entry in json.loads(text)["keys"]]
-    except _INVALID as error:
-        raise ValueError('it is not a JSON object with the list "keys"') from error
-    if any("d" in entry or "k" in entry for entry in listed):
-        raise ValueError("it has a secret key; only public ones belong there")
-    keys = []
-    for entry in listed[:_KEYS_MAX]:
-        with suppress(*_INVALID):  # an issuer may also list keys of other kinds
-            key = jwt.PyJWK(entry)
-            is_weak = isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN
-            is_for_signatures = key.public_key_use in (None, "sig")
-            if key.algorithm_name in _ALGORITHMS and is_for_signatures and not is_weak:
-                keys.append(key)
-    if not keys:
-        raise ValueError(
-            f"it has no key for {', '.join(_ALGORITHMS)}, with RSA of 2048 bits or more"
-        )
-    return keys
+    """Return the public keys for signatures in a key set. Raises ValueError."""
+    return key_set_in(text).keys
 
 
 def precheck(text: str, rule: TrustRule) -> str | None:
-    """Check the algorithm, issuer, audience and times of a JWT. Return the id of its key."""
+    """Check the algorithm, issuer, audience, times and subject of a JWT. Return its key's id."""
     if len(text) > JWT_BYTES_MAX:
         raise refused(f"it has {len(text)} bytes; the limit is {JWT_BYTES_MAX}")
-    with _refusing():
-        header = jwt.get_unverified_header(text)
-        if header.get("alg") not in _ALGORITHMS:
-            shown = _shown(header.get("alg"))
-            raise refused(f"its algorithm is {shown}; use one of {', '.join(_ALGORITHMS)}")
-        claims = jwt.decode(text, options={"verify_signature": False})
-        if claims.get("iss") != rule.issuer:
-            raise refused(f"its issuer is {_shown(claims.get('iss'))}, and not {rule.issuer}")
-        audience = claims.get("aud")
-        if rule.audience not in (audience if isinstance(audience, list) else [audience]):
-            raise refused(f"its audience is {_shown(audience)}, and not {rule.audience}")
-        jwt.decode(
-            text,
-            options={
-                "verify_signature": False,
-                "require": ["exp", "sub"],
-                "verify_exp": True,
-                "verify_nbf": True,
-                "verify_iat": True,
-                "verify_sub": True,
-            },
-            leeway=JWT_LEEWAY_SECONDS,
-        )
-    if not claims["sub"]:
-        raise refused("its claim sub is empty")
-    key_id: str | None = header.get("kid")
+    key_id, claims = _parse(text)
+    _check_parties(claims, rule, rule.audience)
+    _check_times(claims)
+    if "sub" not in claims:
+        raise refused("its claim sub is missing")
+    if not subject_in(claims):
+        raise refused(f"its claim sub is {shown(claims['sub'])}; it must be a text or an integer")
     return key_id
 
 
-def keys_with_id(keys: Sequence[jwt.PyJWK], key_id: str | None) -> list[jwt.PyJWK]:
-    """Return the keys that may have signed a JWT. Without an id, the issuer must have only one."""
-    if key_id is None:
-        return [*keys] if len(keys) == 1 else []
-    return [key for key in keys if key.key_id == key_id]
+def precheck_user_info(text: str, rule: TrustRule) -> str | None:
+    """Like `precheck`, for a signed answer of UserInfo. It need not name its parties."""
+    key_id, claims = _parse(text)
+    _check_parties({"iss": rule.issuer, "aud": rule.client_id} | claims, rule, rule.client_id)
+    return key_id
 
 
-def verified_claims(text: str, keys: Sequence[jwt.PyJWK], key_id: str | None) -> Claims:
-    """Return the claims of a JWT that has passed `precheck`, if one of the keys has signed it."""
-    candidates = keys_with_id(keys, key_id)
-    if not candidates:
-        raise refused(f"the issuer has no key with the id {_shown(key_id)}")
-    for key in candidates:
-        with suppress(*_INVALID):
-            claims: Claims = json.loads(jwt.api_jws.decode(text, key, _ALGORITHMS))
-            return claims
-    raise refused("its signature is invalid")
+def subject_in(claims: Claims) -> str:
+    """Return the claim `sub`, or "" if it is invalid. Some issuers send a number."""
+    subject = claims.get("sub")
+    return str(subject) if type(subject) in (str, int) else ""
 
 
-@contextmanager
-def _refusing() -> Iterator[None]:
+def _parse(text: str) -> tuple[str | None, Claims]:
+    if text.count(".") == _ENCRYPTED_DOTS:
+        raise refused("it is encrypted; let the issuer only sign it")
     try:
-        yield
-    except RequestError:
-        raise
-    except jwt.ExpiredSignatureError as error:
-        raise refused("it has expired; get a new one, and check the clocks") from error
-    except jwt.ImmatureSignatureError as error:
-        raise refused("it is not valid yet; check the clocks") from error
-    except jwt.MissingRequiredClaimError as error:
-        raise refused(f"its claim {error.claim} is missing") from error
-    except _INVALID as error:
+        parts = jwt.decode_complete(text, options={"verify_signature": False})
+    except jwt.PyJWTError as error:
+        raise refused(f"it is malformed: {shown(str(error))}") from error
+    except INVALID as error:
         raise refused("it is malformed") from error
+    if (algorithm := parts["header"].get("alg")) not in ALGORITHMS:
+        raise refused(f"its algorithm is {shown(algorithm)}; use one of {', '.join(ALGORITHMS)}")
+    return parts["header"].get("kid"), parts["payload"]
 
 
-def _shown(value: object) -> str:
-    return json.dumps(value)[:100]
+def _check_parties(claims: Claims, rule: TrustRule, wanted: str) -> None:
+    if claims.get("iss") not in (rule.issuer, _OTHER_NAMES.get(rule.issuer, rule.issuer)):
+        raise refused(f"its issuer is {shown(claims.get('iss'))}, and not {rule.issuer}")
+    audience = claims.get("aud")
+    if wanted not in (audience if isinstance(audience, list) else [audience]):
+        raise refused(f"its audience is {shown(audience)}, and not {wanted}")
+    # Another client of the issuer may get JWTs that also list ours as an audience.
+    is_foreign = wanted == rule.client_id and claims.get("azp") not in (None, "", wanted)
+    if is_foreign and ["azp"] not in map(claim_path, rule.claims):
+        raise refused(f"its claim azp is {shown(claims['azp'])}, and not the client {wanted}")
+
+
+def _check_times(claims: Claims) -> None:
+    if claims.get("exp") is None:
+        raise refused("its claim exp is missing")
+    now = int(time.time())
+    for name in ("exp", "nbf", "iat"):
+        if (value := claims.get(name)) is None:
+            continue
+        try:
+            ahead_s = int(value) - now
+        except (TypeError, ValueError, OverflowError) as error:
+            raise refused(f"its claim {name} is {shown(value)}, which is not a time") from error
+        times = f"{name} is {shown(value)}, and the time here is {now}"
+        if name == "exp" and ahead_s <= -JWT_LEEWAY_SECONDS:
+            raise refused(f"it has expired ({times}); get a new one, and check the clocks")
+        if name != "exp" and ahead_s > JWT_LEEWAY_SECONDS:
+            raise refused(f"it is not valid yet ({times}); check the clocks")
+
+
+def has_key_for(text: str, key_id: str | None, keys: KeySet) -> bool:
+    """Return whether a key set knows the key of a JWT. Without an id, only the signature tells."""
+    return bool(keys.named(key_id)) or _signed_claims(text, key_id, keys) is not None
+
+
+def verified_claims(text: str, key_id: str | None, keys: KeySet) -> Claims:
+    """Return the claims of a JWT that has passed `precheck`, if one of the keys has signed it."""
+    if (claims := _signed_claims(text, key_id, keys)) is not None:
+        return claims | {"sub": subject_in(claims)}
+    if key_id is None:
+        tried = len(keys.candidates(None))
+        raise refused(
+            f"it names no kid, and its signature fits none of the {tried} keys that were tried"
+        )
+    if named := keys.named(key_id):
+        algorithm = jwt.get_unverified_header(text)["alg"]
+        raise refused(
+            f"its signature with {algorithm} is invalid for the key {shown(key_id)}, whose "
+            f"algorithm is {named[0].algorithm_name}"
+        )
+    if why := keys.skipped.get(shown(key_id)):
+        raise refused(f"its key {shown(key_id)} {why}")
+    raise refused(f"the issuer has no key with the id {shown(key_id)}")
+
+
+def _signed_claims(text: str, key_id: str | None, keys: KeySet) -> Claims | None:
+    for key in keys.candidates(key_id):
+        with suppress(*INVALID):
+            claims: Claims = json.loads(jwt.api_jws.decode(text, key, ALGORITHMS))
+            return claims
+    return None

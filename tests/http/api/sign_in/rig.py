@@ -6,10 +6,12 @@ import threading
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl
 
 import httpx
 
@@ -37,6 +39,14 @@ def bearer(token: str) -> dict[str, str]:
 
 def code_of(response: httpx.Response) -> str:
     return "ok" if response.is_success else str(response.json()["error"]["code"])
+
+
+def outcome_of(response: httpx.Response) -> str:
+    """Return the subject of a sign-in, or its status and the reason for its refusal."""
+    found = response.json()
+    if response.is_success:
+        return str(found["subject"])
+    return f"{response.status_code} {found['error']['message']}"
 
 
 @dataclass
@@ -70,6 +80,14 @@ class Member:
         del request.headers["Authorization"]
         return await self.client.send(request)
 
+    async def redeem(self, rule: str = "ci", **fields: str) -> httpx.Response:
+        """Bring a code, as a browser does."""
+        form = dict.fromkeys(("code", "code_verifier", "redirect_uri"), "x")
+        form |= {"grant_type": "authorization_code", **fields}
+        request = self.client.build_request("POST", f"/sign-in/{rule}", data=form)
+        del request.headers["Authorization"]
+        return await self.client.send(request)
+
     async def sign_in(self, text: str = "", rule: str = "ci") -> str:
         response = await self.exchange(text, rule)
         assert response.status_code == 200, response.text
@@ -92,8 +110,26 @@ async def running_member(directory: Path) -> AsyncIterator[Member]:
         yield Member(rest)
 
 
+@dataclass
+class IssuerReply:
+    """An answer of an issuer. A body that is not bytes is sent as JSON."""
+
+    status: int
+    body: Any = b""
+    headers: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass
+class IssuerRequest:
+    headers: Message
+    form: dict[str, str]
+
+
 class Issuer:
-    """Serves `answers`, by path, over HTTPS. A number is a status, and None never ends."""
+    """Serves `answers`, by path, over HTTPS.
+
+    A number is a status, and None never ends. A function gets the request, and returns the answer.
+    """
 
     def __init__(self, url: str, certificate: str) -> None:
         self.url = url
@@ -106,23 +142,44 @@ class Issuer:
     def publish(self, *signers: JwtSigner) -> None:
         self.answers["/keys"] = {"keys": [each.public_jwk for each in signers]}
 
+    def serve_browsers(self) -> None:
+        for name in ("authorization", "token", "userinfo"):
+            self.answers[DISCOVERY][f"{name}_endpoint"] = f"{self.url}/{name}"
+
     def jwt(self, number: int = 0, headers: dict[str, Any] | None = None, **claims: Any) -> str:
         return signer(number).sign(AUDIENCE, headers, **({"iss": self.url} | claims))
+
+
+@asynccontextmanager
+async def trusting(directory: Path, **fields: Any) -> AsyncIterator[tuple[Member, Issuer]]:
+    """Run an issuer, and a member whose rule `ci` finds its keys by discovery."""
+    with running_issuer(directory) as issuer:
+        async with running_member(directory) as member:
+            assert code_of(await member.add(**(issuer.rule | fields))) == "ok"
+            yield member, issuer
 
 
 @contextmanager
 def running_issuer(directory: Path) -> Iterator[Issuer]:
     class Handler(BaseHTTPRequestHandler):
+        disable_nagle_algorithm = True
+
         def do_GET(self) -> None:
             issuer.requests.append(self.path)
-            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            form = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             answer = issuer.answers.get(self.path, 404)
+            if callable(answer):
+                answer = answer(IssuerRequest(self.headers, dict(parse_qsl(form))))
             if answer is None:
                 issuer.has_ended.wait()
                 return
-            self.send_response(answer if isinstance(answer, int) else 200)
-            self.send_header("Location", f"{issuer.url}/elsewhere")
-            self.send_header("Content-Length", str(len(body := json.dumps(answer).encode())))
+            if not isinstance(answer, IssuerReply):
+                answer = IssuerReply(answer if isinstance(answer, int) else 200, answer)
+            body = answer.body if type(answer.body) is bytes else json.dumps(answer.body).encode()
+            self.send_response(answer.status)
+            usual = {"Location": f"{issuer.url}/elsewhere", "Content-Length": str(len(body))}
+            for name, value in (usual | answer.headers).items():
+                self.send_header(name, value)
             self.end_headers()
             self.wfile.write(body)
 
@@ -135,6 +192,7 @@ def running_issuer(directory: Path) -> Iterator[Issuer]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.socket.listen(64)
         server.socket = context.wrap_socket(server.socket, server_side=True)
         certificate = file.with_suffix(".crt").read_text()
         issuer = Issuer(f"https://127.0.0.1:{server.server_port}", certificate)

@@ -1,32 +1,20 @@
 """When a member asks an issuer, and what it does when the issuer fails."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 
-from kvp2p.http.api.sign_in import issuers
+from kvp2p.http.api.sign_in import issuers, waiting_line
 from tests.http.api.sign_in.rig import (
     DISCOVERY,
-    Issuer,
-    Member,
+    IssuerReply,
     code_of,
-    running_issuer,
-    running_member,
+    outcome_of,
     signer,
+    trusting,
 )
 from tests.waiting import until
-
-
-@asynccontextmanager
-async def trusting(directory: Path, **fields: Any) -> AsyncIterator[tuple[Member, Issuer]]:
-    with running_issuer(directory) as issuer:
-        async with running_member(directory) as member:
-            assert code_of(await member.add(**(issuer.rule | fields))) == "ok"
-            yield member, issuer
 
 
 @pytest.fixture
@@ -96,7 +84,9 @@ async def test_redirect_plain_http_and_another_issuer_are_refused(short_tmp_path
             (valid | {"jwks_uri": valid["jwks_uri"].replace("https", "http")}, "not an HTTPS"),
             (valid | {"issuer": "https://other.invalid"}, "calls itself"),
             (valid | {"padding": "x" * 300_000}, "has over"),
-            ([], "Expected `object`"),
+            ([], "not a JSON object"),
+            ({"issuer": issuer.url}, "its jwks_uri is null"),
+            (IssuerReply(403, {"message": "anonymous"}), "answers 403: 'anonymous'"),
         ):
             issuer.answers[DISCOVERY] = answer
             response = await member.exchange(issuer.jwt())
@@ -115,6 +105,7 @@ async def test_issuer_that_hangs_delays_few_callers_and_no_other_rule(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(issuers, "_TIMEOUT_S", 600)
+    monkeypatch.setattr(waiting_line, "_SILENCE_S_MAX", 0.05)
     codes = []
 
     async def exchange() -> None:
@@ -131,48 +122,50 @@ async def test_issuer_that_hangs_delays_few_callers_and_no_other_rule(
     assert codes == ["issuer_unavailable"] * 12
 
 
-@pytest.mark.parametrize(
-    ("in_id_token", "user_info", "code"),
-    [
-        ({}, {"sub": "job", "email": "a@b", "email_verified": True}, "ok"),
-        ({}, {"sub": "other", "email": "a@b", "email_verified": True}, "sign_in_refused"),
-        ({"email": "a@b"}, {"sub": "job", "email_verified": True}, "sign_in_refused"),
-        ({"email_verified": True}, {"sub": "job", "email": "a@b"}, "sign_in_refused"),
-        (
-            {"aud": "other"},
-            {"sub": "job", "email": "a@b", "email_verified": True},
-            "sign_in_refused",
-        ),
-    ],
-)
-async def test_claims_that_an_id_token_lacks_come_from_the_user_info(
-    short_tmp_path: Path, in_id_token: dict[str, Any], user_info: dict[str, Any], code: str
-) -> None:
-    async with trusting(short_tmp_path, client_id="web", claims={"email": "a@b"}) as (
-        member,
-        issuer,
-    ):
-        for name in ("authorization", "token", "userinfo"):
-            issuer.answers[DISCOVERY][f"{name}_endpoint"] = f"{issuer.url}/{name}"
-        issuer.answers["/token"] = {"id_token": issuer.jwt(**in_id_token), "access_token": "a"}
-        issuer.answers["/userinfo"] = user_info
-        form = dict.fromkeys(("code", "code_verifier", "redirect_uri"), "x")
-        form["grant_type"] = "authorization_code"
-        assert code_of(await member.client.post("/sign-in/ci", data=form)) == code
-
-
 async def test_new_key_in_a_redeemed_code_is_fetched_without_a_pause(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(issuers, "_PAUSE_S", 600)
     async with trusting(short_tmp_path, client_id="web") as (member, issuer):
-        for name in ("authorization", "token"):
-            issuer.answers[DISCOVERY][f"{name}_endpoint"] = f"{issuer.url}/{name}"
+        issuer.serve_browsers()
         assert code_of(await member.client.get("/sign-in/ci")) == "ok"
         issuer.publish(signer(1))
         issuer.answers["/token"] = {"id_token": issuer.jwt(1)}
-        form = dict.fromkeys(("code", "code_verifier", "redirect_uri"), "x")
-        form["grant_type"] = "authorization_code"
-        foreign = await member.client.post("/sign-in/ci", data=form | {"iss": "https://other"})
+        foreign = await member.redeem(iss="https://other")
         assert (code_of(foreign), "/token" in issuer.requests) == ("sign_in_refused", False)
-        assert code_of(await member.client.post("/sign-in/ci", data=form)) == "ok"
+        assert code_of(await member.redeem()) == "ok"
+
+
+@pytest.mark.usefixtures("_no_pause")
+async def test_new_key_without_an_id_is_fetched(short_tmp_path: Path) -> None:
+    async with trusting(short_tmp_path) as (member, issuer):
+        for number in (0, 0, 1):
+            issuer.answers["/keys"] = {"keys": [signer(number).public_jwk | {"kid": None}]}
+            await member.sign_in(issuer.jwt(number, {"kid": None}))
+        assert issuer.requests.count("/keys") == 2
+
+
+async def test_unused_fields_of_any_type_and_many_keys_are_tolerated(short_tmp_path: Path) -> None:
+    async with trusting(short_tmp_path, client_id="web") as (member, issuer):
+        issuer.answers[DISCOVERY] |= {
+            "authorization_endpoint": None,
+            "token_endpoint": 4,
+            "userinfo_endpoint": {},
+            "token_endpoint_auth_methods_supported": None,
+            "authorization_response_iss_parameter_supported": "false",
+        }
+        others = [signer(1).public_jwk | {"kid": str(number)} for number in range(100)]
+        own = signer().public_jwk | {"d": None, "k": None, "alg": None, "use": None, "x5c": []}
+        issuer.answers["/keys"] = {"keys": [None, {"kty": "AKP"}, *others, own]}
+        await member.sign_in(issuer.jwt())
+        terms = await member.client.get("/sign-in/ci")
+        assert "its authorization_endpoint is missing" in outcome_of(terms)
+
+
+async def test_keys_are_asked_for_with_their_media_type(short_tmp_path: Path) -> None:
+    async with trusting(short_tmp_path) as (member, issuer):
+        keys = issuer.answers["/keys"]
+        issuer.answers["/keys"] = lambda request: (
+            keys if "application/jwk-set+json" in request.headers["Accept"] else 406
+        )
+        await member.sign_in(issuer.jwt())

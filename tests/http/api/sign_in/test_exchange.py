@@ -22,7 +22,8 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import JWT_BYTES_MAX
 from kvp2p.runtime.audit.settings import EXCHANGES_FILE
 from kvp2p.runtime.tokens import signed_in
-from tests.http.api.sign_in.rig import AUDIENCE, bearer, code_of, running_member, signer
+from kvp2p.runtime.tokens.token_index import token_index
+from tests.http.api.sign_in.rig import AUDIENCE, bearer, code_of, outcome_of, running_member, signer
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until
 
@@ -49,7 +50,13 @@ def _invalid_jwts() -> list[tuple[str, str]]:
         (own.sign(AUDIENCE, iss=own.issuer + "/"), "issuer"),
         (own.sign(AUDIENCE, exp=None), "exp is missing"),
         (own.sign(AUDIENCE, exp=now - 61), "has expired"),
-        (own.sign(AUDIENCE, exp=float("inf")), "malformed"),
+        (own.sign(AUDIENCE, exp=float("inf")), "exp is Infinity, which is not a time"),
+        (own.sign(AUDIENCE, iat="today"), 'iat is "today", which is not a time'),
+        (own.sign(AUDIENCE, iat=now + 600), f"not valid yet (iat is {now + 600}"),
+        (own.sign(AUDIENCE, sub=True), "sub is true"),
+        (own.sign(AUDIENCE, sub=["job"]), 'sub is ["job"]'),
+        (other.sign(AUDIENCE, {"kid": None}), "names no kid"),
+        ("e30.a.b.c.d", "it is encrypted"),
         (own.sign(AUDIENCE, nbf=now + 600), "not valid yet"),
         (own.sign(AUDIENCE, sub=None), "sub is missing"),
         (own.sign(AUDIENCE, sub="jobs"), 'sub is "jobs"'),
@@ -108,6 +115,38 @@ async def test_other_algorithms_with_public_keys_work(short_tmp_path: Path, algo
     async with running_member(short_tmp_path) as member:
         await member.add(keys=json.dumps({"keys": [public]}))
         await member.sign_in(jwt.encode(claims, jwt.Key.load(key, algorithm), algorithm))
+
+
+async def test_numeric_subject_and_null_times_work(short_tmp_path: Path) -> None:
+    claims = {"iss": signer().issuer, "aud": AUDIENCE, "sub": 4, "exp": time.time() + 600}
+    payload = json.dumps(claims | {"nbf": None, "iat": None}).encode()
+    text = jwt.api_jws.encode(payload, jwt.Key.load(signer().key, "RS256"), "RS256")
+    async with running_member(short_tmp_path) as member:
+        await member.add(claims={"sub": "4"})
+        assert outcome_of(await member.exchange(text)) == "4"
+
+
+async def test_each_of_two_keys_without_an_id_works(short_tmp_path: Path) -> None:
+    keys = [signer(number).public_jwk for number in (0, 1)]
+    for key in keys:
+        del key["kid"]
+    async with running_member(short_tmp_path) as member:
+        await member.add(keys=json.dumps({"keys": keys}))
+        for number in (0, 1):
+            await member.sign_in(signer(number).sign(AUDIENCE, {"kid": None}))
+            await member.sign_in(signer(number).sign(AUDIENCE))
+
+
+async def test_only_the_keys_for_jwts_in_a_spiffe_bundle_count(short_tmp_path: Path) -> None:
+    """Source: the standard JWT-SVID, in spiffe/spiffe."""
+    keys = [signer().public_jwk | {"use": "jwt-svid"}, signer(1).public_jwk | {"use": "x509-svid"}]
+    async with running_member(short_tmp_path) as member:
+        refusal = await member.add(keys=json.dumps({"keys": keys[1:]}))
+        assert 'has the use "x509-svid"' in outcome_of(refusal)
+        await member.add(keys=json.dumps({"keys": keys}))
+        await member.sign_in()
+        refusal = await member.exchange(signer(1).sign(AUDIENCE))
+        assert 'has the use "x509-svid"' in outcome_of(refusal)
 
 
 async def test_token_has_the_namespaces_that_match_at_its_exchange(short_tmp_path: Path) -> None:
@@ -169,7 +208,7 @@ async def test_each_subject_and_each_rule_has_a_limit_of_live_tokens(
             await exchange(subject, rule)
         assert codes[5:] == ["ok", "quota_exceeded", "ok"]
         with member.rest.replica.view() as view:
-            assert not signed_in.live_sign_ins(view.transaction, time.time() + 3_601)
+            assert not token_index(view.transaction).count_live((), time.time() + 3_601)
 
 
 async def test_request_that_is_no_token_exchange_gets_an_explanation(short_tmp_path: Path) -> None:

@@ -9,11 +9,10 @@ import pytest
 import trio
 
 from kvp2p.core.limits import HTTP_FORWARDED_PER_TOKEN_MAX
-from kvp2p.http.api.sign_in import issuers
+from kvp2p.http.api.sign_in import issuers, waiting_line
 from kvp2p.http.gateway.connection import forwarding
 from kvp2p.runtime.tokens.fair_shares import stranger_at
 from tests.http.api.sign_in.rig import (
-    DISCOVERY,
     TRUST,
     Member,
     code_of,
@@ -69,16 +68,14 @@ async def test_invented_codes_stop_no_exchange_of_a_jwt(
 ) -> None:
     monkeypatch.setattr(issuers, "_TIMEOUT_S", 600)
     monkeypatch.setattr(issuers, "_PAUSE_S", 0)
-    form = dict.fromkeys(("code", "code_verifier", "redirect_uri"), "invented")
+    monkeypatch.setattr(waiting_line, "_SILENCE_S_MAX", 0.05)
     codes = []
 
     async def redeem() -> None:
-        data = form | {"grant_type": "authorization_code"}
-        codes.append(code_of(await member.client.post("/sign-in/ci", data=data)))
+        codes.append(code_of(await member.redeem(code="invented")))
 
     with running_issuer(short_tmp_path) as issuer:
-        for name in ("authorization", "token"):
-            issuer.answers[DISCOVERY][f"{name}_endpoint"] = f"{issuer.url}/{name}"
+        issuer.serve_browsers()
         issuer.answers["/token"] = None
         async with running_member(short_tmp_path) as member, trio.open_nursery() as nursery:
             await member.add(**issuer.rule, client_id="web")
