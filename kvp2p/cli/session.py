@@ -162,22 +162,32 @@ class Session:
         """Whether the address is that of a proxy. The nodes may then be unreachable directly."""
         return bool(parse_data_url(self.url)[2]) or self.health.through_proxy
 
-    def api(self, method: str, path: str, document: object = None) -> dict[str, Any]:
+    def api(
+        self, method: str, path: str, document: object = None, *, linearizable: bool = False
+    ) -> dict[str, Any]:
         """Send a request to /admin/v1 plus `path`, at the first node that can serve it."""
         prefix = f"/nodes/{self.proxy_to}" if self.proxy_to else ""
         with self.client() as client:
             try:
-                return client.admin(method, prefix + path, document)
+                return client.admin(method, prefix + path, document, linearizable=linearizable)
             except RequestFailed as failure:
                 if failure.code != "deadline_passed":
                     raise
             # A process refuses what has arrived while it was paused. It runs again now.
-            return client.admin(method, prefix + path, document)
+            return client.admin(method, prefix + path, document, linearizable=linearizable)
 
-    def ask[T](self, kind: type[T], method: str, path: str, document: object = None) -> T:
+    def ask[T](
+        self,
+        kind: type[T],
+        method: str,
+        path: str,
+        document: object = None,
+        *,
+        linearizable: bool = False,
+    ) -> T:
         """Send a request as `api` does, and return the response as a document of this type."""
         try:
-            return convert(self.api(method, path, document), kind)
+            return convert(self.api(method, path, document, linearizable=linearizable), kind)
         except ValidationError as error:
             status = REFUSED if method == "GET" else UNKNOWN
             message = f"the answer is not from a kvp2p node ({error}); check the address"

@@ -210,6 +210,14 @@ class ExpiringToken(Struct, frozen=True, kw_only=True):
     is_seen: bool = True
 
 
+class RefusingRule(Struct, frozen=True, kw_only=True):
+    """A trust rule that refuses sign-ins. With `is_broken`, that lasts until an admin acts."""
+
+    name: str
+    reason: str
+    is_broken: bool
+
+
 class NodeStatus(Struct, kw_only=True):
     """The state of one node: `/admin/v1/status`. A field for a problem is "" if all is well."""
 
@@ -244,6 +252,7 @@ class NodeStatus(Struct, kw_only=True):
     stuck_parts: dict[str, str] = {}  # a description for each, such as `disk` or `process`
     audit_log: str = ""
     expiring_tokens: list[ExpiringToken] = []  # the first few of those that expire soon
+    refusing_rules: list[RefusingRule] = []  # the broken ones first
     keeps_no_authors: bool = False  # no audit file gets the writes of signed-in tokens
     problems: list[str] = []  # other things that the operator should correct
     logged_problems: list[str] = []  # problems that were logged within the last hour
@@ -585,9 +594,14 @@ class TokenInfo(Struct, kw_only=True, omit_defaults=True):
 
 
 class TokenList(Struct, kw_only=True):
-    """All tokens, the oldest first. Members count their uses since a unix time, or not yet."""
+    """A page of tokens, the oldest first. Members count their uses since a unix time, or not yet.
+
+    `titles` has the titles of their namespaces, by id. `cursor` leads to the next page, if any.
+    """
 
     tokens: list[TokenInfo]
+    titles: dict[str, str] = {}
+    cursor: str | None = None
     counted_since_ms: int | None = None
 
 
@@ -671,6 +685,20 @@ class AccessList(Struct, kw_only=True):
     """The grants of a cluster, ordered by their kind."""
 
     grants: list[Grant]
+
+
+class SignedOutToken(Struct, kw_only=True):
+    """A token that a sign-out has revoked. `access_left` is what it has granted, and goes on."""
+
+    id: str
+    subject: str
+    access_left: list[Grant]
+
+
+class SignedOut(Struct, kw_only=True):
+    """The result of a sign-out."""
+
+    revoked: list[SignedOutToken]
 
 
 class JournalValue(Struct, kw_only=True):

@@ -118,6 +118,12 @@ class TrustKeysRequest(AdminRequest, frozen=True):
     keys: str = field(name="keys")
 
 
+class SignOutRequest(AdminRequest, frozen=True):
+    """Any name of a person or a job that their provider has sent, in any letter case."""
+
+    name: Annotated[str, length(1, limits.TRUST_TEXT_CHARS_MAX)] = field(name="name")
+
+
 class AccountRequest(AdminRequest, frozen=True):
     """A new account."""
 

@@ -776,10 +776,11 @@ class Calls:
         """Remove a site without edges, and revoke its join tokens. This needs an admin token."""
         yield from self.admin("DELETE", _path("sites", name))
 
-    def edges(self, *, site: str | None = None) -> Plan[EdgeList]:
+    def edges(self, *, site: str | None = None, linearizable: bool = False) -> Plan[EdgeList]:
         """Return the edges with their last reports, ordered by name. This needs an admin token."""
         query = "" if site is None else f"?site={quote(site, safe='')}"
-        return _typed((yield from self.admin("GET", f"/edges{query}")), EdgeList)
+        found = yield from self.admin("GET", f"/edges{query}", linearizable=linearizable)
+        return _typed(found, EdgeList)
 
     def set_edge(
         self, name: str, *, site: str | None = None, forget_after_s: int | None = None
@@ -814,10 +815,13 @@ class Calls:
         """
         yield from self.admin("POST", "/adopt-edges", EpochRequest(epoch, resend))
 
-    def admin(self, method: str, path: str, document: object = None) -> Plan[dict[str, Any]]:
+    def admin(
+        self, method: str, path: str, document: object = None, *, linearizable: bool = False
+    ) -> Plan[dict[str, Any]]:
         """Send a request to /admin/v1 plus `path`, and return the JSON of the response, or {}.
 
         Paths below /leader/ act on the node that gets them, so they need a client of one node.
+        With `linearizable`, the node first waits until it has all earlier writes.
         """
         if path.startswith("/leader/") and len(self._nodes.urls) > 1:
             raise ValueError(f"{path} concerns one node; use a client that has only this node")
@@ -826,7 +830,8 @@ class Calls:
         )
         is_write = method != "GET"
         target = f"/admin/v1{path}"
-        response = yield from self._nodes.ask(method, target, (), body, is_write=is_write)
+        headers = ((b"KV-Consistency", b"linearizable"),) if linearizable else ()
+        response = yield from self._nodes.ask(method, target, headers, body, is_write=is_write)
         try:
             return {} if response.status == 204 else _document(response)
         except RequestFailed:

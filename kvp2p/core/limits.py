@@ -42,7 +42,9 @@ QUOTA_MAX: Final = 2**53 - 1  # of bytes or keys; all JSON parsers read it exact
 QUOTA_DELETED_BYTES_MIN: Final = 4 * 1024 * 1024
 # The same for a namespace. It is lower, so that one namespace cannot use up the account's limit.
 NAMESPACE_DELETED_BYTES_MIN: Final = 256 * 1024
-TOKEN_NAMESPACES_MAX: Final = 1_000  # in all its lists; their ids take 27 kB of its row
+TOKEN_NAMESPACES_MAX: Final = NAMESPACES_PER_ACCOUNT_DEFAULT  # their ids take 27 kB in each list
+LISTED_TOKENS_MAX: Final = 1_000  # in one page of their list
+LISTED_TOKENS_BYTES_MAX: Final = 512 * 1024  # a page ends when their rows have this size; guess
 TOKEN_NAME_CHARS_MAX: Final = 128  # guess
 # A token expires before this unix second. Up to here, clients that parse JSON numbers as
 # floating-point numbers read the exact value.
@@ -170,7 +172,7 @@ TOKEN_IN_USE_DAYS: Final = 35  # a token is in use for so long: a monthly job st
 TOKEN_EXPIRY_WARNING_DAYS: Final = 7  # as in the alert Kvp2pTokenExpires
 TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
 TOKEN_PREFIXES_MAX: Final = 16  # key prefixes of a token; guess
-TOKEN_WRITE_PREFIXES_MAX: Final = 64  # in all its namespaces; each write compares all. Guess
+TOKEN_WRITE_PREFIXES_MAX: Final = 64  # different ones, in all its namespaces; guess
 TOKEN_ANCESTORS_MAX: Final = 32  # the parent of a token, its parent, and so on; guess
 PROVENANCE_IDS_MAX: Final = 2 * TOKEN_ANCESTORS_MAX  # tokens that a row names for its changes
 # The greatest limits that a token can have. They are far above what a node can do.

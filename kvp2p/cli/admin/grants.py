@@ -24,14 +24,6 @@ def ask_for_grants(session: Session, granted_by: str | None) -> AccessList:
     return session.ask(AccessList, "GET", f"/access{query}")
 
 
-def belongs_to(token: TokenInfo, subject: str) -> bool:
-    """Return whether a token comes from a sign-in of this person or job.
-
-    If ana signs in and adds a rule, and ben signs in by that rule, his subject is "ana as ben".
-    """
-    return bool(token.rule) and f" as {token.subject}".endswith(f" as {subject}")
-
-
 def described_grant(grant: Grant) -> str:
     """Return a grant in one line."""
     text = " ".join(filter(None, (grant.id, grant.name, f"({grant.scope})")))

@@ -90,7 +90,7 @@ def remove(
     """
     names = list(dict.fromkeys(names))
     with session.client() as client:
-        known = {edge.name: edge for edge in client.edges().edges}
+        known = {edge.name: edge for edge in client.edges(linearizable=True).edges}
     if unknown := [name for name in names if name not in known]:
         usage(f"no edge has the name {unknown[0]!r}; nothing was removed. See `kvp2p edge list`")
     for warning in removal_warnings(known[name] for name in names):
@@ -173,7 +173,7 @@ def rewind(session: Session, no_resend: _NoResend = False, yes: Yes = False) -> 
       kvp2p edge rewind
     """
     with session.client() as client:
-        found = client.edges()
+        found = client.edges(linearizable=True)
     names = [edge.name for edge in found.edges if edge.beyond_fork]
     away = sum(edge.lag_ms is None and not edge.beyond_fork for edge in found.edges)
     if not session.as_json:
@@ -209,7 +209,7 @@ def adopt(session: Session, no_resend: _NoResend = False, yes: Yes = False) -> N
       kvp2p edge adopt
     """
     with session.client() as client:
-        found = client.edges()
+        found = client.edges(linearizable=True)
     names = [edge.name for edge in found.edges if edge.awaits_adoption]
     document = {"epoch": found.epoch, "edges": names}
     if not names:

@@ -433,7 +433,7 @@ def _sites_holding(session: Session, title: str) -> set[str]:
 def _delete_forever(session: Session, name: str, *, is_confirmed: bool) -> None:
     with session.client() as client:
         known: list[Namespace | DeletedNamespace] = [*client.namespaces(linearizable=True)]
-    known += _deleted(session)
+    known += _deleted(session, linearizable=True)
     found = _choose(name, known, "namespace")
     if sites := _queuing_sites(session, found.id):
         say(f"Warning: edges of {sites} may queue writes there. These will be rejected.")
@@ -461,7 +461,7 @@ def undelete(
       kvp2p namespace undelete settings
       kvp2p namespace undelete settings --title old-settings
     """
-    found = _choose(namespace, _deleted(session), "deleted namespace")
+    found = _choose(namespace, _deleted(session, linearizable=True), "deleted namespace")
     asked = TitleRequest() if title is None else TitleRequest(title)
     try:
         document = session.api("POST", f"/namespaces/{found.id}/undelete", asked)
@@ -508,8 +508,9 @@ def keep_deleted(
         sys.stdout.write(f"{shown_duration(1_000 * seconds) if seconds else 0}\n")
 
 
-def _deleted(session: Session) -> list[DeletedNamespace]:
-    return session.ask(DeletedNamespaceList, "GET", "/deleted-namespaces").namespaces
+def _deleted(session: Session, *, linearizable: bool = False) -> list[DeletedNamespace]:
+    path = "/deleted-namespaces"
+    return session.ask(DeletedNamespaceList, "GET", path, linearizable=linearizable).namespaces
 
 
 def _choose[Named: Namespace | DeletedNamespace](

@@ -257,7 +257,7 @@ def remove(
       kvp2p site remove berlin --with-edges
     """
     with session.client() as client:
-        found = client.edges(site=name).edges if with_edges else []
+        found = client.edges(site=name, linearizable=True).edges if with_edges else []
     for warning in removal_warnings(found):
         say(warning)
     edges = [edge.name for edge in found]

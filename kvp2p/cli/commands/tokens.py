@@ -22,19 +22,19 @@ from urllib.parse import quote
 
 from kvp2p.cli.admin.grants import (
     NAMED_MAX,
-    belongs_to,
     children_to_decide,
     describe_left,
     grants_left_by,
 )
+from kvp2p.cli.admin.token_lists import ask_for_tokens, print_tokens, shown_limits, shown_scopes
 from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.local_node import Directory, require_socket_version
-from kvp2p.cli.output import columns_shown, moment, print_table, say, shown, undone_if_not_printed
+from kvp2p.cli.output import moment, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, print_json, report, with_session
-from kvp2p.client.admin_documents import Grant, TokenInfo, TokenList
+from kvp2p.client.admin_documents import Grant, TokenInfo, TrustList
 from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
@@ -47,7 +47,6 @@ CONNECT_SECONDS: Final = 5.0
 # The shortest time for which a token can be valid. A guess: a node whose clock is ahead by more
 # than this time never accepts the token.
 EXPIRES_IN_S_MIN: Final = 60
-WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
 _TokenId = Annotated[str, Argument(help="Id of the token, from `token list`, or the token itself.")]
 
 
@@ -210,11 +209,15 @@ def grant(
     path = f"/tokens/{quote(_id_of(token_id), safe='')}/grant"
     token = session.ask(TokenInfo, "POST", path, RightsRequest(**rights))
     options.warn_of_open_prefixes(options.prefixes_in(rights))
+    titles = {}
+    with contextlib.suppress(Failure), session.client() as client:  # the rights are granted
+        titles = {found.id: found.title for found in client.namespaces()}
     text = (
         f"The token {token.name} has the permissions {', '.join(token.permissions)}. Its "
-        f"namespaces: {_scopes(token, is_brief=True)}. Its limits: {_limits(token)}."
+        f"namespaces: {shown_scopes(token, titles, is_brief=True)}. Its limits: "
+        f"{shown_limits(token, titles)}."
     )
-    report(session, token, text)
+    report(session, token, shown(text))
 
 
 @with_session
@@ -235,54 +238,17 @@ def list_tokens(
     Example:
       kvp2p token list
     """
-    document = session.ask(TokenList, "GET", "/tokens")
-    every = document.tokens
-    document.tokens = [token for token in every if bool(token.rule) == signed_in]
+    document = ask_for_tokens(session, "signed_in=true" if signed_in else "signed_in=false")
+    document.tokens = [token for token in document.tokens if bool(token.rule) == signed_in]
     if session.as_json:
         print_json(document)
         return
-    width = columns_shown()
-    is_brief = width is not None
-    is_wide = width is None or width >= WIDE_COLUMNS
-    has_limits = not is_brief or any(_limits(token) != "none" for token in document.tokens)
-    rows = [
-        (
-            token.id,
-            token.name,
-            ",".join(token.permissions),
-            _scopes(token, is_brief=is_brief),
-            "never" if token.expires_at is None else _date(token.expires_at, is_brief=is_brief),
-            *([_parent(token, is_brief=is_brief)] if is_wide else []),
-            *([] if signed_in else [_last_use(token, is_brief=is_brief)]),
-            *([_limits(token)] if has_limits else []),
-        )
-        for token in document.tokens
-    ]
-    parent = ["PARENT"] if is_wide else []
-    used = [] if signed_in else ["USED"]
-    limits = ["LIMITS"] if has_limits else []
-    columns = ("ID", "NAME", "PERMISSIONS", "NAMESPACES", "EXPIRES", *parent, *used, *limits)
-    print_table(columns, rows, folds="NAME")
-    if not signed_in:
-        say(_what_is_counted(document.counted_since_ms))
-    if not signed_in and (others := len(every) - len(rows)):
+    print_tokens(document, shows_use=not signed_in)
+    if signed_in:
+        return
+    rules = session.ask(TrustList, "GET", "/trust").rules
+    if others := sum(rule.live_tokens for rule in rules):
         say(f"--signed-in lists {counted(others, 'further token')} from trust rules.")
-
-
-def _last_use(token: TokenInfo, *, is_brief: bool) -> str:
-    if token.last_used_at is None:
-        return "never" if token.is_unused else "unknown"
-    if not is_brief:
-        return time.strftime("%Y-%m-%d", time.gmtime(token.last_used_at))
-    days = int(time.time() - token.last_used_at) // 86_400
-    return f"{days}d ago" if days > 0 else "today"
-
-
-def _what_is_counted(since_ms: int | None) -> str:
-    if since_ms is None:
-        return "USED is unknown until `kvp2p cluster finalize`. Edges are never counted."
-    since = time.strftime("%Y-%m-%d", time.gmtime(since_ms // 1_000))
-    return f"USED is the last day at a member, counted since {since}. Edges are not counted."
 
 
 @with_session
@@ -317,8 +283,10 @@ def revoke(
     if with_children and keep_children:
         usage("--with-children and --keep-children exclude each other; remove one")
     token_id = _id_of(token_id)
-    tokens = session.ask(TokenList, "GET", "/tokens").tokens
-    _refuse_last_admin(token_id, tokens)
+    related = f"related_to={quote(token_id, safe='')}"
+    tokens = ask_for_tokens(session, related, linearizable=True).tokens
+    if any(token.id == token_id and _administers(token) for token in tokens):
+        _refuse_last_admin(session, token_id)
     before = [token for token in tokens if token_id in token.ancestors]
     is_signed_in = any(token.rule for token in tokens if token.id == token_id)
     if not (with_children or keep_children or is_signed_in):
@@ -329,7 +297,7 @@ def revoke(
     with_children |= is_signed_in
     left = [] if with_children else before
     with contextlib.suppress(Failure):  # this command's own token may be revoked now
-        tokens = session.ask(TokenList, "GET", "/tokens").tokens
+        tokens = ask_for_tokens(session, related, linearizable=True).tokens
         left = [token for token in tokens if token_id in token.ancestors]
     left_ids = {token.id for token in left}
     taken = [token for token in before if with_children and token.id not in left_ids]
@@ -375,10 +343,11 @@ def _require_no_children(session: Session, token_id: str, listed: list[TokenInfo
 
 def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
     """Return a warning if the subject of a signed-in token has further tokens."""
-    subject = next((token.subject for token in tokens if token.id == token_id), "")
-    subject = subject.rpartition(" as ")[2]  # a token of "ana as ben" belongs to ben
+    from kvp2p.core.data.subjects import own_name
+
+    subject = own_name(next((token.subject for token in tokens if token.id == token_id), ""))
     kept = (token for token in tokens if token_id not in (token.id, *token.ancestors))
-    others = sum(belongs_to(token, subject) for token in kept)
+    others = sum(own_name(token.subject).casefold() == subject.casefold() for token in kept)
     if not (subject and others):
         return []
     return [
@@ -444,17 +413,15 @@ def url_token(
     say(f"The token expires at {moment(made.expires_at)}.")
 
 
-def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
+def _administers(token: TokenInfo) -> bool:
+    is_lasting = not token.rule and (token.expires_at is None or token.expires_at > time.time())
+    return is_lasting and "admin" in token.permissions and token.namespaces is None
+
+
+def _refuse_last_admin(session: Session, token_id: str) -> None:
     """Raise Failure if the token is the last admin token of the cluster."""
-    now = time.time()
-    admins = {
-        token.id
-        for token in tokens
-        if "admin" in token.permissions
-        and token.namespaces is None
-        and not token.rule
-        and (token.expires_at is None or token.expires_at > now)
-    }
+    tokens = ask_for_tokens(session, "signed_in=false").tokens
+    admins = {token.id for token in tokens if _administers(token)}
     if admins == {token_id}:
         raise Failure(
             USAGE,
@@ -462,48 +429,6 @@ def _refuse_last_admin(token_id: str, tokens: list[TokenInfo]) -> None:
             "this is the last admin token of the cluster and cannot be revoked",
             "Create another one first: kvp2p token create NAME -p admin",
         )
-
-
-def _scopes(token: TokenInfo, *, is_brief: bool) -> str:
-    """Return the namespaces of a token, and the permissions that hold in only some of them."""
-    narrowed = [
-        f"{permission} limited to {_namespaces(ids, is_brief=is_brief)}"
-        for permission, ids in token.only_in.items()
-    ]
-    return "; ".join([_namespaces(token.namespaces, is_brief=is_brief), *narrowed])
-
-
-def _namespaces(ids: list[str] | None, *, is_brief: bool) -> str:
-    if ids is None:
-        return "all"
-    if not is_brief:
-        return ",".join(ids)
-    return ids[0][:8] + ("" if len(ids) == 1 else f" +{len(ids) - 1}")
-
-
-def _parent(token: TokenInfo, *, is_brief: bool) -> str:
-    return token.ancestors[-1][: 8 if is_brief else None] if token.ancestors else "-"
-
-
-def _limits(token: TokenInfo) -> str:
-    """Return the limits, prefixes and address ranges of a token, or "none"."""
-    rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
-    texts = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]
-    texts += [f"prefix {prefix!r}" for prefix in token.prefixes]
-    for namespace, prefixes in token.write_prefixes.items():
-        texts += [f"writes {prefix!r} in {namespace[:8]}" for prefix in prefixes]
-    return ",".join(texts + token.addresses) or "none"
-
-
-def _date(seconds: int, *, is_brief: bool) -> str:
-    is_over = seconds <= time.time()
-    if is_brief:
-        return time.strftime(
-            "over %Y-%m-%d" if is_over else "%Y-%m-%d %H:%MZ", time.gmtime(seconds)
-        )
-    return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(seconds)) + (
-        " (over)" if is_over else ""
-    )
 
 
 def recover(directory: Directory, as_json: Json = False) -> None:

@@ -9,17 +9,18 @@ from pathlib import Path
 from typing import Annotated
 from urllib.parse import quote
 
-from kvp2p.cli.admin.grants import belongs_to, describe_left, grants_left_by
+from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
-from kvp2p.cli.failures import NOT_FOUND, Failure, usage
+from kvp2p.cli.failures import Failure, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.output import confirm, moment, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import TokenList, TrustInfo, TrustList
-from kvp2p.client.admin_requests import TrustKeysRequest, TrustRequest
+from kvp2p.client.admin_documents import SignedOut, TrustInfo, TrustList
+from kvp2p.client.admin_requests import SignOutRequest, TrustKeysRequest, TrustRequest
+from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.trust import shown_claims, shown_rule_rights
 from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core import limits
@@ -211,40 +212,33 @@ def sign_out(
 ) -> None:
     """Revoke all tokens of a person or a job, with all tokens and rules that they have created.
 
-    Each sign-in makes a token, so one person often has several. First remove the person at your
-    provider. Otherwise they can sign in again.
+    Use any name that your provider sends, in any letter case: an email address, a user name or
+    the claim sub. If several people have this name, all of them are signed out.
+
+    First remove the person at your provider. Otherwise they can sign in again.
 
     Machines and object stores that these tokens have added go on. This command lists them.
 
     Example:
       kvp2p trust sign-out ben@example.com
     """
-    tokens = session.ask(TokenList, "GET", "/tokens").tokens
-    ids = [token.id for token in tokens if belongs_to(token, subject)]
-    if not ids:
-        advice = "`kvp2p token list --signed-in` shows who has one, after the name of the rule."
-        raise Failure(NOT_FOUND, "token_not_found", f"{subject[:80]!r} has no token", advice)
-    own = session.api("GET", "/self")["token"]
-    # If this command's own token ends too, revoke it last.
-    ids.sort(key=lambda token_id: token_id in (own["id"], *own.get("ancestors", ())))
-    for token_id in ids:
-        _revoke_unless_gone(session, token_id)
-    left = {token_id: grants_left_by(session, token_id) for token_id in ids}
-    if session.as_json:
-        print_json({"revoked": [{"id": each, "access_left": left[each]} for each in ids]})
-        return
-    say(shown(f"Revoked {counted(len(ids), 'token')} of {subject}."))
-    for token_id, grants in left.items():
-        for line in describe_left(grants, token_id):
-            say(line)
-
-
-def _revoke_unless_gone(session: Session, token_id: str) -> None:
     try:
-        session.api("DELETE", f"/tokens/{token_id}")
+        result = session.ask(SignedOut, "POST", "/sign-out", SignOutRequest(subject))
     except Failure as failure:
-        if failure.code != "token_not_found":  # it may have expired since the list
-            raise
+        if failure.code == "route_not_found":
+            failure.advice = "Ask a member that runs this release of kvp2p."
+        elif failure.code == "token_not_found":
+            failure.advice = "`kvp2p token list --signed-in` shows who has one."
+        raise
+    if session.as_json:
+        print_json(result)
+        return
+    subjects = sorted({token.subject for token in result.revoked})
+    owners = some_of(subjects, len(subjects))
+    say(shown(f"Revoked {counted(len(result.revoked), 'token')} of {owners}."))
+    for token in result.revoked:
+        for line in describe_left(token.access_left, token.id):
+            say(line)
 
 
 @with_session
@@ -256,7 +250,7 @@ def remove(session: Session, name: _Name, yes: Yes = False) -> None:
     Example:
       kvp2p trust remove ci
     """
-    rules = session.ask(TrustList, "GET", "/trust").rules
+    rules = session.ask(TrustList, "GET", "/trust", linearizable=True).rules
     rule_id = next((rule.id for rule in rules if rule.name == name), None)
     if not yes:
         confirm(f"Remove the rule {name!r}, and end all its tokens?", "nothing was removed")

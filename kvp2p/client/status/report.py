@@ -32,6 +32,7 @@ from kvp2p.client.status.node_health import remarks_about_node
 from kvp2p.client.status.quotas import describe_full_namespaces, describe_quotas
 from kvp2p.client.status.releases import describe_releases
 from kvp2p.client.status.tokens import describe_expiring
+from kvp2p.client.status.trust import remarks_about_rules
 from kvp2p.client.status.wording import (
     Remark,
     counted,
@@ -102,6 +103,7 @@ def remarks_about(
         yield from starmap(_warning_if, describe_quotas(answer.status.accounts))
         yield from map(warning, describe_full_namespaces(answer.status.namespace_quotas))
         yield from map(warning, describe_expiring(answer.status.expiring_tokens))
+        yield from remarks_about_rules(answer.status.refusing_rules)
         if (archive := answer.status.archive) is not None:
             yield archive_remark(archive)
         if (bucket := answer.status.bucket) is not None:

@@ -6,7 +6,7 @@ from typing import Final
 
 from kvp2p.client.admin_documents import ExpiringToken
 
-NAMED_MAX: Final = 5  # tokens that `status` names
+NAMED_MAX: Final = 5  # tokens or rules that `status` names
 
 
 def describe_expiring(tokens: Sequence[ExpiringToken]) -> Iterator[str]:

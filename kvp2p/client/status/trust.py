@@ -1,6 +1,10 @@
-"""A trust rule in words, for `kvp2p trust` and `kvp2p access`."""
+"""A trust rule in words, for `kvp2p trust`, `kvp2p access` and `kvp2p status`."""
 
-from kvp2p.client.admin_documents import TrustInfo
+from collections.abc import Iterator, Sequence
+
+from kvp2p.client.admin_documents import RefusingRule, TrustInfo
+from kvp2p.client.status.tokens import NAMED_MAX
+from kvp2p.client.status.wording import Remark, fault, warning
 
 
 def shown_claims(rule: TrustInfo) -> str:
@@ -18,3 +22,12 @@ def shown_rule_rights(rule: TrustInfo) -> str:
     for pattern, prefixes in rule.write_prefixes.items():
         parts += [f"write prefix {pattern}={prefix}" for prefix in prefixes]
     return "; ".join(parts)
+
+
+def remarks_about_rules(rules: Sequence[RefusingRule]) -> Iterator[Remark]:
+    """Yield a remark for each of the first rules that refuse sign-ins."""
+    for rule in rules[:NAMED_MAX]:
+        remark = fault if rule.is_broken else warning
+        yield remark(f"The trust rule {rule.name} refuses sign-ins: {rule.reason}.")
+    if len(rules) > NAMED_MAX:
+        yield warning("Further trust rules refuse sign-ins.")

@@ -2,7 +2,8 @@
 
 Decides: with a JWT file, the first request after half of the token's life renews it. A failed
 renewal is repeated with growing pauses, and the old token is used meanwhile. A token that a current
-node refuses is replaced early.
+node refuses is replaced early. A caller without a token waits while all members are overloaded,
+because pods and people come in crowds.
 Keeps true: one thread or task renews at a time, and the others wait only if they have no token. A
 token from a file is sent only after a node has named the cluster that has issued it.
 Source: OAuth 2.0 Token Exchange (RFC 8693, 2020).
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 
 from kvp2p.client.admin_documents import Health, SignedIn, SignInTerms
 from kvp2p.client.errors import RequestFailed
-from kvp2p.client.failover import fork_safe_lock
+from kvp2p.client.failover import PAUSE_S_MAX, fork_safe_lock
 from kvp2p.client.steps import Headers, Pause, Plan, Response
 from kvp2p.client.tokens.logins import (
     Login,
@@ -53,6 +54,7 @@ RETRY_S_MIN: Final = 0.5
 RETRY_S_MAX: Final = 60.0
 _RETRY_WITHOUT_TOKEN_S_MAX: Final = 5.0
 _RENEWAL_S_MAX: Final = 60.0  # then another caller takes over: the first may have been abandoned
+_OVERLOAD_S_MAX: Final = 45.0  # below _RENEWAL_S_MAX
 _POLL_S: Final = 0.02
 # An edge without any namespace of a token never knows it. Each exchange counts for a limit.
 _REPLACEMENTS_PER_LIFE_MAX: Final = 10
@@ -110,8 +112,24 @@ def terms_of(nodes: OpenRoutes, rule: str) -> Plan[SignInTerms]:
     return _ask(nodes, SignInTerms, "GET", f"/sign-in/{quote(rule, safe='')}")
 
 
-def exchange(nodes: OpenRoutes, login: Login, form: Mapping[str, str]) -> Plan[Login]:
-    """Return a login with a new token, and the one before. Raises RequestFailed."""
+def exchange(
+    nodes: OpenRoutes, login: Login, form: Mapping[str, str], *, waits: bool = True
+) -> Plan[Login]:
+    """Return a login with a new token, and the one before. Raises RequestFailed.
+
+    With `waits`, repeat the request for a while if the members are overloaded.
+    """
+    gives_up_at = time.monotonic() + (_OVERLOAD_S_MAX if waits else 0)
+    while True:
+        try:
+            return (yield from _exchange_once(nodes, login, form))
+        except RequestFailed as failure:
+            if failure.code != "overloaded" or time.monotonic() >= gives_up_at:
+                raise
+        yield Pause(random.uniform(RETRY_S_MIN, PAUSE_S_MAX))
+
+
+def _exchange_once(nodes: OpenRoutes, login: Login, form: Mapping[str, str]) -> Plan[Login]:
     began = time.time()
     target = f"/sign-in/{quote(login.rule, safe='')}"
     answer = yield from _ask(nodes, SignedIn, "POST", target, urlencode(form).encode())
@@ -190,7 +208,7 @@ class SignedInTokens(TokenSource):
                     return valid
             usable = [] if is_revoked else valid
             if self._claim_renewal(login, has_token=bool(usable)):
-                if (yield from self._renew(nodes, login, is_early=is_revoked)):
+                if (yield from self._renew(nodes, login, is_early=is_revoked, waits=not usable)):
                     return self._login.tokens[: 1 + bool(valid)]
                 if usable:
                     _LOG.warning("%s; the token is still valid", self._failure)
@@ -232,13 +250,14 @@ class SignedInTokens(TokenSource):
                 self._renewing_until = now + _RENEWAL_S_MAX
         return is_claimed
 
-    def _renew(self, nodes: OpenRoutes, login: Login, *, is_early: bool) -> Plan[bool]:
+    def _renew(self, nodes: OpenRoutes, login: Login, *, is_early: bool, waits: bool) -> Plan[bool]:
         """Exchange the present JWT. Return whether that has worked."""
         try:
             form = jwt_form(_read_jwt(login.jwt_file))
             if self._file and not login.tokens:
                 self._cluster_id = yield from cluster_id_of(nodes)
-            login = yield from exchange(nodes, replace(login, cluster_id=self._cluster_id), form)
+            login = replace(login, cluster_id=self._cluster_id)
+            login = yield from exchange(nodes, login, form, waits=waits)
         except RequestFailed as failure:
             message = f"cannot sign in by the rule {login.rule}: {failure.message}"
             self._failure = type(failure)(

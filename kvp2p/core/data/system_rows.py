@@ -225,6 +225,8 @@ class Token(Record, frozen=True, omit_defaults=True):
     # the trust rule by which it, or an ancestor, has signed in (`trust.py`), and who did that
     rule: str = field(name="rule?", default="")
     subject: str = field(name="subject?", default="")
+    # digests: of the subject's id at its issuer, and then of each name that the issuer has sent
+    names: tuple[str, ...] = field(name="names?", default=())
     # the stamp from which on it may read earlier values. 0: that of its row
     since: int = field(name="since?", default=0)
 

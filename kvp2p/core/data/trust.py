@@ -1,6 +1,7 @@
 """Trust rules: which JWTs a member exchanges for tokens, and what these tokens may do.
 
-Decides: the row of a rule, and whether the claims of a JWT match it.
+Decides: the row of a rule, and whether the claims of a JWT match it. `subjects.py` decides how
+their owner is named.
 Keeps true: each rule has an *anchor*: a token without rights, whose secret was discarded. The
 anchor is the child of the rule's creator, and the parent of the rule's tokens. So a rule inherits
 limits and is revoked like a token. A rule is in force only while its anchor is valid.
@@ -21,7 +22,6 @@ from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.data.unknown_fields import Record
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
-from kvp2p.core.limits import SUBJECT_CHARS_MAX
 
 TRUST_PREFIX: Final = b"trust/"
 _SHOWN_CHARS_MAX: Final = 100
@@ -82,7 +82,7 @@ def claim_path(name: str) -> list[str]:
 def claim_in(claims: Mapping[str, object], name: str) -> object:
     """Return a claim, or None if it is missing. So is an email address that is not verified."""
     path = claim_path(name)
-    if path == ["email"] and _as_text(claims.get("email_verified")) != "true":
+    if path == ["email"] and not _is_email_verified(claims):
         return None
     found: object = claims
     for part in path:
@@ -90,18 +90,17 @@ def claim_in(claims: Mapping[str, object], name: str) -> object:
     return found
 
 
+def _is_email_verified(claims: Mapping[str, object]) -> bool:
+    if claims.get("email_verified") is None:
+        # Entra ID has only this optional claim: the tenant has proven that it owns the domain.
+        return _as_text(claims.get("xms_edov")) in {"true", "1"}
+    return _as_text(claims["email_verified"]) == "true"
+
+
 def _as_text(value: object) -> str | None:
     if isinstance(value, int):  # also true and false
         return json.dumps(value)
     return value if isinstance(value, str) else None
-
-
-def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
-    """Return the name of the person or the job: a verified email address, or else `sub`."""
-    email = claim_in(claims, "email")
-    subject = email if isinstance(email, str) and email else str(claims["sub"])
-    subject = subject if subject.isprintable() else ascii(subject)
-    return (f"{added_by} as {subject}" if added_by else subject)[:SUBJECT_CHARS_MAX]
 
 
 def trust_key(name: str) -> bytes:

@@ -1,21 +1,16 @@
 """The namespaces of a store in memory, by id and by title.
 
-Decides: when reading the log suffices to follow a change, and when all rows must be read again.
 Keeps true
-* `following` returns a table that agrees with the transaction. The log is only a hint: the rows
-  that it names must explain the whole change of the state hash. They do not after a snapshot, a
-  repair or a Purge, or on an edge, whose log has no system rows.
+* `following` returns a table that agrees with the transaction.
 * A table never changes, so threads can share it. A row is decoded again only if it has changed.
 In and out: a read transaction in; a table out.
 """
 
-from collections.abc import Iterable
 from copy import copy
-from itertools import chain, islice
-from typing import Final
+from itertools import chain
 
 from kvp2p.core.data.edges import decode_row_value
-from kvp2p.core.data.row import is_value, row_body, row_state_hash
+from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.data.sites import SITE_PREFIX, SiteRow
 from kvp2p.core.data.system_rows import (
     NAMESPACE_PREFIX,
@@ -24,12 +19,14 @@ from kvp2p.core.data.system_rows import (
     namespace_of_key,
     shows_namespace,
 )
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, AccountId, NamespaceId
-from kvp2p.core.state.last_writer_wins import state_hash_seed
-from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
-
-_POSITIONS_MIN: Final = 1_000  # of the log that are read before all rows are; guess
-_Change = tuple[bytes, bytes | None, int]  # a key, its new row, and the hash of that row or 0
+from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
+from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.core.state.system_changes import (
+    SystemMark,
+    changed_system_rows,
+    system_mark,
+    update_hashes,
+)
 
 
 class NamespaceTable:
@@ -47,8 +44,7 @@ class NamespaceTable:
         self._site_queues: dict[bytes, tuple[str, ...]] = {}
         self._ordered: tuple[StoredNamespace, ...] | None = None
         self._row_hashes: dict[bytes, int] = {}  # of all system rows
-        self._state_hash: int | None = None
-        self._position = VERSION_ZERO
+        self._mark: SystemMark | None = None
 
     @property
     def ordered(self) -> tuple[StoredNamespace, ...]:  # remembers them
@@ -59,51 +55,26 @@ class NamespaceTable:
 
     def following(self, txn: ReadTransaction) -> NamespaceTable:
         """Return the table of a transaction. It is quick if this table is of a recent one."""
-        state_hash = (txn.totals(SYSTEM_NAMESPACE) or NO_TOTALS).state_hash
-        if state_hash == self._state_hash:
+        mark = system_mark(txn)
+        if self._mark is not None and mark.state_hash == self._mark.state_hash:
             return self
-        changed = self._changes_in_log(txn, state_hash) or self._changes_in_rows(txn)
         table = copy(self)
-        table._apply(changed)  # noqa: SLF001
-        table._state_hash, table._position = state_hash, txn.position  # noqa: SLF001
+        table._apply(txn, changed_system_rows(txn, self._row_hashes, self._mark))  # noqa: SLF001
+        table._mark = mark  # noqa: SLF001
         return table
 
-    def _changes_in_log(self, txn: ReadTransaction, state_hash: int) -> list[_Change]:
-        """Return the changed rows, or nothing if the log does not name all of them."""
-        if self._state_hash is None:
-            return []
-        log = islice(txn.positions(self._position), _POSITIONS_MIN + len(self._row_hashes))
-        keys = sorted({key for _, (namespace, key) in log if namespace == SYSTEM_NAMESPACE})
-        changed = self._changed(txn, ((key, txn.row(SYSTEM_NAMESPACE, key)) for key in keys))
-        added = sum(row_hash - self._row_hashes.get(key, 0) for key, _, row_hash in changed)
-        return changed if (self._state_hash + added) % 2**128 == state_hash else []
-
-    def _changes_in_rows(self, txn: ReadTransaction) -> list[_Change]:
-        rows: dict[bytes, bytes | None] = dict.fromkeys(self._row_hashes)
-        rows.update(txn.rows(SYSTEM_NAMESPACE))
-        return self._changed(txn, rows.items())
-
-    def _changed(
-        self, txn: ReadTransaction, rows: Iterable[tuple[bytes, bytes | None]]
-    ) -> list[_Change]:
-        seed = state_hash_seed(txn)
-        hashed = (
-            (key, row, row_state_hash(SYSTEM_NAMESPACE, key, row, seed) if row else 0)
-            for key, row in rows
-        )
-        return [change for change in hashed if change[2] != self._row_hashes.get(change[0], 0)]
-
-    def _apply(self, changed: list[_Change]) -> None:
+    def _apply(self, txn: ReadTransaction, changed: dict[bytes, int]) -> None:
         """Change a copy. It shares its dictionaries with the original, and must replace them."""
-        self._row_hashes = self._row_hashes | {key: row_hash for key, _, row_hash in changed}
-        for key, row, _ in changed:
-            if row is None:
-                del self._row_hashes[key]
-        rows = {key: row for key, row, _ in changed if key.startswith(NAMESPACE_PREFIX)}
-        if rows:
+
+        def rows_under(prefix: bytes) -> dict[bytes, bytes | None]:
+            keys = (key for key in changed if key.startswith(prefix))
+            return {key: txn.row(SYSTEM_NAMESPACE, key) for key in keys}
+
+        self._row_hashes = self._row_hashes.copy()
+        update_hashes(self._row_hashes, changed)
+        if rows := rows_under(NAMESPACE_PREFIX):
             self._apply_namespaces(rows)
-        sites = {key: row for key, row, _ in changed if key.startswith(SITE_PREFIX)}
-        if sites:
+        if sites := rows_under(SITE_PREFIX):
             self._apply_sites(sites)
 
     def _apply_sites(self, rows: dict[bytes, bytes | None]) -> None:

@@ -42,6 +42,7 @@ from kvp2p.http.api.admin.namespaces import AdminNamespaces, fullest_namespaces,
 from kvp2p.http.api.admin.other_nodes import AdminNodes, OwnNodeMiddleware
 from kvp2p.http.api.admin.outbox_import import AdminOutboxImport
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.sign_out import AdminSignOut
 from kvp2p.http.api.admin.sites import AdminSites
 from kvp2p.http.api.admin.tokens import AdminTokens, describe_token
 from kvp2p.http.api.admin.trust import AdminTrust
@@ -58,6 +59,7 @@ from kvp2p.http.api.namespace_sites import SitesRoute
 from kvp2p.http.api.outbox import OutboxRoutes
 from kvp2p.http.api.request_arrival import ArrivalMiddleware, IdleClock
 from kvp2p.http.api.sign_in.exchange import SignIn
+from kvp2p.http.api.sign_in.rule_state import RuleStates
 from kvp2p.http.api.traffic_history import TrafficHistory
 from kvp2p.http.api.wait import Waits
 from kvp2p.http.pause_detector import PauseDetector
@@ -97,6 +99,7 @@ class Api:
         self._node = node
         self._config = config
         self._permissions = ClusterPermissions(replica, node)
+        self._rules = RuleStates(replica)
         guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
         self.endpoints = Endpoints(guard, node)
         self.cache = CacheReads(lambda: replica.cache_layout)
@@ -124,7 +127,8 @@ class Api:
         accounts = AdminAccounts(permissions, node)
         tokens = AdminTokens(permissions, node)
         trust = AdminTrust(permissions, node)
-        sign_in = SignIn(self._replica, node)
+        sign_out = AdminSignOut(permissions, node).sign_out
+        sign_in = SignIn(self._replica, node, self._rules)
         cluster = AdminCluster(permissions, node)
         journal = JournalRoutes(permissions, node)
         authority = AdminAuthority(permissions, node)
@@ -270,6 +274,7 @@ class Api:
             route(
                 "/admin/v1/tokens/{token_id}/grant", POST=(tokens.grant, audit_log.GRANT_TO_TOKEN)
             ),
+            route("/admin/v1/sign-out", POST=(sign_out, audit_log.SIGN_OUT)),
             route(
                 "/admin/v1/trust",
                 GET=(trust.list, audit_log.LIST_TRUST),
@@ -368,6 +373,7 @@ class Api:
                 soon = time.time() + TOKEN_EXPIRY_WARNING_DAYS * DAY_S
                 first = expiring_tokens(view.transaction, time.time())[: NAMED_MAX + 1]
                 status.expiring_tokens = [token for token in first if token.expires_at < soon]
+                status.refusing_rules = self._rules.refusing(view.transaction)[: NAMED_MAX + 1]
         status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
         status.certificate_problem = self._certificate.problem
         for port in self._config.namespace_ports:

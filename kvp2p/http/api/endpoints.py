@@ -34,6 +34,7 @@ _QUERY_PARAMETERS = {
     "/admin/v1/leader/journal/export": ("after",),
     "/admin/v1/nodes/{node_id}/{route:path}": ("after",),
     "/admin/v1/self": ("title",),
+    "/admin/v1/tokens": ("cursor", "related_to", "signed_in"),
     "/admin/v1/tokens/{token_id}": ("with_children",),
     "/admin/v1/traffic": ("after",),
     "/outbox": ("state", "namespace", "prefix", "cursor"),

@@ -459,6 +459,7 @@ REVOKE_TOKEN: Final = Operation("token.revoke", revokes=True)
 RECOVER_TOKEN: Final = Operation("token.recover")
 LIST_TOKENS: Final = Operation("token.list", only_reads=True)
 SIGN_IN: Final = Operation("token.sign_in")
+SIGN_OUT: Final = Operation("token.sign_out", revokes=True)
 
 ADD_TRUST: Final = Operation("trust.add")
 SET_TRUST_KEYS: Final = Operation("trust.set_keys")

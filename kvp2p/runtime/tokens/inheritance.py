@@ -34,6 +34,7 @@ def child_of(txn: ReadTransaction, parent: Token, wanted: Token) -> Token:
         ancestors=_ancestors(txn, parent),
         rule=parent.rule or wanted.rule,
         subject=parent.subject or wanted.subject,
+        names=parent.names,
     )
 
 

@@ -4,12 +4,13 @@ Decides: how many live tokens a subject, a rule and all rules may have.
 Keeps true: I9. These tokens use neither the quota of an account nor the room for lasting tokens.
 In and out: a read transaction in; rules, or RequestError, out.
 
-The member that creates a token counts, and not the leader: it reads the rows of all tokens, and no
-write should wait for that. So tokens that several members create at once may exceed a limit by one
-each.
+The member that creates a token counts, and not the leader, whose other writes should not wait for
+that. A member counts twice: before it writes a token, and again when it has all earlier writes.
+Only then does the caller get the secret. So sign-ins need no lock, and the limits hold even if
+several members create tokens at once.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from kvp2p.core.data.edges import decode_row_value
@@ -20,6 +21,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import RULE_TOKENS_MAX, SIGNED_IN_TOKENS_MAX, SUBJECT_TOKENS_DEFAULT
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from kvp2p.runtime.tokens.token_index import TokenIndex, owners_of, token_index
 
 
 class StoredRule(NamedTuple):
@@ -57,36 +59,6 @@ def _stored(txn: ReadTransaction, name: str, row: bytes | None) -> StoredRule | 
     return StoredRule(name, rule, row_version(row), anchor)
 
 
-class LiveSignIn(NamedTuple):
-    """Who has a token, and until which unix second."""
-
-    rule: str
-    subject: str
-    expires_at: int
-
-
-_decoded: dict[bytes, LiveSignIn] = {}  # by the key of its row; these fields never change
-
-
-def live_sign_ins(txn: ReadTransaction, now_s: float) -> list[LiveSignIn]:
-    """Return an entry for each signed-in token that has not expired."""
-    found = {
-        key: _decoded.get(key) or _sign_in_of(row)
-        for key, row in system_rows_under(txn, TOKEN_PREFIX)
-        if row_expires_at(row) > now_s
-    }
-    _decoded.clear()
-    _decoded.update(found)
-    return [sign_in for sign_in in found.values() if sign_in.expires_at > now_s]
-
-
-def _sign_in_of(row: bytes) -> LiveSignIn:
-    token = decode_value(row_body(row), Token, b"")
-    return (
-        LiveSignIn(token.rule, token.subject, token.expires_at) if token else LiveSignIn("", "", 0)
-    )
-
-
 def signed_in_token(txn: ReadTransaction, token_id: str) -> Token | None:
     """Return the token with an id, if it has signed in. Any text is allowed as the id."""
     start = TOKEN_PREFIX + token_id.encode(errors="replace")
@@ -96,21 +68,47 @@ def signed_in_token(txn: ReadTransaction, token_id: str) -> Token | None:
     return token if token is not None and token.token_id == token_id and token.subject else None
 
 
-def require_room(txn: ReadTransaction, token: Token, now_s: float) -> None:
-    """Raise RequestError `quota_exceeded` if a new token with a subject would exceed a limit."""
+def require_room(
+    txn: ReadTransaction, token: Token, now_s: float, written: Version | None = None
+) -> None:
+    """Raise RequestError `quota_exceeded` if a new token with a subject exceeds a limit.
+
+    If the token is stored already, `written` is its version. Later tokens do not count against it.
+    """
     stored = find_rule(txn, token.rule)
     subject_max = SUBJECT_TOKENS_DEFAULT if stored is None else stored.rule.tokens_max
-    live = live_sign_ins(txn, now_s)
-    subjects = [found.subject for found in live if found.rule == token.rule]
-    for owner, count, limit in (
-        (f"the subject {token.subject[:80]!r}", subjects.count(token.subject), subject_max),
-        (f"the rule {token.rule}", len(subjects), RULE_TOKENS_MAX),
-        ("the cluster", len(live), SIGNED_IN_TOKENS_MAX),
-    ):
+    if refusal := _refusal(token_index(txn), token, subject_max, now_s, written):
+        raise refusal
+
+
+def full_rules(txn: ReadTransaction, rules: Sequence[StoredRule], now_s: float) -> dict[str, str]:
+    """Return the reason for each of these rules that has a subject which cannot sign in again."""
+    if not rules:
+        return {}
+    index = token_index(txn)
+    limits = {stored.name: stored.rule.tokens_max for stored in rules}
+    one_each = {owners_of(head): head for head in index.heads.values() if head.subject}
+    return {
+        token.rule: refusal.message
+        for token in one_each.values()
+        if token.rule in limits and (refusal := _refusal(index, token, limits[token.rule], now_s))
+    }
+
+
+def _refusal(
+    index: TokenIndex, token: Token, subject_max: int, now_s: float, written: Version | None = None
+) -> RequestError | None:
+    limits = (subject_max, RULE_TOKENS_MAX, SIGNED_IN_TOKENS_MAX)
+    for owner, limit in zip(owners_of(token), limits, strict=True):
+        count = index.count_live(owner, now_s)
+        if count >= limit and written is not None:
+            count = index.count_live_before(owner, now_s, written)
         if count >= limit:
-            raise RequestError(
+            names = ("the cluster", f"the rule {token.rule}", f"the subject {token.subject[:80]!r}")
+            return RequestError(
                 "quota_exceeded",
-                f"{owner} has {count} live tokens from signing in; the limit is {limit}. Use one "
-                "token for its whole life, or wait until some expire",
+                f"{names[len(owner)]} has {count} live tokens from signing in; the limit is "
+                f"{limit}. Use one token for its whole life, or wait until some expire",
                 limit,
             )
+    return None

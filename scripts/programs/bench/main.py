@@ -21,6 +21,7 @@ figures:
     outbox          a queued write against a PUT; 100 000 of them drain; 200 edges return at once
     idempotency     writes and the drain of an outbox, with idempotency keys and without
     sign-in         what 1000 pods that renew their tokens cost the GETs of a member
+    sign-in-crowd   1000 pods sign in at once; a sign-in among 10 000 tokens; sign-outs
     history         overwrites with the history of keys, against a node that keeps none
     archive         in SeaweedFS: writes lost with all machines, PUT, GET, restore, requests
     bucket          in SeaweedFS: 20 GB on small nodes, hits, misses, hit ratio, bytes per key
@@ -91,6 +92,7 @@ from scripts.programs.bench.figures import (
     replica,
     round_trip,
     sign_in,
+    sign_in_crowd,
     start,
     watch,
     workers,
@@ -118,6 +120,7 @@ FIGURES: dict[str, Measure] = {
     "outbox": outbox.measure,
     "idempotency": idempotency.measure,
     "sign-in": sign_in.measure,
+    "sign-in-crowd": sign_in_crowd.measure,
     "history": history.measure,
     "archive": archive.measure,
     "bucket": bucket.measure,

@@ -1,10 +1,10 @@
-"""Trust rules: matching claims, the subject of a JWT, and the write of a rule."""
+"""Trust rules: matching claims, and the write of a rule."""
 
 import pytest
 
 from kvp2p.core.data.operations import Condition
 from kvp2p.core.data.system_rows import decode_value
-from kvp2p.core.data.trust import TrustRule, subject_of, trust_put
+from kvp2p.core.data.trust import TrustRule, trust_put
 from tests.core.harness import version
 
 
@@ -25,6 +25,11 @@ from tests.core.harness import version
         ({"email": "a@b"}, {"email": "a@b", "email_verified": True}, True),
         ({"email": "a@b"}, {"email": "a@b", "email_verified": "false"}, False),
         ({"email": "a@b"}, {"email": "a@b"}, False),
+        ({"email": "a@b"}, {"email": "a@b", "xms_edov": True}, True),
+        ({"email": "a@b"}, {"email": "a@b", "xms_edov": "1"}, True),
+        ({"email": "a@b"}, {"email": "a@b", "xms_edov": False}, False),
+        ({"email": "a@b"}, {"email": "a@b", "xms_edov": True, "email_verified": False}, False),
+        ({"email": "a@b"}, {"preferred_username": "a@b", "email_verified": True}, False),
         ({"/email": "a@b"}, {"email": "a@b"}, False),
     ],
 )
@@ -33,16 +38,6 @@ def test_all_claims_must_match_exactly(
 ) -> None:
     rule = TrustRule(b"", "", "", wanted, "", 60, 1)
     assert (rule.why_no_match(claims) == "") == matches
-
-
-def test_subject_is_an_email_address_only_if_that_is_verified() -> None:
-    assert subject_of({"sub": "7", "email": "boss@b", "email_verified": True}) == "boss@b"
-    assert subject_of({"sub": "7", "email": "boss@b"}) == "7"
-    assert subject_of({"sub": "a\nb" * 200}).isprintable()
-
-
-def test_long_subject_does_not_hide_the_creator_of_its_rule() -> None:
-    assert subject_of({"sub": "b" * 300}, "ana").startswith("ana as b")
 
 
 def test_rule_is_written_only_over_the_row_that_was_read() -> None:

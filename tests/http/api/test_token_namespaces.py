@@ -84,13 +84,13 @@ async def test_token_reads_one_namespace_and_only_writes_another(short_tmp_path:
         ({"only_in": {"write": ["missing"]}}, "has no namespace 'missing'"),
         ({"only_in": {"write": ["other"]}, "namespaces": ["words"]}, "not in namespaces"),
         ({"only_in": {"admin": ["other"]}, "permissions": ["admin", "read"]}, "two tokens"),
-        ({"only_in": {"write": ["other"]}, "namespaces": ["words", "other"]}, "name 3 namespaces"),
+        ({"only_in": {"write": ["other"], "read": ["words"]}}, "name 2 namespaces"),
     ],
 )
 async def test_invalid_rights_are_rejected(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], message: str
 ) -> None:
-    monkeypatch.setattr("kvp2p.http.api.admin.token_rights.TOKEN_NAMESPACES_MAX", 2)
+    monkeypatch.setattr("kvp2p.http.api.admin.token_rights.TOKEN_NAMESPACES_MAX", 1)
     async with serving_rest(short_tmp_path) as rest:
         add_namespace(rest)
         wanted = {"name": "test", "permissions": ["read", "write"], **fields}

@@ -11,8 +11,8 @@ import pytest
 
 from kvp2p.client import KeyPut
 from kvp2p.client.tokens.sign_in import jwt_form
-from kvp2p.core.data.system_rows import hash_token
-from kvp2p.http.api.admin.tokens import all_tokens
+from kvp2p.core.data.system_rows import hash_token, token_key
+from kvp2p.runtime.tokens.token_index import token_index
 from kvp2p.runtime.tokens.url_tokens import UrlTokenClaims, parse_url_token
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.node import Node
@@ -175,7 +175,7 @@ def test_url_token_without_a_stamp_gets_no_value_that_was_gone_at_its_first_use(
     claims = parse_url_token(cluster.admin.url_token("menu", "d/").token.encode())
     assert isinstance(claims, UrlTokenClaims)
     with Replica(cluster.member.directory) as replica, replica.view() as view:
-        parent = {token.token_hash: token for token in all_tokens(view)}[hash_token(cluster.token)]
+        parent = token_index(view.transaction).heads[token_key(hash_token(cluster.token))]
         token = claims._replace(since=0).text(view, parent)  # as before `cluster finalize`
     assert token.startswith("kvu_")
     assert "." not in token

@@ -1,4 +1,4 @@
-"""A person leaves: `kvp2p trust sign-out` at a real member."""
+"""A person leaves: `kvp2p trust sign-out` at real members."""
 
 from pathlib import Path
 
@@ -47,7 +47,8 @@ def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) 
         assert "ben still has 5 other tokens" in printed
         assert "kvp2p trust sign-out ben\n" in printed
         # The command's own token is among them, and is the oldest.
-        assert "Revoked 5 tokens of ben." in kvp2p_at(bens[0], "trust", "sign-out", "ben").stderr
+        printed = kvp2p_at(bens[0], "trust", "sign-out", "BEN").stderr
+        assert "Revoked 5 tokens of ana as ben and ben." in printed
         callers = [*bens, *children, benno]
         assert [caller.ask("GET", "/v1").status for caller in callers] == [401] * 7 + [200]
         assert "'ben' has no token" in kvp2p_at(node, "trust", "sign-out", "ben", status=1).stderr

@@ -8,7 +8,7 @@ revocation has every grant that this token has created.
 
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from starlette.requests import Request
@@ -30,13 +30,13 @@ from kvp2p.core.state.system_state import bucket_of, removed_members_of, voters_
 from kvp2p.http.api.admin.join_tokens import usable_join_tokens
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.admin.token_rights import grouped_scopes
-from kvp2p.http.api.admin.tokens import all_tokens
 from kvp2p.http.api.admin.trust import trust_info
 from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import all_rules
-from kvp2p.store.reads.replica import View
+from kvp2p.runtime.tokens.token_index import token_index, whole_token
+from kvp2p.store.reads.replica import Replica, View
 
 _EVERYTHING: Final = "all data, and the keys of the cluster"
 
@@ -58,14 +58,22 @@ class AdminAccess:
         outcome = await self._node.read_index()
         if outcome.ending is not Ending.ACKED:
             raise not_linearizable(outcome.code, outcome.message)
-        titles = {found.namespace: found.title for found in self._permissions.replica.namespaces()}
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            txn = view.transaction
-            grants = [*_members(txn), *_object_stores(txn), *_tokens(view, titles)]
-            grants += [*_trust_rules(txn), *_edges(txn), *_sites(txn)]
-        if wanted is not None:
-            grants = [grant for grant in grants if wanted in (*grant.created_by, *grant.changed_by)]
+            grants = grants_in(self._permissions.replica, view, {wanted} if wanted else None)
         return json_response(AccessList(grants=grants))
+
+
+def grants_in(replica: Replica, view: View, granted_by: set[str] | None) -> list[Grant]:
+    """Return all grants, or those that these tokens or their descendants have given."""
+
+    def is_wanted(ids: Iterable[str]) -> bool:
+        return granted_by is None or not granted_by.isdisjoint(ids)
+
+    txn = view.transaction
+    titles = {found.namespace: found.title for found in replica.namespaces()}
+    grants = [*_members(txn), *_object_stores(txn), *_tokens(view, titles, is_wanted)]
+    grants += [*_trust_rules(txn), *_edges(txn), *_sites(txn)]
+    return [grant for grant in grants if is_wanted((*grant.created_by, *grant.changed_by))]
 
 
 def _members(txn: ReadTransaction) -> Iterator[Grant]:
@@ -107,10 +115,15 @@ def _object_stores(txn: ReadTransaction) -> Iterator[Grant]:
         )
 
 
-def _tokens(view: View, titles: dict[NamespaceId, str]) -> Iterator[Grant]:
-    tokens = {token.token_id: token for token in all_tokens(view)}
-    lasting = (token for token in tokens.values() if not token.rule)  # the others end with a rule
-    for token in sorted(lasting, key=lambda token: token.created_ms):
+def _tokens(
+    view: View, titles: dict[NamespaceId, str], is_wanted: Callable[[Iterable[str]], bool]
+) -> Iterator[Grant]:
+    tokens = {head.token_id: head for head in token_index(view.transaction).heads.values()}
+    lasting = (head for head in tokens.values() if not head.rule)  # the others end with a rule
+    for head in sorted(lasting, key=lambda head: (head.created_ms, head.token_id)):
+        if not is_wanted((*head.lineage[:-1], *head.provenance.changed_by)):
+            continue  # a token with many namespaces is slow to decode
+        token = whole_token(view.transaction, head)
         is_own = token.account == view.transaction.identity.account
         account = "" if is_own else f"; account {token.account.hex()}"
         # If a thief has granted it admin, the thief may have created its children.

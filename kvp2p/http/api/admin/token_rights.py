@@ -109,12 +109,12 @@ def with_rights(token: Token, rights: TokenRights) -> Token:
             "a token with the permission admin has the same rights in all its namespaces; "
             "create two tokens",
         )
-    count = sum(map(len, (namespaces or (), *only_in.values())))
+    count = len(frozenset().union(*limited.values()))
     if count > TOKEN_NAMESPACES_MAX:
         raise RequestError(
             "bad_request",
-            f"the lists of the token would name {count} namespaces; the limit is "
-            f"{TOKEN_NAMESPACES_MAX}. Give it a permission for the whole account instead",
+            f"the token would name {count} namespaces; the limit is {TOKEN_NAMESPACES_MAX}. "
+            "Give it a permission for the whole account instead",
             TOKEN_NAMESPACES_MAX,
         )
     _require_valid_prefixes(rights)
@@ -161,7 +161,7 @@ def _require_valid_prefixes(rights: TokenRights) -> None:
     if written is not None and any(namespace not in written for namespace, _ in pairs):
         message = "a write prefix is for a namespace that the token may not write; add that right"
         raise RequestError("bad_request", message)
-    _require_few_prefixes(len(pairs))
+    _require_few_prefixes(len({prefix for _, prefix in pairs}))
 
 
 def _require_few_prefixes(count: int) -> None:
@@ -177,6 +177,12 @@ def scopes_of(token: Token) -> Scopes:
     """Return the namespaces of each permission that this release knows."""
     known = sorted(permission for permission in Permission if permission in token.permissions)
     return {permission: token.only_in.get(permission, token.namespaces) for permission in known}
+
+
+def named_namespaces(token: Token) -> frozenset[NamespaceId]:
+    """Return the namespaces in all lists of a token."""
+    with_prefixes = frozenset(namespace for namespace, _ in token.write_prefixes)
+    return with_prefixes.union(token.namespaces or (), *token.only_in.values())
 
 
 def grouped_scopes(token: Token) -> dict[frozenset[NamespaceId] | None, list[Permission]]:

@@ -7,15 +7,14 @@ Keeps true:
 * Each change is written to the system namespace, and reaches every member like any other write.
 * A new token never has more than the token that creates it (`runtime/tokens/inheritance.py`).
 * Only a token that could create a token may add rights to it. Its row records who has done so.
-* The last token that may administer the cluster cannot be revoked.
-* When a revocation with children is acknowledged, no descendant is left that it should revoke.
 `http/api/cloudflare_rest/tokens.py` uses the functions of this module, too.
 """
 
 import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -28,27 +27,19 @@ from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import EDGE_PREFIX
-from kvp2p.core.data.operations import (
-    Acknowledge,
-    Condition,
-    Delete,
-    Ending,
-    Operation,
-    Outcome,
-    Put,
-    Tokens,
-    unknown,
-)
+from kvp2p.core.data.operations import Acknowledge, Condition, Operation, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import prefix_lists
+from kvp2p.core.data.subjects import own_name, tokens_named
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, Version
 from kvp2p.core.limits import (
-    TOKEN_ANCESTORS_MAX,
+    LISTED_TOKENS_BYTES_MAX,
+    LISTED_TOKENS_MAX,
+    ROW_VALUE_BYTES_MAX,
     TOKEN_NAME_CHARS_MAX,
-    WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import require_cluster_version
@@ -56,9 +47,11 @@ from kvp2p.http.api.admin.accounts import account_info, find_account
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.revocation import revoke_token, token_deletes
 from kvp2p.http.api.admin.token_rights import (
     TokenRights,
     by_title_or_id,
+    named_namespaces,
     parse_prefixes,
     requested_rights,
     with_more_rights,
@@ -70,11 +63,16 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import child_of, require_could_create
 from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, last_used_at
 from kvp2p.runtime.tokens.signed_in import require_room
+from kvp2p.runtime.tokens.token_index import token_index, whole_token
 from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.store.reads.key_history import history_since_ms
 from kvp2p.store.reads.replica import Replica, View
 
-_REVOKED_PER_WRITE: Final = 1_000  # they take 150 kB, and fit into one entry of the log
+_LIST_QUERY: Final = {
+    "cursor": ("[0-9]{1,20}-[0-9a-f]{16}", "the cursor of the page before"),
+    "related_to": ("[0-9a-f]{16}", "the id of a token, which has 16 hex digits"),
+    "signed_in": ("true|false", "true or false"),
+}
 # The row of a signed-in token outlasts it by this long, for clocks that differ, and then until a
 # multiple of it. So rows are purged together: each such Purge empties the caches of gateways.
 _ROW_STAYS_S: Final = 60
@@ -88,14 +86,25 @@ class AdminTokens:
         self._node = node
 
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
-        """Return all tokens, the oldest first, without their texts and hashes."""
+        """Return a page of tokens, the oldest first, without their texts and hashes."""
         with self._permissions.view(request, Permission.ADMIN) as (view, caller):
-            since_ms = counted_since_ms(view.transaction)
-            tokens = [_with_use(view, token, caller, since_ms) for token in listed_tokens(view)]
-            if any(is_value(row) for _, row in system_rows_under(view.transaction, EDGE_PREFIX)):
-                for info in tokens:
+            txn = view.transaction
+            since_ms = counted_since_ms(txn)
+            heads = _selected(listed_tokens(txn), request.query_params)
+            tokens = list(_page_of(txn, heads))
+            infos = [_with_use(view, token, caller, since_ms) for token in tokens]
+            if any(is_value(row) for _, row in system_rows_under(txn, EDGE_PREFIX)):
+                for info in infos:
                     info.is_unused = False  # edges do not report the tokens that they see
-        return json_response(TokenList(tokens=tokens, counted_since_ms=since_ms))
+        named = {namespace for token in tokens for namespace in named_namespaces(token)}
+        known = self._permissions.replica.namespaces()
+        page = TokenList(
+            tokens=infos,
+            titles={each.namespace.hex(): each.title for each in known if each.namespace in named},
+            cursor="{}-{}".format(*_place(tokens[-1])) if len(tokens) < len(heads) else None,
+            counted_since_ms=since_ms,
+        )
+        return json_response(page)
 
     async def create(self, request: Request) -> Response:
         """Create a token. Only this response contains its text."""
@@ -154,28 +163,55 @@ class AdminTokens:
             outcome = await revoke_token(request, replica, self._node, caller, token_id)
         else:  # it has no children. The search for them would read all tokens
             outcome = await submit_write(
-                request, self._node, _deletes([caller]), acknowledge=Acknowledge.MAJORITY
+                request, self._node, token_deletes([caller]), acknowledge=Acknowledge.MAJORITY
             )
         require_acked(outcome)
         headers = {} if outcome.version is None else {"KV-Version": outcome.version.hex()}
         return Response(status_code=204, headers=headers)
 
 
-def all_tokens(view: View) -> Iterator[Token]:
-    """Yield all tokens, including expired ones and the anchors of trust rules."""
-    for key, row in system_rows_under(view.transaction, system_rows.TOKEN_PREFIX):
-        if is_value(row):
-            yield system_rows.decode_token(key, bytes(row_body(row)))
+def listed_tokens(txn: ReadTransaction) -> list[Token]:
+    """Return the heads of the tokens that users see, the oldest first.
 
-
-def listed_tokens(view: View) -> list[Token]:
-    """Return the tokens that users see, the oldest first. Signed-in ones go when they expire."""
+    Signed-in ones go when they expire.
+    """
     now = time.time()
-    shown = (token for token in all_tokens(view) if not token.is_anchor)
+    shown = (token for token in token_index(txn).heads.values() if not token.is_anchor)
     return sorted(
-        (token for token in shown if not (token.subject and token.expires_at <= now)),
-        key=lambda token: (token.created_ms, token.token_id),
+        (token for token in shown if not (token.subject and token.expires_at <= now)), key=_place
     )
+
+
+def _place(token: Token) -> tuple[int, str]:
+    return token.created_ms, token.token_id
+
+
+def _selected(tokens: list[Token], query: Mapping[str, str]) -> list[Token]:
+    """Return the tokens that the query of a list asks for. Raises RequestError `bad_query`."""
+    for name, (pattern, form) in _LIST_QUERY.items():
+        if name in query and not re.fullmatch(pattern, query[name]):
+            raise RequestError("bad_query", f"{name} must be {form}")
+    if token_id := query.get("related_to"):
+        subject = next((token.subject for token in tokens if token.token_id == token_id), "")
+        named = tokens_named(tokens, own_name(subject)) if subject else []
+        ids = {token.token_id for token in named}
+        tokens = [token for token in tokens if token.token_id in ids or token_id in token.lineage]
+    if signed_in := query.get("signed_in"):
+        tokens = [token for token in tokens if bool(token.rule) == (signed_in == "true")]
+    if cursor := query.get("cursor"):
+        created_ms, _, last_id = cursor.partition("-")
+        tokens = tokens[bisect_right(tokens, (int(created_ms), last_id), key=_place) :]
+    return tokens
+
+
+def _page_of(txn: ReadTransaction, heads: list[Token]) -> Iterator[Token]:
+    """Yield the first tokens, as many as fit into a page."""
+    room_bytes = LISTED_TOKENS_BYTES_MAX
+    for head in heads[:LISTED_TOKENS_MAX]:
+        yield whole_token(txn, head)
+        room_bytes -= len(txn.row(SYSTEM_NAMESPACE, system_rows.token_key(head.token_hash)) or b"")
+        if room_bytes <= 0:
+            return
 
 
 def new_token(
@@ -218,8 +254,18 @@ def new_token(
 
 
 def token_put(token: Token, replaces: Version | None = None) -> Put:
-    """Return the write of a token's row. It fails unless the row has this version, or is absent."""
+    """Return the write of a token's row. It fails unless the row has this version, or is absent.
+
+    Raises RequestError if the row is too large.
+    """
     key, value = system_rows.encode_token(token)
+    if len(value) > ROW_VALUE_BYTES_MAX:
+        raise RequestError(
+            "bad_request",
+            f"the token would take {len(value)} bytes; the limit is {ROW_VALUE_BYTES_MAX}. Give "
+            "it fewer namespaces, or fewer and shorter write prefixes",
+            ROW_VALUE_BYTES_MAX,
+        )
     condition = Condition.ABSENT if replaces is None else Condition.VERSION_IS
     # Not `expires_at`: that would be a time of the cluster's clock, which may be ahead.
     ends_at = (token.expires_at // _ROW_STAYS_S + 2) * _ROW_STAYS_S
@@ -240,124 +286,6 @@ def _administered_token(
                 require_supported(token, "this token")
                 return token, row_version(row)
     raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
-
-
-async def revoke_token(
-    request: Request,
-    replica: Replica,
-    node: NodeClient,
-    caller: Token,
-    token_id: str,
-    *,
-    with_children: bool = False,
-) -> Outcome:
-    """Revoke a token. With the query `with_children=true`, also revoke all its descendants.
-
-    For an anchor or a signed-in token, the descendants are always revoked.
-
-    Raises RequestError, and revokes nothing, if there is no such token or no admin would be left.
-    A majority is enough, even if the settings ask for all voters: a lost voter must not keep a
-    stolen token alive.
-    """
-    wanted = request.query_params.get("with_children", "false")
-    if wanted not in {"true", "false"}:
-        raise RequestError("bad_query", "with_children must be true or false")
-    with replica.view() as view:
-        ends_with_it = (token.rule for token in all_tokens(view) if token.token_id == token_id)
-        with_children = with_children or wanted == "true" or any(ends_with_it)
-        tokens, kept = _revocation(view, caller, token_id, with_children=with_children)
-    if not tokens:
-        raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
-    first = _deletes(tokens[:1])
-    outcome = await submit_write(request, node, first, *kept, acknowledge=Acknowledge.MAJORITY)
-    if outcome.ending is not Ending.ACKED or not with_children:
-        return outcome
-    if tokens[0].token_id != token_id:  # that token was revoked earlier
-        guarded(request).revoked_too.append(tokens[0].token_id)
-    if await _revoke_descendants(request, replica, node, caller, token_id):
-        return outcome
-    return unknown(
-        f"the token {token_id} is revoked, but some of its descendants may still work. Repeat "
-        "the revocation under /admin/v1, as `kvp2p token revoke --with-children` does"
-    )
-
-
-async def _revoke_descendants(
-    request: Request, replica: Replica, node: NodeClient, caller: Token, token_id: str
-) -> bool:
-    """Revoke the descendants of a revoked token until none is left. Return whether that worked.
-
-    They may create further tokens meanwhile. But the leader refuses the writes of revoked tokens,
-    so each round ends at least one generation.
-    """
-    for _ in range(TOKEN_ANCESTORS_MAX + 1):
-        if (await node.read_index()).ending is not Ending.ACKED:
-            return False
-        try:
-            with replica.view() as view:
-                tokens, kept = _revocation(view, caller, token_id, with_children=True)
-        except RequestError:  # the other admin tokens were revoked meanwhile
-            return False
-        if not tokens:
-            return True
-        for start in range(0, len(tokens), _REVOKED_PER_WRITE):
-            part = tokens[start : start + _REVOKED_PER_WRITE]
-            # The caller's token may be revoked by now, so authorize this with the remaining admin.
-            outcome = await node.submit(
-                _deletes(part), WRITE_DEADLINE_MS, Acknowledge.MAJORITY, kept
-            )
-            if outcome.ending is not Ending.ACKED:
-                return False
-            guarded(request).revoked_too += [token.token_id for token in part]
-    return False
-
-
-def _deletes(tokens: Iterable[Token]) -> list[Delete]:
-    return [Delete(SYSTEM_NAMESPACE, system_rows.token_key(token.token_hash)) for token in tokens]
-
-
-def _revocation(
-    view: View, caller: Token, token_id: str, *, with_children: bool
-) -> tuple[list[Token], Tokens]:
-    """Return the tokens to revoke, each before its children.
-
-    If an admin token is among them, also return the hash of another one, which must remain.
-
-    A caller that descends from the token stays, with its own descendants, unless it has signed in.
-    Raises RequestError if no valid token would be left that may administer the cluster. Signed-in
-    ones do not count for that. The last admin token can still expire.
-    """
-    own_id = caller.token_id if caller.descends_from(token_id) and not caller.rule else ""
-
-    def is_revoked(token: Token) -> bool:
-        if with_children and token.descends_from(token_id):
-            return not (token.token_id == own_id or token.descends_from(own_id))
-        return token.token_id == token_id
-
-    tokens = list(all_tokens(view))
-    now = time.time()
-    own = view.transaction.identity.account
-    admins = [token for token in tokens if _administers(token, own, now)]
-    revoked_admins = sum(map(is_revoked, admins))
-    kept = tuple(admin.token_hash for admin in admins if revoked_admins and not is_revoked(admin))[
-        :1
-    ]
-    if revoked_admins and not kept:
-        raise RequestError(
-            "last_admin_token",
-            "all other admin tokens descend from this one; send the request with the one that "
-            "shall stay"
-            if revoked_admins > 1
-            else "this is the last token that may administer the cluster; "
-            "create another admin token before you revoke it",
-        )
-    found = filter(is_revoked, tokens)
-    return sorted(found, key=lambda token: (token.token_id != token_id, len(token.ancestors))), kept
-
-
-def _administers(token: Token, account: AccountId, now: float) -> bool:
-    is_lasting = not (token.rule or 0 < token.expires_at <= now)
-    return is_lasting and token.allows(Permission.ADMIN, None, account)
 
 
 def _with_use(view: View, token: Token, caller: Token, since_ms: int | None) -> TokenInfo:

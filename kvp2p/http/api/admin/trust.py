@@ -9,7 +9,6 @@ Keeps true:
 import json
 import re
 import time
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -35,13 +34,14 @@ from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.revocation import revoke_token
 from kvp2p.http.api.admin.token_rights import (
     TokenRights,
     parse_prefixes,
     requested_rights,
     with_rights,
 )
-from kvp2p.http.api.admin.tokens import new_token, requested_account, revoke_token, token_put
+from kvp2p.http.api.admin.tokens import new_token, requested_account, token_put
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.http.api.sign_in.exchange import rule_not_found
@@ -49,7 +49,8 @@ from kvp2p.http.api.sign_in.jwt_check import parse_key_set
 from kvp2p.http.api.sign_in.rule_checks import require_key_set, require_valid
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import require_could_create
-from kvp2p.runtime.tokens.signed_in import StoredRule, all_rules, find_rule, live_sign_ins
+from kvp2p.runtime.tokens.signed_in import StoredRule, all_rules, find_rule
+from kvp2p.runtime.tokens.token_index import token_index
 
 _DEFAULT_SCOPE: Final = "openid email profile"
 _SWEPT_MAX: Final = 50  # ended rules that one new rule removes; guess
@@ -65,9 +66,9 @@ class AdminTrust:
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the rules that are not revoked, ordered by name."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            live = Counter(found.rule for found in live_sign_ins(view.transaction, time.time()))
+            index, now = token_index(view.transaction), time.time()
             rules = [
-                trust_info(stored.rule, stored.anchor, live[stored.name])
+                trust_info(stored.rule, stored.anchor, index.count_live((stored.name,), now))
                 for stored in all_rules(view.transaction)
                 if stored.anchor is not None
             ]
@@ -85,7 +86,7 @@ class AdminTrust:
             require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "a trust rule")
             account = requested_account(view, creator, asked.account)
             _, child = new_token(view, creator, asked.name, account, TokenRights({}), 0)
-            anchor = structs.replace(child, rule=asked.name, subject="")
+            anchor = structs.replace(child, rule=asked.name, subject="", names=())
             rule = _rule_of(asked, anchor, txn.identity.cluster.hex(), creator.subject)
             writes = _making_room(asked.name, txn)
             replaced = find_rule(txn, asked.name)
@@ -192,8 +193,13 @@ def _making_room(name: str, txn: ReadTransaction) -> list[Delete]:
     """Return the deletes of rules that have ended. Raises RequestError if `name` has no room."""
     now = time.time()
     rules = list(all_rules(txn))
-    used = {found.rule for found in live_sign_ins(txn, now)}  # also after an interrupted removal
-    in_force = {stored.name for stored in rules if stored.is_in_force(now) or stored.name in used}
+    index = token_index(txn)
+    in_force = {
+        stored.name
+        for stored in rules
+        # After an interrupted removal, a rule still has tokens.
+        if stored.is_in_force(now) or index.count_live((stored.name,), now)
+    }
     if name in in_force:
         message = f"there is a rule {name} already; use another name, or first remove it"
         raise RequestError("rule_exists", message)

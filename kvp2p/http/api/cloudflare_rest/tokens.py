@@ -26,11 +26,11 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId
+from kvp2p.http.api.admin.revocation import revoke_token
 from kvp2p.http.api.admin.token_rights import Scopes, TokenRights, grouped_scopes, parse_prefixes
 from kvp2p.http.api.admin.tokens import (
     listed_tokens,
     new_token,
-    revoke_token,
     token_put,
 )
 from kvp2p.http.api.cloudflare_rest.accounts import accessible_accounts, account_in_path
@@ -40,6 +40,7 @@ from kvp2p.http.api.cloudflare_rest.path_matching import RestRoute
 from kvp2p.http.api.guard import guarded
 from kvp2p.runtime.audit.audit_log import CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.token_index import whole_token
 from kvp2p.runtime.tokens.token_limits import EXCLUDED, parse_addresses
 from kvp2p.store.reads.replica import View
 
@@ -119,10 +120,11 @@ class Tokens:
     async def list(self, call: Call) -> Response:  # async is required by Handler
         """Return a page of tokens, the oldest first. Expired ones need `include_expired=true`."""
         with self._credentials.replica.view() as view:
-            tokens = self._tokens(view, call)
-        if call.query.get(b"include_expired") != b"true":
-            tokens = [token for token in tokens if not 0 < token.expires_at <= time.time()]
-        return call.page_response(tokens, _as_json)
+            heads = self._heads(view, call)
+            if call.query.get(b"include_expired") != b"true":
+                heads = [head for head in heads if not 0 < head.expires_at <= time.time()]
+            txn = view.transaction
+            return call.page_response(heads, lambda head: _as_json(whole_token(txn, head)))
 
     async def get(self, call: Call) -> Response:  # async is required by Handler
         with self._credentials.replica.view() as view:
@@ -159,10 +161,15 @@ class Tokens:
 
     async def delete(self, call: Call) -> Response:
         """Revoke a token. The query `with_children=true` is an extension of kvp2p."""
-        with self._credentials.replica.view() as view:
+        replica = self._credentials.replica
+        with replica.view() as view:
+            token_id = call.path_parameters["token"].decode("latin-1")
+            is_known = any(head.token_id == token_id for head in self._heads(view, call))
+        if not is_known and (outcome := await self._node.read_index()).ending is not Ending.ACKED:
+            raise translate_outcome(outcome, "")  # the token may be new
+        with replica.view() as view:
             token = self._token_in_path(view, call)
             caller = self._credentials.token(view, call)
-        replica = self._credentials.replica
         outcome = await revoke_token(call.request, replica, self._node, caller, token.token_id)
         if outcome.ending is not Ending.ACKED:
             raise translate_outcome(outcome, "")
@@ -182,18 +189,16 @@ class Tokens:
             else [account.account for account in seen]
         )
 
-    def _tokens(self, view: View, call: Call) -> Sequence[Token]:
+    def _heads(self, view: View, call: Call) -> Sequence[Token]:
         accounts = self._administered_accounts(view, call)
-        return [token for token in listed_tokens(view) if token.account in accounts]
+        return [token for token in listed_tokens(view.transaction) if token.account in accounts]
 
     def _token_in_path(self, view: View, call: Call) -> Token:
         token_id = call.path_parameters["token"].decode("latin-1")
-        found = next(
-            (token for token in self._tokens(view, call) if token.token_id == token_id), None
-        )
+        found = next((head for head in self._heads(view, call) if head.token_id == token_id), None)
         if found is None:
             raise RequestError("token_not_found", f"no token has the id {token_id[:80]!r}")
-        return found
+        return whole_token(view.transaction, found)
 
     def _account_and_scopes(
         self, resources_of: Mapping[Permission, set[str]], accounts: Collection[AccountId]

@@ -226,7 +226,9 @@ _ADMIN: Final = {
     ),
     "GET bucket": RequestForm("Get bucket", schemas.BUCKET),
     "PUT bucket": RequestForm("Set bucket", schemas.BUCKET, bodies.BucketRequest),
-    "GET tokens": RequestForm("List tokens", admin.TokenList, None, "KV-Consistency"),
+    "GET tokens": RequestForm(
+        "List tokens", admin.TokenList, None, "cursor signed_in related_to KV-Consistency"
+    ),
     "POST tokens": RequestForm(
         "Create token", admin.TokenInfo, bodies.TokenRequest, statuses=(201,)
     ),
@@ -234,6 +236,7 @@ _ADMIN: Final = {
     "POST tokens/{token_id}/grant": RequestForm(
         "Grant to token", admin.TokenInfo, bodies.RightsRequest
     ),
+    "POST sign-out": RequestForm("Sign out", admin.SignedOut, bodies.SignOutRequest),
     "GET trust": RequestForm("List trust rules", admin.TrustList, None, "KV-Consistency"),
     "POST trust": RequestForm(
         "Add trust rule", admin.TrustInfo, bodies.TrustRequest, statuses=(201,)

@@ -120,6 +120,8 @@ PARAMETERS: Final[dict[str, tuple[Any, str]]] = {
     "search": (str, "A part of a name or a site."),
     "limit.edges": (_number(0, 999_999), "Edges that need attention come first."),
     "granted_by": (_TOKEN_ID, "Only what this token or its descendants have granted."),
+    "signed_in": (bool, "Only the tokens from trust rules, or only the others."),
+    "related_to": (_TOKEN_ID, "Only this token, its descendants, and those of its subject."),
     "with_children": (bool, "Also revoke all descendants."),
     "KV-Consistency": (
         Literal["local", "linearizable"],

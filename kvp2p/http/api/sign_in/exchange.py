@@ -5,6 +5,8 @@ Keeps true:
 * The token is an ordinary one, and a child of the rule's anchor. Its write names that anchor, so
   the leader refuses it if the rule was removed meanwhile.
 * Nothing is sent to the leader before the JWT has passed all checks.
+* Sign-ins do not wait for each other. A caller gets its secret only after the member has counted
+  all earlier tokens (`runtime/tokens/signed_in.py`).
 * The audit log has the reason of each refusal, and never the JWT.
 Source: OAuth 2.0 Token Exchange (RFC 8693, 2020), and PKCE (RFC 7636, 2015). Errors have the form
 of all other errors of kvp2p, because clients must know when another node may serve them.
@@ -12,36 +14,35 @@ of all other errors of kvp2p, because clients must know when another node may se
 
 import re
 import time
-from collections.abc import Sequence
 from typing import Final
 from urllib.parse import parse_qsl
 
-import msgspec
 import trio
 from msgspec import structs
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
 from kvp2p.client.admin_documents import SignedIn, SignInRules, SignInTerms
-from kvp2p.client.admin_requests import RightsRequest
-from kvp2p.core.data.edges import NAME_PATTERN, matches
+from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.row import row_version
+from kvp2p.core.data.subjects import name_digests, subject_of
 from kvp2p.core.data.system_rows import Token, token_key
-from kvp2p.core.data.trust import TrustRule, subject_of
+from kvp2p.core.data.trust import TrustRule
 from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, version_stamp
-from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX
-from kvp2p.http.api.admin.token_rights import TokenRights, requested_rights
+from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_stamp
+from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX, WRITE_DEADLINE_MS
+from kvp2p.http.api.admin.revocation import token_deletes
 from kvp2p.http.api.admin.tokens import new_token, token_put
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_body, require_acked
 from kvp2p.http.api.sign_in.claims import claims_of_code, claims_of_jwt
 from kvp2p.http.api.sign_in.issuers import Issuers
 from kvp2p.http.api.sign_in.jwt_check import refused
+from kvp2p.http.api.sign_in.rule_state import RuleStates, require_safe
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
+from kvp2p.runtime.tokens.signed_in import all_rules, find_rule, require_room
 from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
 from kvp2p.store.reads.removal import require_not_removed
 from kvp2p.store.reads.replica import Replica
@@ -58,11 +59,11 @@ _FORM_FIELDS_MAX: Final = 32  # guess
 class SignIn:
     """The routes under /sign-in. They need no token."""
 
-    def __init__(self, replica: Replica, node: NodeClient) -> None:
+    def __init__(self, replica: Replica, node: NodeClient, states: RuleStates) -> None:
         self._replica = replica
         self._node = node
         self._issuers = Issuers()
-        self._issuing = trio.Lock()  # so that each token counts for the limits of the next one
+        self._states = states
 
     async def list(self, _request: Request) -> Response:  # async is required by Endpoints
         """Return the names of the rules for browsers."""
@@ -97,8 +98,10 @@ class SignIn:
             entry.subject = f"{anchor.rule} {subject}"
             if reason := rule.why_no_match(claims):
                 raise refused(reason)
-            async with self._issuing:
-                return json_response(await self._issue(request, rule, anchor, subject))
+            parent = structs.replace(
+                anchor, subject=subject, names=name_digests(claims, rule.issuer)
+            )
+            return json_response(await self._issue(request, rule, parent))
         except RequestError as error:
             entry.reason = error.message
             raise
@@ -114,62 +117,79 @@ class SignIn:
         if stored is None or stored.anchor is None or not stored.is_in_force(time.time()):
             raise rule_not_found(name)
         require_supported(stored.rule, "this rule")
+        require_safe(name, stored.rule)
         if not allows_address(stored.anchor, address := guarded(request).address):
             message = f"the rule {name} allows no sign-in from {describe_address(address)}"
             raise RequestError("address_not_allowed", message)
         return stored.rule, stored.anchor
 
-    async def _issue(
-        self, request: Request, rule: TrustRule, anchor: Token, subject: str
-    ) -> SignedIn:
-        require_acked(await self._node.read_index())  # this node may lack titles, or new keys
+    async def _issue(self, request: Request, rule: TrustRule, parent: Token) -> SignedIn:
+        """Store and return a new token. `parent` is the rule's anchor, with the caller's names."""
+        await self._catch_up(request)  # this node may lack titles, or new keys
         if self._rule(request)[0] != rule:
             raise RequestError("not_ready", "the rule has just changed; try again")
         now = int(time.time())
-        expires_at = min(now + rule.lifetime_s, anchor.expires_at or now + rule.lifetime_s)
-        rights = self._rights(rule, anchor)
+        expires_at = min(now + rule.lifetime_s, parent.expires_at or now + rule.lifetime_s)
+        rights = self._states.rights(rule, parent)
         with self._replica.view() as view:
             text, token = new_token(
                 view,
-                parent=structs.replace(anchor, subject=subject),
-                name=f"{anchor.rule}: {subject}"[:TOKEN_NAME_CHARS_MAX],
-                account=anchor.account,
+                parent=parent,
+                name=f"{parent.rule}: {parent.subject}"[:TOKEN_NAME_CHARS_MAX],
+                account=parent.account,
                 rights=rights,
                 expires_at=expires_at,
             )
             # A renewed token goes on with the watches of the last one. Edges lack the anchor.
-            if anchor_row := view.stored_row(SYSTEM_NAMESPACE, token_key(anchor.token_hash)):
+            if anchor_row := view.stored_row(SYSTEM_NAMESPACE, token_key(parent.token_hash)):
                 token = structs.replace(token, since=version_stamp(row_version(anchor_row)))
         entry = guarded(request)
-        entry.token, entry.tokens = token, (anchor.token_hash,)
+        entry.token, entry.tokens = token, (parent.token_hash,)
         outcome = await submit_write(
             request, self._node, [token_put(token)], acknowledge=Acknowledge.MAJORITY
         )
         require_acked(outcome)
         assert outcome.version is not None, "an acknowledged write has a version"
+        await self._confirm(token, outcome.version)
         return SignedIn(
             access_token=text,
             issued_token_type=f"{_TOKEN_TYPE}access_token",
             token_type="Bearer",
             expires_in=expires_at - now,
             id=token.token_id,
-            subject=subject,
+            subject=token.subject,
             version=outcome.version.hex(),
         )
 
-    def _rights(self, rule: TrustRule, anchor: Token) -> TokenRights:
-        """Return the rights of a rule, with the namespaces that its patterns match now."""
-        own = [found for found in self._replica.namespaces() if found.account == anchor.account]
+    async def _catch_up(self, request: Request) -> None:
+        """Wait until this node has all earlier writes. Raises ClientDisconnect if the caller goes.
 
-        def find(patterns: Sequence[str]) -> frozenset[NamespaceId]:
-            matched = (found for found in own if matches(patterns, found, anchor.account))
-            return frozenset(found.namespace for found in matched)
+        A token for such a caller would only count for the limits.
+        """
 
-        rights = requested_rights(msgspec.json.decode(rule.rights, type=RightsRequest), find)
-        if all(there == frozenset() for there in rights.scopes.values()):
-            message = f"no namespace matches the patterns of the rule {anchor.rule}; create one"
-            raise RequestError("namespace_not_found", message)
-        return rights._replace(prefixes=rule.prefixes)
+        async def cancel_when_gone(scope: trio.CancelScope) -> None:
+            await request.receive()  # after the body, there is only this message
+            scope.cancel()
+
+        outcome = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_gone, nursery.cancel_scope)
+            outcome = await self._node.read_index()
+            nursery.cancel_scope.cancel()
+        if outcome is None:
+            raise ClientDisconnect
+        require_acked(outcome)
+
+    async def _confirm(self, token: Token, version: Version) -> None:
+        """Raise RequestError unless a stored token is within the limits. It is then deleted."""
+        try:
+            require_acked(await self._node.await_version(version, WRITE_DEADLINE_MS))
+            with self._replica.view() as view:
+                require_room(view.transaction, token, time.time(), version)
+        except RequestError:
+            # If this fails, the token only counts until it expires. Its secret was never sent.
+            await self._node.submit(token_deletes([token]), WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
+            raise
 
 
 def rule_not_found(name: str) -> RequestError:

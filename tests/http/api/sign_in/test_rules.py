@@ -13,7 +13,7 @@ from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.http.api.admin import tokens
+from kvp2p.http.api.admin import revocation
 from kvp2p.runtime.tokens.token_check import _no_right
 from tests.core.data.test_system_rows import token as example_token
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
@@ -205,7 +205,7 @@ async def test_interrupted_removal_can_be_repeated_after_another_rule_was_added(
     async with running_member(short_tmp_path) as member:
         await member.add()
         token = await member.sign_in()
-        with patch.object(tokens, "_revoke_descendants", return_value=False):
+        with patch.object(revocation.Revocation, "_revoke_the_rest", return_value=False):
             assert "trust remove ci" in (await member.client.delete(f"{TRUST}/ci")).text
         assert code_of(await member.add("other")) == "ok"
         assert code_of(await member.add()) == "rule_exists"

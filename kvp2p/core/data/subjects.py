@@ -1,0 +1,85 @@
+"""Subjects: the persons and jobs that sign in, and the names by which an admin finds them.
+
+Decides: which claim names a subject, and which tokens belong to a name.
+Keeps true:
+* A name that the issuer does not vouch for has a mark in front of it, so that no shortening of the
+  text can hide the mark. Names never decide whether a rule matches.
+* A token stores only digests of the other names, because edges get its row.
+* A search errs on the side of finding too many tokens. Their owners can sign in again.
+In and out: verified claims in, the fields `subject` and `names` of a token out.
+Source: OpenID Connect Core 1.0 (2014), sections 5.1 and 5.7.
+"""
+
+import json
+from collections.abc import Collection, Iterator, Mapping
+from hashlib import blake2b
+from typing import Final
+from unicodedata import normalize
+
+from kvp2p.core.data.system_rows import Token
+from kvp2p.core.data.trust import claim_in
+from kvp2p.core.limits import SUBJECT_CHARS_MAX
+
+_UNVERIFIED: Final = "unverified:"
+_AS: Final = " as "  # if ana signs in and adds a rule, its subjects are named like "ana as ben"
+# The first of these names a person who has no verified address. Microsoft sends the last two.
+_SHOWN_CLAIMS: Final = ("email", "preferred_username", "upn", "unique_name")
+_NAME_CLAIMS: Final = (*_SHOWN_CLAIMS, "sub", "oid", "name", "nickname", "username", "emails")
+_NAMES_PER_CLAIM_MAX: Final = 8  # guess
+
+
+def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
+    """Return the name that lists show: a verified address, a marked other name, or else `sub`."""
+    email = claim_in(claims, "email")
+    if isinstance(email, str) and email:
+        subject = email
+    elif unverified := next(_names_in(claims, _SHOWN_CLAIMS), ""):
+        subject = _UNVERIFIED + unverified
+    else:
+        subject = str(claims["sub"])
+    subject = subject if subject.isprintable() else ascii(subject)
+    return (added_by + _AS + subject if added_by else subject)[:SUBJECT_CHARS_MAX]
+
+
+def name_digests(claims: Mapping[str, object], issuer: str) -> tuple[str, ...]:
+    """Return the field `names` of a token. The first digest stays the same if all names change."""
+    names = {_folded(name) for name in _names_in(claims, _NAME_CLAIMS)}
+    return _digest([issuer, str(claims["sub"])]), *sorted(map(_digest, names))
+
+
+def own_name(subject: str) -> str:
+    """Return a subject without the names of those who have added its rule."""
+    return subject.rpartition(_AS)[2]
+
+
+def tokens_named(tokens: Collection[Token], name: str) -> list[Token]:
+    """Return the tokens of all subjects that have signed in with a name, in any letter case.
+
+    That includes their tokens from before and after a change of this name.
+    """
+    folded = _folded(name)
+    digest = _digest(folded)
+    identities = {token.names[0] for token in tokens if digest in token.names}
+
+    def is_named(token: Token) -> bool:
+        if token.names and token.names[0] in identities:
+            return True
+        # The tokens of release 0.3.0 have no digests.
+        return f"{_AS}{folded}{_AS}" in f"{_AS}{_folded(token.subject)}{_AS}"
+
+    return [token for token in tokens if token.subject and is_named(token)]
+
+
+def _names_in(claims: Mapping[str, object], wanted: tuple[str, ...]) -> Iterator[str]:
+    for found in map(claims.get, wanted):
+        for name in found[:_NAMES_PER_CLAIM_MAX] if isinstance(found, list) else [found]:
+            if type(name) in {str, int} and str(name).strip():
+                yield str(name)
+
+
+def _folded(name: str) -> str:
+    return normalize("NFKC", name).casefold().replace(_UNVERIFIED, "").strip()
+
+
+def _digest(value: object) -> str:
+    return blake2b(json.dumps(value).encode(), digest_size=8).hexdigest()

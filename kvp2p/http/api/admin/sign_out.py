@@ -1,0 +1,61 @@
+"""Signs a person or a job out: one request revokes all their tokens, and all that these created.
+
+Keeps true: the request sees every token that was issued before it, at any member. It fails if no
+leader confirms that. `core/data/subjects.py` decides which tokens belong to a name.
+"""
+
+from collections import defaultdict
+
+from starlette.requests import Request
+from starlette.responses import Response
+
+from kvp2p.client.admin_documents import Grant, SignedOut, SignedOutToken
+from kvp2p.client.admin_requests import SignOutRequest
+from kvp2p.core.data.subjects import tokens_named
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.errors import RequestError
+from kvp2p.http.api.admin.access import grants_in
+from kvp2p.http.api.admin.bodies import read_request
+from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.revocation import Revocation
+from kvp2p.http.api.guard import guarded
+from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.tokens.token_index import token_index
+
+
+class AdminSignOut:
+    """The route /admin/v1/sign-out."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+    async def sign_out(self, request: Request) -> Response:
+        """Revoke the tokens of a name. Return them, each with the access that outlives it."""
+        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
+        name = guarded(request).subject = (await read_request(request, SignOutRequest)).name
+        require_acked(await self._node.read_index())
+        with self._permissions.view(request, Permission.ADMIN) as (view, caller):
+            named = tokens_named(token_index(view.transaction).heads.values(), name)
+        if not named:
+            raise RequestError("token_not_found", f"{name[:80]!r} has no token")
+        replica, ids = self._permissions.replica, {token.token_id for token in named}
+        revocation = Revocation(request, replica, self._node, caller, ids, with_children=True)
+        advice = "repeat `kvp2p trust sign-out`"
+        require_acked(await revocation.run(f"some tokens may still work; {advice}"))
+        # The caller may have signed itself out, so its token is not checked again.
+        with replica.view() as view:
+            grants = grants_in(replica, view, ids)
+        left: defaultdict[str, list[Grant]] = defaultdict(list)
+        for grant in grants:
+            for token_id in ids.intersection((*grant.created_by, *grant.changed_by)):
+                left[token_id].append(grant)
+        revoked = [
+            SignedOutToken(
+                id=token.token_id, subject=token.subject, access_left=left[token.token_id]
+            )
+            for token in revocation.revoked
+            if token.subject
+        ]
+        return json_response(SignedOut(revoked=revoked))
