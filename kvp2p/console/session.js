@@ -113,9 +113,11 @@ export function noticeEndOfToken(error) {
 
 // Send a request below /admin/v1. With `at`, only the node with that id answers it, whichever node
 // a load balancer chooses.
-export function admin(method, path, { body, at, signal } = {}) {
+export function admin(method, path, { body, at, signal, linearizable } = {}) {
   const prefix = at ? `nodes/${at}/` : "";
-  return request(method, `/admin/v1/${prefix}${path}`, { body, signal, secret: session.secret });
+  const headers = linearizable ? { "KV-Consistency": "linearizable" } : {};
+  const options = { body, headers, signal, secret: session.secret };
+  return request(method, `/admin/v1/${prefix}${path}`, options);
 }
 
 export function flagsUrl(namespace, base = BASE) {
@@ -153,7 +155,7 @@ export async function request(method, path, options = {}) {
   try {
     response = await fetch(BASE + path, {
       method,
-      headers: secret ? { Authorization: `Bearer ${secret}` } : {},
+      headers: { ...options.headers, ...(secret && { Authorization: `Bearer ${secret}` }) },
       redirect: "manual", // a browser would send a change again, or show a GET as its success
       body: isEncoded ? body : body && JSON.stringify(body),
       signal: AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]),

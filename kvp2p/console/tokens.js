@@ -36,32 +36,31 @@ export function tokensPage(root, signal) {
   const actions = el("div");
   const list = el("div");
   const trust = el("section");
+  let pages = 1;
   const refresh = poll(load, POLL_MS, problem, signal);
   fill(root, heading(1, "Tokens", actions), problem.element, list, trust);
 
   async function load() {
     const read = (path) => admin("GET", path, { signal });
-    const [{ tokens }, { accounts }, { namespaces }, { rules }] = await Promise.all([
-      read("tokens"),
+    const [lasting, signedIn, { accounts }, { rules }] = await Promise.all([
+      readTokens("signed_in=false", { pages, signal }),
+      readTokens("signed_in=true", { pages, signal }),
       read("accounts"),
-      // Only the status has the namespaces of other accounts, but it needs the node process.
-      // With too many namespaces, it has only their sum.
-      read("status").then(
-        (status) => (status.namespaces[0]?.id === "" ? read("self") : status),
-        () => read("self"),
-      ),
       read("trust"),
     ]);
-    const titles = new Map(namespaces.map(({ id, title }) => [id, shown(title)]));
-    const titleOf = (id) => titles.get(id) ?? id.slice(0, 8);
+    const tokens = [...lasting.tokens, ...signedIn.tokens];
+    const hasMore = lasting.hasMore || signedIn.hasMore;
+    const titles = { ...lasting.titles, ...signedIn.titles };
+    const titleOf = (id) => (id in titles ? shown(titles[id]) : id.slice(0, 8));
     const names = new Map(accounts.map(({ id, name }) => [id, name]));
     const tokenNames = new Map([...tokens, ...rules].map(({ id, name }) => [id, name]));
-    const parentOf = (id) => (id ? clamped(tokenNames.get(id) ?? `${id} (revoked)`) : "none");
-    const admins = tokens.filter(administers);
+    const unlisted = (id) => (hasMore ? id : `${id} (revoked)`);
+    const parentOf = (id) => (id ? clamped(tokenNames.get(id) ?? unlisted(id)) : "none");
+    const admins = lasting.hasMore ? [] : tokens.filter(administers);
     const revokeButton = (token) =>
       admins.length === 1 && admins[0] === token
         ? el("span.note", {}, "last admin token")
-        : rowButton("Revoke", token.name, () => revoke(token, tokens).then(refresh));
+        : rowButton("Revoke", token.name, () => revoke(token).then(refresh));
     const columns = {
       Name: ({ id, name }) => [
         clamped(name),
@@ -84,9 +83,28 @@ export function tokensPage(root, signal) {
     };
     const onCreate = () => create(accounts).then(refresh);
     patch(actions, button("Create token", onCreate, { kind: "primary" }));
-    patch(list, table("Tokens", tokens, columns), note(WHAT_IS_COUNTED));
+    const more = hasMore && [note("There are more tokens."), button("Show more", showMore)];
+    patch(list, table("Tokens", tokens, columns), more, note(WHAT_IS_COUNTED));
     patch(trust, rules.length > 0 && trustRules(rules));
   }
+
+  function showMore() {
+    pages *= 2;
+    refresh();
+  }
+}
+
+// Return the tokens of the first pages for a query, and the titles of their namespaces.
+async function readTokens(query, { pages = Infinity, ...options }) {
+  const found = { tokens: [], titles: {}, hasMore: true };
+  for (let read = 0, after = ""; found.hasMore && read < pages; read += 1) {
+    const page = await admin("GET", `tokens?${query}${after}`, options);
+    found.tokens.push(...page.tokens);
+    Object.assign(found.titles, page.titles);
+    found.hasMore = page.cursor !== null;
+    after = `&cursor=${page.cursor}`;
+  }
+  return found;
 }
 
 function trustRules(rules) {
@@ -259,14 +277,15 @@ function childrenChoice(children) {
   );
 }
 
-async function revoke(token, tokens) {
+async function revoke(token) {
+  const related = await readTokens(`related_to=${token.id}`, { linearizable: true }).catch(
+    () => null,
+  );
+  const tokens = related?.tokens.filter(({ id }) => id !== token.id) ?? [];
   const children = tokens.filter(({ ancestors }) => ancestors?.includes(token.id));
   const undecided = token.rule ? [] : await childrenToDecide(token);
-  // A token of "ana as ben" belongs to ben. See `belongs_to` in cli/admin/grants.py.
-  const ownerOf = (each) => each.subject?.split(" as ").at(-1);
-  const subject = ownerOf(token);
-  const isKept = (other) => other !== token && !children.includes(other);
-  const others = subject ? tokens.filter((other) => ownerOf(other) === subject).filter(isKept) : [];
+  const subject = token.subject?.split(" as ").at(-1); // a token of "ana as ben" belongs to ben
+  const others = tokens.filter((other) => !children.includes(other));
   const isRevoked = await ask({
     title: `Revoke ${token.name}?`,
     body: [
@@ -275,6 +294,7 @@ async function revoke(token, tokens) {
       undecided?.length !== 0 && childrenChoice(undecided),
       token.rule && children.length > 0 &&
         el("p", {}, `This also revokes its descendants: ${namesOf(children)}.`),
+      token.rule && !related && note("The other tokens of its subject cannot be listed now."),
       session.token.ancestors?.includes(token.id) &&
         note("Your own token stays, with its descendants."),
       others.length > 0 && [

@@ -8,6 +8,7 @@ from playwright.sync_api import Error, Page, expect
 
 from kvp2p import Client
 from kvp2p.client.tokens.sign_in import jwt_form
+from kvp2p.core.limits import LISTED_TOKENS_MAX
 from kvp2p.server.offline.data_directory import create_edge
 from scripts.programs.cluster.node import Node
 from scripts.programs.jwt_signer import JwtSigner
@@ -205,6 +206,21 @@ def test_revocation_says_that_a_person_keeps_other_tokens(page: Page, node: Node
     sign_in(page, node.url, node.token, "tokens")
     button(page, "Revoke ci: job").first.click()
     expect(dialog(page)).to_contain_text("job keeps 1 other token.")
+    node.administer("DELETE", "trust/ci")
+
+
+@pytest.mark.exhaustive
+def test_long_list_of_tokens_has_a_button_for_more(page: Page, node: Node) -> None:
+    signer = JwtSigner()
+    trusted = {"issuer": signer.issuer, "keys": signer.key_set, "claims": {"sub": "job"}}
+    node.administer("POST", "trust", name="ci", audience="kvp2p", permissions=["read"], **trusted)
+    form = jwt_form(signer.sign("kvp2p"))
+    for _ in range(LISTED_TOKENS_MAX + 1):
+        exchange(node, "POST", "/sign-in/ci", data=form)
+    sign_in(page, node.url, node.token, "tokens")
+    button(page, "Show more").click()
+    expect(page.get_by_text("ci: job", exact=True)).to_have_count(LISTED_TOKENS_MAX + 1)
+    expect(page.get_by_text("There are more tokens.")).to_have_count(0)
     node.administer("DELETE", "trust/ci")
 
 

@@ -28,6 +28,8 @@ NOT_OURS: Final = {
     *("--experimental", "--remote"),  # workerd and wrangler
     *("error_page", "proxy_next_upstream", "proxy_pass"),  # nginx
     *("api_email", "api_key", "bulk_delete", "bulk_update"),  # Cloudflare's SDK
+    *("enterprise_id", "id_tokens", "invalid_client", "ref_type"),  # identity providers
+    *("--service-account-issuer", "--service-account-jwks-uri"),  # kube-apiserver
     "get_value",  # the client that openapi-generator makes
     "idle_timeout",  # an example of a typing error
     "kvp2p cannot read the name",  # a message

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from kvp2p.client.admin_documents import Health, SignedIn, SignInTerms
 from kvp2p.client.errors import RequestFailed
-from kvp2p.client.failover import PAUSE_S_MAX, fork_safe_lock
+from kvp2p.client.failover import fork_safe_lock
 from kvp2p.client.steps import Headers, Pause, Plan, Response
 from kvp2p.client.tokens.logins import (
     Login,
@@ -55,6 +55,7 @@ RETRY_S_MAX: Final = 60.0
 _RETRY_WITHOUT_TOKEN_S_MAX: Final = 5.0
 _RENEWAL_S_MAX: Final = 60.0  # then another caller takes over: the first may have been abandoned
 _OVERLOAD_S_MAX: Final = 45.0  # below _RENEWAL_S_MAX
+_OVERLOAD_PAUSE_S_MAX: Final = 4.0  # shorter ones cost a member more than the sign-ins
 _POLL_S: Final = 0.02
 # An edge without any namespace of a token never knows it. Each exchange counts for a limit.
 _REPLACEMENTS_PER_LIFE_MAX: Final = 10
@@ -120,13 +121,15 @@ def exchange(
     With `waits`, repeat the request for a while if the members are overloaded.
     """
     gives_up_at = time.monotonic() + (_OVERLOAD_S_MAX if waits else 0)
+    pause_s = RETRY_S_MIN
     while True:
         try:
             return (yield from _exchange_once(nodes, login, form))
         except RequestFailed as failure:
             if failure.code != "overloaded" or time.monotonic() >= gives_up_at:
                 raise
-        yield Pause(random.uniform(RETRY_S_MIN, PAUSE_S_MAX))
+        pause_s = min(4 * pause_s, _OVERLOAD_PAUSE_S_MAX)
+        yield Pause(random.uniform(RETRY_S_MIN, pause_s))
 
 
 def _exchange_once(nodes: OpenRoutes, login: Login, form: Mapping[str, str]) -> Plan[Login]:

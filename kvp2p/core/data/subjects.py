@@ -41,9 +41,13 @@ def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
     return (added_by + _AS + subject if added_by else subject)[:SUBJECT_CHARS_MAX]
 
 
-def name_digests(claims: Mapping[str, object], issuer: str) -> tuple[str, ...]:
+def name_digests(
+    issuer: str, claims: Mapping[str, object], user_info: Mapping[str, object]
+) -> tuple[str, ...]:
     """Return the field `names` of a token. The first digest stays the same if all names change."""
-    names = {_folded(name) for name in _names_in(claims, _NAME_CLAIMS)}
+    names = {
+        _folded(name) for sent in (claims, user_info) for name in _names_in(sent, _NAME_CLAIMS)
+    }
     return _digest([issuer, str(claims["sub"])]), *sorted(map(_digest, names))
 
 
@@ -59,13 +63,16 @@ def tokens_named(tokens: Collection[Token], name: str) -> list[Token]:
     """
     folded = _folded(name)
     digest = _digest(folded)
-    identities = {token.names[0] for token in tokens if digest in token.names}
+    found = [token.names for token in tokens if digest in token.names]
+    identities = {names[0] for names in found}
+    other_names = {each for names in found for each in names}
 
     def is_named(token: Token) -> bool:
-        if token.names and token.names[0] in identities:
+        if f"{_AS}{folded}{_AS}" in f"{_AS}{_folded(token.subject)}{_AS}":
             return True
-        # The tokens of release 0.3.0 have no digests.
-        return f"{_AS}{folded}{_AS}" in f"{_AS}{_folded(token.subject)}{_AS}"
+        if token.names:
+            return token.names[0] in identities
+        return _digest(_folded(own_name(token.subject))) in other_names  # from release 0.3.0
 
     return [token for token in tokens if token.subject and is_named(token)]
 

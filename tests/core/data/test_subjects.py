@@ -13,7 +13,7 @@ def signed_in(claims, issuer="https://a", added_by=""):
         example_token(Permission.READ),
         rule="staff",
         subject=subject_of(claims, added_by),
-        names=name_digests(claims, issuer),
+        names=name_digests(issuer, claims, {"email": f"user-info-{claims['sub']}@b"}),
     )
 
 
@@ -40,7 +40,15 @@ def test_long_or_unprintable_subject_hides_neither_its_mark_nor_the_creator_of_i
 
 @pytest.mark.parametrize(
     "name",
-    ["ben@example.com", " BEN@Example.com", "unverified:ben@example.com", "b.strauss", "aB7", "42"],
+    [
+        "ben@example.com",
+        " BEN@Example.com",
+        "unverified:ben@example.com",
+        "b.strauss",
+        "aB7",
+        "42",
+        "user-info-ab7@b",
+    ],
 )
 def test_each_name_that_the_issuer_has_sent_finds_the_person(name):
     names = {"email": "Ben@example.com", "emails": ["B.Strauß"], "oid": 42}
@@ -61,3 +69,9 @@ def test_token_without_digests_is_found_by_its_subject():
         assert tokens_named([ben], name) == [ben]
     for name in ("ben", "an", "unverified:", " "):
         assert tokens_named([ben], name) == []
+
+
+def test_token_without_digests_is_found_through_a_later_one_of_its_person():
+    old = structs.replace(signed_in({"sub": "x7Qp"}), names=())
+    new = signed_in({"sub": "x7Qp", "email": "ben@b"})
+    assert tokens_named([old, new], "ben@b") == [old, new]

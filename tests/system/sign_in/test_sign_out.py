@@ -1,5 +1,6 @@
 """A person leaves: `kvp2p trust sign-out` at real members."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -52,3 +53,16 @@ def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) 
         callers = [*bens, *children, benno]
         assert [caller.ask("GET", "/v1").status for caller in callers] == [401] * 7 + [200]
         assert "'ben' has no token" in kvp2p_at(node, "trust", "sign-out", "ben", status=1).stderr
+
+        node.ask("PUT", "/v1/prices")
+        kvp2p_at(node, "token", "create", "till", "--read", "prices")
+        assert re.search(r"till\s+read\s+prices\s", kvp2p_at(node, "token", "list").stdout)
+
+        rule = {"issuer": signer.issuer, "keys": signer.key_set, "claims": {"sub": "job"}}
+        rule |= {"permissions": ["write"], "namespaces": ["shop-*"]}
+        prefixes = {"shop-*": [letter * 500 for letter in "abcdefghijklmnop"]}
+        node.administer("POST", "trust", name="shops", write_prefixes=prefixes, **rule)
+        for number in range(20):
+            node.ask("PUT", f"/v1/shop-{number}")
+        printed = kvp2p_at(node, "status", status=1)
+        assert "Fault: The trust rule shops refuses sign-ins" in printed.stdout + printed.stderr

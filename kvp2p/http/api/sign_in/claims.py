@@ -42,8 +42,11 @@ async def claims_of_jwt(issuers: Issuers, rule: TrustRule, text: str) -> Claims:
 
 async def claims_of_code(
     issuers: Issuers, rule: TrustRule, fields: Mapping[str, str], address: str
-) -> Claims:
-    """Redeem the code in a form, and return the claims of its person. Raises RequestError."""
+) -> tuple[Claims, Claims]:
+    """Redeem the code in a form. Raises RequestError.
+
+    Return the claims of its person, and the answer of UserInfo, which may have further names.
+    """
     if not rule.client_id:
         raise RequestError("bad_request", "this rule has no client id, so it takes only JWTs")
     issuer = issuers.of(rule)
@@ -51,9 +54,10 @@ async def claims_of_code(
         text, access_token = await issuer.redeem(rule, fields)
         claims = await _verified(issuers, rule, text, precheck(text, rule), is_from_issuer=True)
         if all(claim_in(claims, name) is not None for name in (*rule.claims, "email")):
-            return claims
+            return claims, {}
+        more: Claims = {}
         try:
-            claims = _merged(claims, await _user_info(issuers, rule, access_token, claims["sub"]))
+            more = await _user_info(issuers, rule, access_token, claims["sub"])
         except RequestError as error:
             why = error.message.removeprefix(REFUSED)
             _LOG.warning("user_info_failed", issuer=rule.issuer, reason=why)
@@ -62,8 +66,9 @@ async def claims_of_code(
                 _refuse_if_left_out(rule, claims)
                 failure = f"UserInfo has failed for the sub {shown(claims['sub'])}: {why}"
                 raise refused(f"{reason}, and {failure}") from error
+    claims = _merged(claims, more)
     _refuse_if_left_out(rule, claims)
-    return claims
+    return claims, more
 
 
 async def _verified(

@@ -24,7 +24,7 @@ from starlette.responses import Response
 
 from kvp2p.client.admin_documents import SignedIn, SignInRules, SignInTerms
 from kvp2p.core.data.edges import NAME_PATTERN
-from kvp2p.core.data.operations import Acknowledge
+from kvp2p.core.data.operations import Acknowledge, Outcome
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.subjects import name_digests, subject_of
 from kvp2p.core.data.system_rows import Token, token_key
@@ -39,7 +39,7 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_body, require_acked
 from kvp2p.http.api.sign_in.claims import claims_of_code, claims_of_jwt
 from kvp2p.http.api.sign_in.issuers import Issuers
-from kvp2p.http.api.sign_in.jwt_check import refused
+from kvp2p.http.api.sign_in.jwt_check import Claims, refused
 from kvp2p.http.api.sign_in.rule_state import RuleStates, require_safe
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import all_rules, find_rule, require_room
@@ -56,6 +56,27 @@ _FIELDS: Final = {
 _FORM_FIELDS_MAX: Final = 32  # guess
 
 
+class _SharedRounds:
+    """Lets one request to the leader serve all callers who came before it began.
+
+    They then also write at the same moment, so a crowd needs few commits.
+    """
+
+    def __init__(self, node: NodeClient) -> None:
+        self._node = node
+        self._lock = trio.Lock()
+        self._begun = 0
+        self._last: tuple[int, Outcome] | None = None  # the number and the outcome of a round
+
+    async def read_index(self) -> Outcome:
+        too_old = self._begun
+        async with self._lock:
+            if self._last is None or self._last[0] <= too_old:
+                self._begun += 1
+                self._last = self._begun, await self._node.read_index()
+            return self._last[1]
+
+
 class SignIn:
     """The routes under /sign-in. They need no token."""
 
@@ -64,6 +85,7 @@ class SignIn:
         self._node = node
         self._issuers = Issuers()
         self._states = states
+        self._rounds = _SharedRounds(node)
 
     async def list(self, _request: Request) -> Response:  # async is required by Endpoints
         """Return the names of the rules for browsers."""
@@ -90,17 +112,17 @@ class SignIn:
         try:
             rule, anchor = self._rule(request)
             grant_type, fields = _parse_form(await read_body(request))
+            user_info: Claims = {}
             if grant_type == _EXCHANGE:
                 claims = await claims_of_jwt(self._issuers, rule, fields["subject_token"])
             else:
-                claims = await claims_of_code(self._issuers, rule, fields, entry.address)
+                claims, user_info = await claims_of_code(self._issuers, rule, fields, entry.address)
             subject = subject_of(claims, rule.added_by)
             entry.subject = f"{anchor.rule} {subject}"
             if reason := rule.why_no_match(claims):
                 raise refused(reason)
-            parent = structs.replace(
-                anchor, subject=subject, names=name_digests(claims, rule.issuer)
-            )
+            names = name_digests(rule.issuer, claims, user_info)
+            parent = structs.replace(anchor, subject=subject, names=names)
             return json_response(await self._issue(request, rule, parent))
         except RequestError as error:
             entry.reason = error.message
@@ -174,7 +196,7 @@ class SignIn:
         outcome = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_when_gone, nursery.cancel_scope)
-            outcome = await self._node.read_index()
+            outcome = await self._rounds.read_index()
             nursery.cancel_scope.cancel()
         if outcome is None:
             raise ClientDisconnect

@@ -1,10 +1,12 @@
 """Sign-ins do not wait for each other, and work with many tokens and many namespaces."""
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 import trio
 from msgspec import structs
+from trio.testing import wait_all_tasks_blocked
 
 from kvp2p.client.status.trust import remarks_about_rules
 from kvp2p.core.data.operations import CreateNamespace, Put
@@ -14,6 +16,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.limits import NAMESPACES_PER_ACCOUNT_DEFAULT
 from kvp2p.core.state import system_changes
 from kvp2p.http.api.admin import tokens
+from kvp2p.http.api.sign_in import exchange
 from kvp2p.runtime.tokens import signed_in
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
 from tests.http.api.sign_in.test_sign_out import STAFF, copies_of, jwt_of
@@ -44,6 +47,29 @@ async def test_sign_in_does_not_wait_for_the_write_of_another(short_tmp_path):
             nursery.start_soon(member.exchange)
         await until(lambda: sum(bool(write.operations) for write in node.submitted) == 20)
         nursery.cancel_scope.cancel()
+
+
+async def test_callers_share_only_a_round_to_the_leader_that_begins_after_them():
+    rounds, outcomes = [], []
+
+    async def read_index():
+        rounds.append(ended := trio.Event())
+        await ended.wait()
+        return rounds.index(ended)
+
+    async def call():
+        outcomes.append(await shared.read_index())
+
+    shared = exchange._SharedRounds(SimpleNamespace(read_index=read_index))
+    async with trio.open_nursery() as nursery:
+        for callers in (1, 3):
+            for _ in range(callers):
+                nursery.start_soon(call)
+            await wait_all_tasks_blocked()
+        for number in range(2):
+            rounds[number].set()
+            await wait_all_tasks_blocked()
+    assert outcomes == [0, 1, 1, 1]
 
 
 async def test_caller_that_has_left_gets_no_token(short_tmp_path):
