@@ -696,9 +696,10 @@ class SignedOutToken(Struct, kw_only=True):
 
 
 class SignedOut(Struct, kw_only=True):
-    """The result of a sign-out."""
+    """The result of a sign-out. `rules` are those that the tokens had added. They have ended."""
 
     revoked: list[SignedOutToken]
+    rules: list[str]
 
 
 class JournalValue(Struct, kw_only=True):

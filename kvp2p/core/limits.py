@@ -172,7 +172,8 @@ TOKEN_IN_USE_DAYS: Final = 35  # a token is in use for so long: a monthly job st
 TOKEN_EXPIRY_WARNING_DAYS: Final = 7  # as in the alert Kvp2pTokenExpires
 TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
 TOKEN_PREFIXES_MAX: Final = 16  # key prefixes of a token; guess
-TOKEN_WRITE_PREFIXES_MAX: Final = 64  # different ones, in all its namespaces; guess
+# Different ones; guess. Each write looks at all pairs of a namespace and a prefix.
+TOKEN_WRITE_PREFIXES_MAX: Final = 64
 TOKEN_ANCESTORS_MAX: Final = 32  # the parent of a token, its parent, and so on; guess
 PROVENANCE_IDS_MAX: Final = 2 * TOKEN_ANCESTORS_MAX  # tokens that a row names for its changes
 # The greatest limits that a token can have. They are far above what a node can do.

@@ -23,7 +23,7 @@ def ask_for_tokens(session: Session, query: str, *, linearizable: bool = False) 
     except Failure as failure:
         if failure.code != "bad_query":
             raise
-        return ask("/tokens")  # during an upgrade: release 0.3.0 has neither queries nor pages
+        query, document = "", ask("/tokens")  # during an upgrade: release 0.3.0 has no queries
     while document.cursor is not None:
         page = ask(f"/tokens?{query}&cursor={document.cursor}")
         document.tokens += page.tokens

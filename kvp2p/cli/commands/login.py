@@ -171,30 +171,32 @@ def logout(url: Url = None, as_json: Json = False) -> None:
                     login_path(address).unlink()
                 except OSError as error:
                     raise not_written(login_path(address), error) from error
-    tokens = {token: stored for stored in found.values() for token in stored.tokens}
-    left = [
-        int(token.expires_at)
-        for token, stored in tokens.items()
-        if token.expires_at > time.time() and not _revoke(session, stored, token.text, token.id)
-    ]
+    left = {end for stored in set(found.values()) for end in _revoke_all(session, stored)}
     text = "Signed out." if found else "No token is stored for this address."
     if left:
         text += f" The token is not revoked, and expires at {moment(max(left))}."
     report(session, {"was_signed_in": bool(found), "expires_at": max(left, default=None)}, text)
 
 
-def _revoke(session: Session, stored: Login, text: str, token_id: str) -> bool:
-    """Let a token revoke itself. Return whether that has worked."""
+def _revoke_all(session: Session, stored: Login) -> list[int]:
+    """Let the tokens of a login revoke themselves. Return the expiries of those that are left."""
     there = replace(session, urls=stored.urls)
-    try:
-        if there.health.cluster_id != stored.cluster_id:
-            return False
-        replace(there, tokens=TokenSource(text)).api("DELETE", f"/tokens/{token_id}")
-    except Failure as failure:
-        if failure.status == INTERRUPTED:
-            raise
-        return False
-    return True
+    left, knows_newer = [], False
+    for token in stored.tokens:  # the newest first
+        if token.expires_at <= time.time():
+            continue
+        try:
+            if there.health.cluster_id == stored.cluster_id:
+                replace(there, tokens=TokenSource(token.text)).api("DELETE", f"/tokens/{token.id}")
+                knows_newer = True
+                continue
+        except Failure as failure:
+            if failure.status == INTERRUPTED:
+                raise
+            if knows_newer and failure.code == "unauthorized":  # so it was revoked before
+                continue
+        left.append(int(token.expires_at))
+    return left
 
 
 @with_session

@@ -267,7 +267,8 @@ def revoke(
 
     If it has created tokens or trust rules, you must choose: --with-children after a theft, or
     --keep-children if you only replace it. --with-children also works for a token that is revoked
-    already. If your own token descends from the revoked one, it stays, with its own descendants.
+    already. If your own token descends from the revoked one, it stays, with its own descendants,
+    unless you have signed in.
     Join tokens and URL tokens always end with their token, as do the children of a signed-in one.
 
     Members, edges, an archive and a bucket that these tokens have added or changed keep their
@@ -284,7 +285,13 @@ def revoke(
         usage("--with-children and --keep-children exclude each other; remove one")
     token_id = _id_of(token_id)
     related = f"related_to={quote(token_id, safe='')}"
-    tokens = ask_for_tokens(session, related, linearizable=True).tokens
+    try:
+        tokens = ask_for_tokens(session, related, linearizable=True).tokens
+    except Failure:
+        if not (with_children or keep_children):
+            raise
+        # The list then decides nothing. A member that lags must not keep a stolen token alive.
+        tokens = ask_for_tokens(session, related).tokens
     if any(token.id == token_id and _administers(token) for token in tokens):
         _refuse_last_admin(session, token_id)
     before = [token for token in tokens if token_id in token.ancestors]

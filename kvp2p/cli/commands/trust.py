@@ -212,7 +212,7 @@ def sign_out(
 ) -> None:
     """Revoke all tokens of a person or a job, with all tokens and rules that they have created.
 
-    Use any name that your provider sends, in any letter case: an email address, a user name or
+    Use a name that your provider sends, in any letter case: an email address, a user name or
     the claim sub. If several people have this name, all of them are signed out.
 
     First remove the person at your provider. Otherwise they can sign in again.
@@ -228,14 +228,16 @@ def sign_out(
         if failure.code == "route_not_found":
             failure.advice = "Ask a member that runs this release of kvp2p."
         elif failure.code == "token_not_found":
-            failure.advice = "`kvp2p token list --signed-in` shows who has one."
+            failure.advice = "Try the claim sub. `kvp2p token list --signed-in` shows who has one."
         raise
     if session.as_json:
         print_json(result)
         return
-    subjects = sorted({token.subject for token in result.revoked})
+    subjects = sorted({token.subject for token in result.revoked}) or [subject]
     owners = some_of(subjects, len(subjects))
     say(shown(f"Revoked {counted(len(result.revoked), 'token')} of {owners}."))
+    if result.rules:
+        say(f"These trust rules have ended with them: {listed(result.rules)}.")
     for token in result.revoked:
         for line in describe_left(token.access_left, token.id):
             say(line)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from kvp2p.client.admin_documents import RefusingRule, TrustInfo
 from kvp2p.client.status.tokens import NAMED_MAX
-from kvp2p.client.status.wording import Remark, fault, warning
+from kvp2p.client.status.wording import Remark, fault, listed, warning
 
 
 def shown_claims(rule: TrustInfo) -> str:
@@ -29,5 +29,5 @@ def remarks_about_rules(rules: Sequence[RefusingRule]) -> Iterator[Remark]:
     for rule in rules[:NAMED_MAX]:
         remark = fault if rule.is_broken else warning
         yield remark(f"The trust rule {rule.name} refuses sign-ins: {rule.reason}.")
-    if len(rules) > NAMED_MAX:
-        yield warning("Further trust rules refuse sign-ins.")
+    if others := [rule.name for rule in rules[NAMED_MAX:]]:
+        yield warning(f"So do the rules {listed(others)}. `kvp2p status --json` has the reasons.")

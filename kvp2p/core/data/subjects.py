@@ -24,8 +24,12 @@ _UNVERIFIED: Final = "unverified:"
 _AS: Final = " as "  # if ana signs in and adds a rule, its subjects are named like "ana as ben"
 # The first of these names a person who has no verified address. Microsoft sends the last two.
 _SHOWN_CLAIMS: Final = ("email", "preferred_username", "upn", "unique_name")
-_NAME_CLAIMS: Final = (*_SHOWN_CLAIMS, "sub", "oid", "name", "nickname", "username", "emails")
-_NAMES_PER_CLAIM_MAX: Final = 8  # guess
+_NAME_CLAIMS: Final = (
+    *_SHOWN_CLAIMS,
+    *("sub", "oid", "name", "nickname", "username", "login", "emails"),
+    *("actor", "user_login", "user_email"),  # who has started a job at GitHub or GitLab
+)
+_NAMES_PER_CLAIM_MAX: Final = 64  # guess
 
 
 def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
@@ -34,7 +38,7 @@ def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
     if isinstance(email, str) and email:
         subject = email
     elif unverified := next(_names_in(claims, _SHOWN_CLAIMS), ""):
-        subject = _UNVERIFIED + unverified
+        subject = _UNVERIFIED + unverified.replace(" ", "_")  # so it cannot contain _AS
     else:
         subject = str(claims["sub"])
     subject = subject if subject.isprintable() else ascii(subject)
@@ -56,10 +60,16 @@ def own_name(subject: str) -> str:
     return subject.rpartition(_AS)[2]
 
 
+def is_unverified(subject: str) -> bool:
+    """Return whether the owner of a subject may have chosen it."""
+    return _UNVERIFIED in subject
+
+
 def tokens_named(tokens: Collection[Token], name: str) -> list[Token]:
     """Return the tokens of all subjects that have signed in with a name, in any letter case.
 
-    That includes their tokens from before and after a change of this name.
+    That includes their tokens from before and after a change of this name, and the anchors of the
+    rules that they have added.
     """
     folded = _folded(name)
     digest = _digest(folded)
@@ -68,13 +78,13 @@ def tokens_named(tokens: Collection[Token], name: str) -> list[Token]:
     other_names = {each for names in found for each in names}
 
     def is_named(token: Token) -> bool:
-        if f"{_AS}{folded}{_AS}" in f"{_AS}{_folded(token.subject)}{_AS}":
+        if folded and f"{_AS}{folded}{_AS}" in f"{_AS}{_folded(token.subject)}{_AS}":
             return True
         if token.names:
             return token.names[0] in identities
         return _digest(_folded(own_name(token.subject))) in other_names  # from release 0.3.0
 
-    return [token for token in tokens if token.subject and is_named(token)]
+    return [token for token in tokens if token.rule and is_named(token)]
 
 
 def _names_in(claims: Mapping[str, object], wanted: tuple[str, ...]) -> Iterator[str]:
@@ -85,7 +95,8 @@ def _names_in(claims: Mapping[str, object], wanted: tuple[str, ...]) -> Iterator
 
 
 def _folded(name: str) -> str:
-    return normalize("NFKC", name).casefold().replace(_UNVERIFIED, "").strip()
+    folded = normalize("NFKC", name).upper().casefold().replace("i\u0307", "i")  # also for Turkish
+    return folded.replace(_UNVERIFIED, "").strip()
 
 
 def _digest(value: object) -> str:

@@ -225,7 +225,8 @@ class Token(Record, frozen=True, omit_defaults=True):
     # the trust rule by which it, or an ancestor, has signed in (`trust.py`), and who did that
     rule: str = field(name="rule?", default="")
     subject: str = field(name="subject?", default="")
-    # digests: of the subject's id at its issuer, and then of each name that the issuer has sent
+    # digests: of the subject's id at its issuer, and then of each name that the issuer has sent.
+    # An anchor has those of its creator
     names: tuple[str, ...] = field(name="names?", default=())
     # the stamp from which on it may read earlier values. 0: that of its row
     since: int = field(name="since?", default=0)
@@ -239,10 +240,6 @@ class Token(Record, frozen=True, omit_defaults=True):
     def lineage(self) -> tuple[str, ...]:
         """The ids of its ancestors, and then its own."""
         return (*(ancestor.token_id for ancestor in self.ancestors), self.token_id)
-
-    def descends_from(self, token_id: str) -> bool:
-        """Return whether the token with this id has created this one, or one of its ancestors."""
-        return any(ancestor.token_id == token_id for ancestor in self.ancestors)
 
     @property
     def is_restricted(self) -> bool:

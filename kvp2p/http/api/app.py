@@ -373,7 +373,7 @@ class Api:
                 soon = time.time() + TOKEN_EXPIRY_WARNING_DAYS * DAY_S
                 first = expiring_tokens(view.transaction, time.time())[: NAMED_MAX + 1]
                 status.expiring_tokens = [token for token in first if token.expires_at < soon]
-                status.refusing_rules = self._rules.refusing(view.transaction)[: NAMED_MAX + 1]
+        status.refusing_rules = await self._rules.refusing()
         status.certificate_expires_at = self._earliest_expiry(status.certificate_expires_at)
         status.certificate_problem = self._certificate.problem
         for port in self._config.namespace_ports:

@@ -86,12 +86,21 @@ def full_rules(txn: ReadTransaction, rules: Sequence[StoredRule], now_s: float) 
     if not rules:
         return {}
     index = token_index(txn)
-    limits = {stored.name: stored.rule.tokens_max for stored in rules}
-    one_each = {owners_of(head): head for head in index.heads.values() if head.subject}
+    is_full = index.count_live((), now_s) >= SIGNED_IN_TOKENS_MAX
+    limits = {
+        name: rule.tokens_max
+        for name, rule, *_ in rules
+        if is_full or index.count_live((name,), now_s) >= min(rule.tokens_max, RULE_TOKENS_MAX)
+    }
+    one_each = {
+        owners_of(head): head
+        for head in index.heads.values()
+        if head.subject and head.rule in limits
+    }
     return {
         token.rule: refusal.message
         for token in one_each.values()
-        if token.rule in limits and (refusal := _refusal(index, token, limits[token.rule], now_s))
+        if (refusal := _refusal(index, token, limits[token.rule], now_s))
     }
 
 
@@ -107,8 +116,8 @@ def _refusal(
             names = ("the cluster", f"the rule {token.rule}", f"the subject {token.subject[:80]!r}")
             return RequestError(
                 "quota_exceeded",
-                f"{names[len(owner)]} has {count} live tokens from signing in; the limit is "
-                f"{limit}. Use one token for its whole life, or wait until some expire",
+                f"{names[len(owner)]} has reached its limit of {limit} live tokens from signing "
+                "in. Use one token for its whole life, or wait until some expire",
                 limit,
             )
     return None

@@ -2,7 +2,7 @@
 
 Decides: what is kept of a token, and for whom a signed-in token counts.
 Keeps true: `token_index` returns an index that agrees with the transaction. It decodes only the
-rows that have changed since the last call. An invalid row counts as missing.
+rows that have changed since the last call. A row without a valid head counts as missing.
 In and out: a read transaction in; tokens and counts out. Use the index only until the next `await`.
 """
 

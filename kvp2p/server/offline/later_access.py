@@ -49,7 +49,7 @@ from kvp2p.core.errors import ArchiveError, ConfigError, RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, version_ms
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction, system_rows_under
-from kvp2p.http.api.sign_in.jwt_check import parse_key_set
+from kvp2p.http.api.sign_in.key_sets import key_set_in
 from kvp2p.runtime.objects.archive_reader import ArchiveReader, SystemRows
 
 _COMPARED: Final = (
@@ -248,7 +248,7 @@ def _listed_keys(rule: TrustRule) -> list[object]:
 
 def _can_verify(keys: list[object]) -> bool:
     try:
-        parse_key_set(json.dumps({"keys": keys}))
+        key_set_in(json.dumps({"keys": keys}))
     except ValueError:
         return False
     return True

@@ -3,7 +3,7 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.subjects import name_digests, own_name, subject_of, tokens_named
+from kvp2p.core.data.subjects import is_unverified, name_digests, own_name, subject_of, tokens_named
 from kvp2p.core.data.system_rows import Permission
 from tests.core.data.test_system_rows import token as example_token
 
@@ -23,12 +23,14 @@ def signed_in(claims, issuer="https://a", added_by=""):
         ({"email": "Boss@b", "email_verified": True, "preferred_username": "b"}, "Boss@b"),
         ({"email": "boss@b", "xms_edov": True}, "boss@b"),
         ({"email": "boss@b", "preferred_username": "b"}, "unverified:boss@b"),
+        ({"preferred_username": "x as boss@b"}, "unverified:x_as_boss@b"),
         ({"email": "", "email_verified": True, "upn": "boss@b"}, "unverified:boss@b"),
         ({"email": {"a": "b"}, "upn": True, "unique_name": " ", "name": "Boss"}, "7"),
     ],
 )
 def test_subject_has_a_mark_unless_the_issuer_vouches_for_it(claims, subject):
     assert subject_of({"sub": 7} | claims) == subject
+    assert is_unverified(subject) == subject.startswith("unverified:")
 
 
 def test_long_or_unprintable_subject_hides_neither_its_mark_nor_the_creator_of_its_rule():
@@ -47,11 +49,12 @@ def test_long_or_unprintable_subject_hides_neither_its_mark_nor_the_creator_of_i
         "b.strauss",
         "aB7",
         "42",
+        "ipek",
         "user-info-ab7@b",
     ],
 )
 def test_each_name_that_the_issuer_has_sent_finds_the_person(name):
-    names = {"email": "Ben@example.com", "emails": ["B.Strauß"], "oid": 42}
+    names = {"email": "Ben@example.com", "emails": ["B.Strauß"], "oid": 42, "actor": "İpek"}
     ben, benno = signed_in({"sub": "Ab7"} | names), signed_in({"sub": "8", "email": "benno@b"})
     assert tokens_named([ben, benno, example_token(Permission.READ)], name) == [ben]
 

@@ -235,12 +235,11 @@ def test_leader_row_names_its_node_unless_it_is_invalid() -> None:
         assert system_rows.decode_leader(value) is None
 
 
-def test_token_descends_from_each_of_its_ancestors_but_not_from_itself() -> None:
+def test_lineage_of_a_token_has_its_ancestors_and_then_itself() -> None:
     ancestors = (Ancestor("a" * 16), Ancestor("b" * 16, 5))
     token = Token(bytes(32), "c" * 16, "t", ACCOUNT, frozenset(), None, 0, 0, ancestors=ancestors)
     assert [ancestor.has_rates for ancestor in ancestors] == [False, True]
     assert token.lineage == ("a" * 16, "b" * 16, "c" * 16)
-    assert [token.descends_from(digit * 16) for digit in "abc"] == [True, True, False]
 
 
 def test_anchor_has_a_rule_and_no_subject() -> None:

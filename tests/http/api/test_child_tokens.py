@@ -196,6 +196,12 @@ async def test_revocation_takes_along_all_descendants_also_those_created_meanwhi
         }
 
 
+@pytest.fixture
+def _one_token_per_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvp2p.http.api.admin.revocation._REVOKED_PER_WRITE", 1)
+
+
+@pytest.mark.usefixtures("_one_token_per_write")
 async def test_revocation_that_fails_halfway_says_so_and_can_be_repeated(
     short_tmp_path: Path,
 ) -> None:
@@ -225,6 +231,7 @@ async def test_successor_of_the_first_admin_token_survives_its_revocation(
         assert set(await listed(served, successor)) == {"successor", "new program"}
 
 
+@pytest.mark.usefixtures("_one_token_per_write")
 async def test_revocations_ask_only_for_a_majority_whatever_the_settings_say(
     short_tmp_path: Path,
 ) -> None:

@@ -81,6 +81,19 @@ def test_command_renews_a_stored_token_after_half_of_its_life(
         assert len(tenant.signed_in()) == tokens
 
 
+def test_logout_does_not_report_an_older_token_that_was_revoked_before(
+    run_command: Run, tenant: Tenant
+) -> None:
+    tenant.add_rule()
+    sign_in(run_command, tenant)
+    age_login(tenant.member.url, 1_900)
+    get(run_command, tenant)
+    older, _ = tenant.signed_in()
+    tenant.revoke(older)
+    assert run_command("logout").err == "Signed out.\n"
+    assert tenant.signed_in() == []
+
+
 def test_expired_token_says_how_to_sign_in_again(run_command: Run, tenant: Tenant) -> None:
     tenant.add_rule()
     jwt = tenant.jwt_file.read_bytes()

@@ -57,6 +57,7 @@ from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
 from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.write_prefixes import require_prefixes_kept
 from kvp2p.http.api.cloudflare_rest.namespaces import checked_title
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
@@ -88,6 +89,7 @@ class AdminNamespaces:
         new_title = None if asked.title is UNSET else checked_title(asked.title)
         found = await self._find(request)
         title = guarded(request).subject = new_title or found.title
+        self._require_prefixes_kept(found, title)
         return await self._write(request, UndeleteNamespace(found.namespace, title), title)
 
     async def rename(self, request: Request) -> Response:
@@ -96,6 +98,7 @@ class AdminNamespaces:
         title = checked_title((await read_request(request, RenameRequest)).title)
         found = await self._find(request)
         guarded(request).subject = title
+        self._require_prefixes_kept(found, title)
         return await self._write(request, RenameNamespace(found.namespace, title), title)
 
     async def delete_forever(self, request: Request) -> Response:
@@ -162,6 +165,10 @@ class AdminNamespaces:
     def _require_admin(self, request: Request) -> None:
         with self._permissions.view_for_any_token(request) as (_, token):
             _require_admin(token)
+
+    def _require_prefixes_kept(self, namespace: StoredNamespace, title: str) -> None:
+        with self._permissions.replica.view() as view:
+            require_prefixes_kept(view.transaction, namespace, title)
 
     async def _find(self, request: Request) -> StoredNamespace:
         """Return the namespace in the path, deleted or not. The leader checks its state later."""

@@ -98,8 +98,7 @@ class Revocation:
         tokens, kept = self._remaining()
         if not tokens:
             raise RequestError("token_not_found", f"no token has the id {min(self._ids)[:80]!r}")
-        named = [token for token in tokens[:_REVOKED_PER_WRITE] if token.token_id in self._ids]
-        first = named or tokens[:1]
+        first = tokens[:_REVOKED_PER_WRITE]  # usually all
         outcome = await submit_write(
             self._request, self._node, token_deletes(first), *kept, acknowledge=Acknowledge.MAJORITY
         )

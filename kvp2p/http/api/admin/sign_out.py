@@ -4,6 +4,7 @@ Keeps true: the request sees every token that was issued before it, at any membe
 leader confirms that. `core/data/subjects.py` decides which tokens belong to a name.
 """
 
+import shlex
 from collections import defaultdict
 
 from starlette.requests import Request
@@ -42,7 +43,9 @@ class AdminSignOut:
             raise RequestError("token_not_found", f"{name[:80]!r} has no token")
         replica, ids = self._permissions.replica, {token.token_id for token in named}
         revocation = Revocation(request, replica, self._node, caller, ids, with_children=True)
-        advice = "repeat `kvp2p trust sign-out`"
+        # The tokens of a rule that the person has added have only this one of the names.
+        subject = max(token.subject for token in named) or name
+        advice = f"repeat it with `kvp2p trust sign-out {shlex.quote(subject)}`"
         require_acked(await revocation.run(f"some tokens may still work; {advice}"))
         # The caller may have signed itself out, so its token is not checked again.
         with replica.view() as view:
@@ -58,4 +61,5 @@ class AdminSignOut:
             for token in revocation.revoked
             if token.subject
         ]
-        return json_response(SignedOut(revoked=revoked))
+        rules = sorted(token.rule for token in revocation.revoked if token.is_anchor)
+        return json_response(SignedOut(revoked=revoked, rules=rules))

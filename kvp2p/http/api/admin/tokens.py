@@ -27,7 +27,7 @@ from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import EDGE_PREFIX
-from kvp2p.core.data.operations import Acknowledge, Condition, Operation, Put
+from kvp2p.core.data.operations import Acknowledge, Condition, Operation, Outcome, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.sites import prefix_lists
 from kvp2p.core.data.subjects import own_name, tokens_named
@@ -40,6 +40,7 @@ from kvp2p.core.limits import (
     LISTED_TOKENS_MAX,
     ROW_VALUE_BYTES_MAX,
     TOKEN_NAME_CHARS_MAX,
+    WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import require_cluster_version
@@ -117,6 +118,7 @@ class AdminTokens:
         guarded(request).subject = token.token_id
         outcome = await submit_write(request, self._node, [token_put(token)])
         require_acked(outcome)
+        await confirm_room(self._permissions.replica, self._node, token, outcome)
         version = "" if outcome.version is None else outcome.version.hex()
         return json_response(_info(token, text, version), 201)
 
@@ -271,6 +273,24 @@ def token_put(token: Token, replaces: Version | None = None) -> Put:
     ends_at = (token.expires_at // _ROW_STAYS_S + 2) * _ROW_STAYS_S
     life_s = max(1, ends_at - int(time.time())) if token.subject else 0
     return Put(SYSTEM_NAMESPACE, key, value, None, 0, condition, replaces, life_s)
+
+
+async def confirm_room(replica: Replica, node: NodeClient, token: Token, written: Outcome) -> None:
+    """Raise RequestError, and delete a new token, if its subject has no room for it after all.
+
+    Call this after the token's write was acknowledged, and before its secret is sent.
+    """
+    if not token.subject:
+        return  # the leader has counted it
+    assert written.version is not None, "an acknowledged write has a version"
+    try:
+        require_acked(await node.await_version(written.version, WRITE_DEADLINE_MS))
+        with replica.view() as view:
+            require_room(view.transaction, token, time.time(), written.version)
+    except RequestError:
+        # If this fails, the token only counts until it expires.
+        await node.submit(token_deletes([token]), WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
+        raise
 
 
 def _administered_token(

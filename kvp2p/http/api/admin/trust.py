@@ -27,7 +27,7 @@ from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, P
 from kvp2p.core.data.system_rows import Permission, Token, token_key
 from kvp2p.core.data.trust import TrustRule, trust_key, trust_put
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version
+from kvp2p.core.ids import ID_BYTES, LOOKS_LIKE_ID, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TRUST_RULES_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import require_cluster_version
@@ -42,10 +42,11 @@ from kvp2p.http.api.admin.token_rights import (
     with_rights,
 )
 from kvp2p.http.api.admin.tokens import new_token, requested_account, token_put
+from kvp2p.http.api.admin.write_prefixes import require_prefixes_match
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.http.api.sign_in.exchange import rule_not_found
-from kvp2p.http.api.sign_in.jwt_check import parse_key_set
+from kvp2p.http.api.sign_in.key_sets import key_set_in
 from kvp2p.http.api.sign_in.rule_checks import require_key_set, require_valid
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import require_could_create
@@ -86,8 +87,9 @@ class AdminTrust:
             require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "a trust rule")
             account = requested_account(view, creator, asked.account)
             _, child = new_token(view, creator, asked.name, account, TokenRights({}), 0)
-            anchor = structs.replace(child, rule=asked.name, subject="", names=())
+            anchor = structs.replace(child, rule=asked.name, subject="")  # it keeps the names
             rule = _rule_of(asked, anchor, txn.identity.cluster.hex(), creator.subject)
+            require_prefixes_match(asked, self._permissions.replica.namespaces(), account)
             writes = _making_room(asked.name, txn)
             replaced = find_rule(txn, asked.name)
         put = _put_of(asked.name, rule, None if replaced is None else replaced.version)
@@ -172,7 +174,12 @@ def _rule_of(asked: TrustRequest, anchor: Token, cluster_id: str, added_by: str)
 
 def _one_for_each(titles: Iterable[str], patterns: Sequence[str]) -> frozenset[NamespaceId]:
     """Return ids as if each pattern matched one namespace of its own, and some of `titles`."""
-    matched = [title for title in titles if any(matches_title(each, title) for each in patterns)]
+    matched = [
+        title
+        for title in titles
+        for each in patterns
+        if matches_title(each, title) or ("*" in each and LOOKS_LIKE_ID.fullmatch(title))
+    ]
     texts = (normal_pattern(name).encode(errors="replace") for name in (*patterns, *matched))
     return frozenset(NamespaceId(blake2b(text, digest_size=ID_BYTES).digest()) for text in texts)
 
@@ -236,7 +243,7 @@ def trust_info(rule: TrustRule, anchor: Token, live_tokens: int) -> TrustInfo:
         lifetime_s=rule.lifetime_s,
         tokens_max=rule.tokens_max,
         live_tokens=live_tokens,
-        key_ids=[str(key.key_id) for key in parse_key_set(rule.keys)] if rule.keys else None,
+        key_ids=[str(key.key_id) for key in key_set_in(rule.keys).keys] if rule.keys else None,
         client_id=rule.client_id or None,
         expires_at=anchor.expires_at or None,
         ancestors=list(anchor.lineage[:-1]),

@@ -20,6 +20,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, NamespaceId
+from kvp2p.http.api.admin.write_prefixes import require_prefixes_kept
 from kvp2p.http.api.cloudflare_rest.call import Authorizer, Call
 from kvp2p.http.api.cloudflare_rest.envelope import result_response
 from kvp2p.http.api.guard import guarded
@@ -96,6 +97,7 @@ class Namespaces:
         title = guarded(call.request).subject = checked_title(fields.get("title"))
         with self._credentials.replica.view() as view:
             namespace = self._credentials.namespace(view, call, Permission.ADMIN)
+            require_prefixes_kept(view.transaction, namespace, title)
         await call.write(
             self._node, [RenameNamespace(namespace.namespace, title)], "rename namespace"
         )

@@ -29,6 +29,7 @@ from kvp2p.core.ids import AccountId, NamespaceId
 from kvp2p.http.api.admin.revocation import revoke_token
 from kvp2p.http.api.admin.token_rights import Scopes, TokenRights, grouped_scopes, parse_prefixes
 from kvp2p.http.api.admin.tokens import (
+    confirm_room,
     listed_tokens,
     new_token,
     token_put,
@@ -156,7 +157,8 @@ class Tokens:
                 addresses=_parse_condition(fields.get("condition")),
             )
         guarded(call.request).subject = token.token_id
-        await call.write(self._node, [token_put(token)])
+        outcome = await call.write(self._node, [token_put(token)])
+        await confirm_room(self._credentials.replica, self._node, token, outcome)
         return result_response({**_as_json(token), "value": text})
 
     async def delete(self, call: Call) -> Response:

@@ -26,23 +26,21 @@ from kvp2p.client.admin_documents import SignedIn, SignInRules, SignInTerms
 from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Acknowledge, Outcome
 from kvp2p.core.data.row import row_version
-from kvp2p.core.data.subjects import name_digests, subject_of
+from kvp2p.core.data.subjects import is_unverified, name_digests, subject_of
 from kvp2p.core.data.system_rows import Token, token_key
 from kvp2p.core.data.trust import TrustRule
-from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_stamp
-from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX, WRITE_DEADLINE_MS
-from kvp2p.http.api.admin.revocation import token_deletes
-from kvp2p.http.api.admin.tokens import new_token, token_put
+from kvp2p.core.ids import SYSTEM_NAMESPACE, version_stamp
+from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX
+from kvp2p.http.api.admin.tokens import confirm_room, new_token, token_put
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_body, require_acked
 from kvp2p.http.api.sign_in.claims import claims_of_code, claims_of_jwt
 from kvp2p.http.api.sign_in.issuers import Issuers
 from kvp2p.http.api.sign_in.jwt_check import Claims, refused
-from kvp2p.http.api.sign_in.rule_state import RuleStates, require_safe
+from kvp2p.http.api.sign_in.rule_state import RuleStates, require_usable
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.tokens.signed_in import all_rules, find_rule, require_room
+from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
 from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
 from kvp2p.store.reads.removal import require_not_removed
 from kvp2p.store.reads.replica import Replica
@@ -119,6 +117,8 @@ class SignIn:
                 claims, user_info = await claims_of_code(self._issuers, rule, fields, entry.address)
             subject = subject_of(claims, rule.added_by)
             entry.subject = f"{anchor.rule} {subject}"
+            if is_unverified(subject):  # two people can have this name
+                entry.subject += f" sub={claims['sub']}"
             if reason := rule.why_no_match(claims):
                 raise refused(reason)
             names = name_digests(rule.issuer, claims, user_info)
@@ -138,8 +138,7 @@ class SignIn:
             stored = find_rule(view.transaction, name) if re.match(NAME_PATTERN, name) else None
         if stored is None or stored.anchor is None or not stored.is_in_force(time.time()):
             raise rule_not_found(name)
-        require_supported(stored.rule, "this rule")
-        require_safe(name, stored.rule)
+        require_usable(name, stored.rule)
         if not allows_address(stored.anchor, address := guarded(request).address):
             message = f"the rule {name} allows no sign-in from {describe_address(address)}"
             raise RequestError("address_not_allowed", message)
@@ -172,7 +171,7 @@ class SignIn:
         )
         require_acked(outcome)
         assert outcome.version is not None, "an acknowledged write has a version"
-        await self._confirm(token, outcome.version)
+        await confirm_room(self._replica, self._node, token, outcome)
         return SignedIn(
             access_token=text,
             issued_token_type=f"{_TOKEN_TYPE}access_token",
@@ -201,17 +200,6 @@ class SignIn:
         if outcome is None:
             raise ClientDisconnect
         require_acked(outcome)
-
-    async def _confirm(self, token: Token, version: Version) -> None:
-        """Raise RequestError unless a stored token is within the limits. It is then deleted."""
-        try:
-            require_acked(await self._node.await_version(version, WRITE_DEADLINE_MS))
-            with self._replica.view() as view:
-                require_room(view.transaction, token, time.time(), version)
-        except RequestError:
-            # If this fails, the token only counts until it expires. Its secret was never sent.
-            await self._node.submit(token_deletes([token]), WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
-            raise
 
 
 def rule_not_found(name: str) -> RequestError:

@@ -5,14 +5,13 @@ Keeps true:
 * A key comes only from the rule's key set. The headers `jku`, `x5u` and `jwk` are never read.
 * `precheck` needs no key and no signature. So most invalid JWTs cost only their parsing.
 * A refusal names the field and its value. No error repeats the JWT, or a key.
-In and out: the functions raise RequestError `sign_in_refused`, except for `parse_key_set`.
+In and out: the functions raise RequestError `sign_in_refused`.
 Source: JWT Best Current Practices (RFC 8725, 2020), section 3; OpenID Connect Core 1.0 (2014),
 sections 3.1.3.7 and 5.3.2.
 """
 
 import json
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -21,7 +20,7 @@ import jwt
 from kvp2p.core.data.trust import TrustRule, claim_path
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import JWT_BYTES_MAX, JWT_LEEWAY_SECONDS
-from kvp2p.http.api.sign_in.key_sets import ALGORITHMS, INVALID, KeySet, key_set_in, shown
+from kvp2p.http.api.sign_in.key_sets import ALGORITHMS, INVALID, KeySet, shown
 
 Claims = dict[str, Any]
 REFUSED: Final = "the JWT is refused, because "
@@ -32,11 +31,6 @@ _ENCRYPTED_DOTS: Final = 4  # RFC 7516 (2015), section 9
 def refused(reason: str) -> RequestError:
     """Return the error for a JWT. `reason` continues "the JWT is refused, because"."""
     return RequestError("sign_in_refused", REFUSED + reason)
-
-
-def parse_key_set(text: str) -> Sequence[jwt.PyJWK]:
-    """Return the public keys for signatures in a key set. Raises ValueError."""
-    return key_set_in(text).keys
 
 
 def precheck(text: str, rule: TrustRule) -> str | None:

@@ -1,7 +1,8 @@
 """What a trust rule grants at present, and whether it refuses sign-ins.
 
 Decides: the namespaces of a new token, and which rules `kvp2p status` names.
-Keeps true: a sign-in and the status ask the same functions, so they agree.
+Keeps true: the status makes each check of a sign-in that does not depend on the caller or on the
+issuer. It lets other requests run between two rules.
 """
 
 import time
@@ -9,28 +10,31 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
+import trio
 from msgspec import structs
 
 from kvp2p.client.admin_documents import RefusingRule
 from kvp2p.client.admin_requests import RightsRequest
 from kvp2p.core.data.edges import literal_of, matches
-from kvp2p.core.data.system_rows import StoredNamespace, Token
+from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.data.trust import TrustRule
+from kvp2p.core.data.unknown_fields import require_supported
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import TRUST_RULES_MAX
-from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.token_rights import TokenRights, requested_rights, with_rights
 from kvp2p.http.api.admin.tokens import token_put
 from kvp2p.http.api.sign_in.rule_checks import why_open_to_strangers
+from kvp2p.runtime.tokens.inheritance import child_of
 from kvp2p.runtime.tokens.signed_in import all_rules, full_rules
 from kvp2p.store.reads.replica import Replica
 
-_LONGEST_NAMES: Final = "x" * 8_192  # more than the subject and the names of any token take
+_LONGEST_NAMES: Final = "x" * 16_384  # room for the subject and the names of a token
 
 
-def require_safe(name: str, rule: TrustRule) -> None:
-    """Raise RequestError if strangers could match a rule that an earlier release has accepted."""
+def require_usable(name: str, rule: TrustRule) -> None:
+    """Raise RequestError for a rule that only an earlier or a later release accepts."""
+    require_supported(rule, "this rule")
     if why := why_open_to_strangers(rule.issuer, rule.claims):
         message = f"strangers could sign in by the rule {name}, so an admin must replace it: {why}"
         raise RequestError("forbidden", message)
@@ -74,6 +78,10 @@ class RuleStates:
         asked = msgspec.json.decode(rule.rights, type=RightsRequest)
         try:
             rights = requested_rights(asked, find)._replace(prefixes=rule.prefixes)
+            # A prefix may name the id of a namespace whose new title the rule does not match.
+            if (written := rights.scopes.get(Permission.WRITE)) is not None:
+                pairs = frozenset(pair for pair in rights.write_prefixes if pair[0] in written)
+                rights = rights._replace(write_prefixes=pairs)
             token_put(with_rights(structs.replace(anchor, subject=_LONGEST_NAMES), rights))
         except RequestError as error:
             message = f"the rule {anchor.rule} cannot issue a token, because {error.message}"
@@ -83,18 +91,22 @@ class RuleStates:
             raise RequestError("namespace_not_found", message)
         return rights
 
-    def refusing(self, txn: ReadTransaction) -> list[RefusingRule]:
+    async def refusing(self) -> list[RefusingRule]:
         """Return the rules in force that refuse some or all sign-ins, the broken ones first."""
         now = time.time()
-        rules = [stored for stored in all_rules(txn) if stored.is_in_force(now)]
-        found = {
-            name: RefusingRule(name=name, reason=reason, is_broken=False)
-            for name, reason in full_rules(txn, rules, now).items()
-        }
+        with self._replica.view() as view:
+            rules = [stored for stored in all_rules(view.transaction) if stored.is_in_force(now)]
+            found = {
+                name: RefusingRule(name=name, reason=reason, is_broken=False)
+                for name, reason in full_rules(view.transaction, rules, now).items()
+            }
         for name, rule, _, anchor in rules:
             assert anchor is not None, "the rule is in force"
+            await trio.lowlevel.checkpoint()  # the rights for 1 000 namespaces take 5 ms
             try:
-                require_safe(name, rule)
+                require_usable(name, rule)
+                with self._replica.view() as view:
+                    child_of(view.transaction, anchor, anchor)
                 self.rights(rule, anchor)
             except RequestError as error:
                 is_broken = error.code != "namespace_not_found"  # a rule may precede its namespaces

@@ -17,7 +17,8 @@ from kvp2p.core.limits import NAMESPACES_PER_ACCOUNT_DEFAULT
 from kvp2p.core.state import system_changes
 from kvp2p.http.api.admin import tokens
 from kvp2p.http.api.sign_in import exchange
-from kvp2p.runtime.tokens import signed_in
+from kvp2p.runtime.ipc.messages import LocalOutcome
+from kvp2p.runtime.tokens import inheritance, signed_in
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
 from tests.http.api.sign_in.test_sign_out import STAFF, copies_of, jwt_of
 from tests.waiting import until
@@ -31,9 +32,8 @@ def add_tenants(member, numbers):
     member.rest.writer.write(*(CreateNamespace(ids[at], account, f"tenant-{at}") for at in ids))
 
 
-def remarks(member):
-    with member.rest.replica.view() as view:
-        rules = member.rest.api._rules.refusing(view.transaction)
+async def remarks(member):
+    rules = await member.rest.api._rules.refusing()
     return [str(remark) for remark in remarks_about_rules(rules)]
 
 
@@ -101,8 +101,39 @@ async def test_limit_holds_if_another_member_issues_the_last_token_meanwhile(sho
         member.rest.node.answer = answer
         assert code_of(await member.exchange()) == "quota_exceeded"
         assert (await member.client.get(TRUST)).json()["rules"][0]["live_tokens"] == 2
-        (remark,) = remarks(member)
+        (remark,) = await remarks(member)
         assert remark.startswith("Warning: The trust rule ci refuses sign-ins: the subject 'job'")
+
+
+async def test_limit_also_holds_for_children_that_are_created_at_once(short_tmp_path):
+    codes = []
+
+    async def create():
+        codes.append(code_of(await member.create_token(admin)))
+
+    async with running_member(short_tmp_path) as member:
+        await member.add(permissions=["admin"], namespaces=None, tokens_max=2)
+        admin = await member.sign_in()
+        held, node, writer = [], member.rest.node, member.rest.writer
+        node.answer = held.append
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(create)
+            await until(lambda: len(held) == 3)
+            node.answer = None
+            outcomes = [LocalOutcome(each.request, writer.write(*each.operations)) for each in held]
+            for stream in node._streams:
+                await node._send(stream, *outcomes)
+    assert sorted(codes) == ["ok", "quota_exceeded", "quota_exceeded"]
+
+
+async def test_status_names_a_rule_whose_tokens_would_have_too_many_ancestors(short_tmp_path):
+    async with running_member(short_tmp_path) as member:
+        await member.add()
+        with patch.object(inheritance, "TOKEN_ANCESTORS_MAX", 1):
+            assert "ancestors" in (await member.exchange()).text
+            (remark,) = await remarks(member)
+        assert remark.startswith("Fault: The trust rule ci refuses sign-ins: the new token would")
 
 
 async def test_stranger_with_the_same_unverified_address_has_a_limit_of_its_own(short_tmp_path):
@@ -138,13 +169,13 @@ async def test_rule_works_up_to_the_default_quota_and_status_names_it_beyond(sho
         own = bearer(await member.sign_in())
         for path, code in ((f"tenant-{last}/app/k", "ok"), (f"tenant-{last}/k", "forbidden")):
             assert code_of(await member.client.put(f"/v1/{path}", headers=own)) == code
-        assert remarks(member) == []
+        assert await remarks(member) == []
         account = encode_account("first", Quota(namespaces=2_000))
         member.rest.writer.write(Put(SYSTEM_NAMESPACE, account_key(member.rest.account), account))
         add_tenants(member, [0])
         reason = "the rule ci cannot issue a token, because the token would name 1001 namespaces"
         assert reason in (await member.exchange()).text
-        (remark,) = remarks(member)
+        (remark,) = await remarks(member)
         assert remark.startswith(f"Fault: The trust rule ci refuses sign-ins: {reason}")
 
 
@@ -155,8 +186,8 @@ async def test_status_names_each_kind_of_rule_that_refuses_sign_ins(short_tmp_pa
         await member.add("early", namespaces=["none-*"])
         await member.add("full")
         await member.sign_in(rule="full")
-        await member.add("huge", permissions=["write"], namespaces=["*"], write_prefixes=prefixes)
         add_tenants(member, range(50))
+        await member.add("huge", permissions=["write"], namespaces=["*"], write_prefixes=prefixes)
         await member.add("open")
         with member.rest.replica.view() as view:  # as release 0.3.0 has accepted it
             stored = signed_in.find_rule(view.transaction, "open")
@@ -168,9 +199,9 @@ async def test_status_names_each_kind_of_rule_that_refuses_sign_ins(short_tmp_pa
             ("Fault: The trust rule huge", "bytes; the limit is"),
             ("Fault: The trust rule open", "project_id"),
             ("Warning: The trust rule early", "no namespace matches"),
-            ("Warning: The trust rule full", "the rule full has 1 live tokens"),
+            ("Warning: The trust rule full", "the rule full has reached its limit of 1"),
         ]
-        for remark, (start, reason) in zip(remarks(member), expected, strict=True):
+        for remark, (start, reason) in zip(await remarks(member), expected, strict=True):
             assert (remark.startswith(start), reason in remark) == (True, True), remark
 
 

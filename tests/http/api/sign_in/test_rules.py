@@ -205,7 +205,10 @@ async def test_interrupted_removal_can_be_repeated_after_another_rule_was_added(
     async with running_member(short_tmp_path) as member:
         await member.add()
         token = await member.sign_in()
-        with patch.object(revocation.Revocation, "_revoke_the_rest", return_value=False):
+        with (
+            patch.object(revocation, "_REVOKED_PER_WRITE", 1),
+            patch.object(revocation.Revocation, "_revoke_the_rest", return_value=False),
+        ):
             assert "trust remove ci" in (await member.client.delete(f"{TRUST}/ci")).text
         assert code_of(await member.add("other")) == "ok"
         assert code_of(await member.add()) == "rule_exists"

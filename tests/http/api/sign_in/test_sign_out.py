@@ -2,12 +2,14 @@
 
 from unittest.mock import patch
 
+import pytest
 from msgspec import structs
 
 from kvp2p.core.data.operations import Put, refused
 from kvp2p.core.data.system_rows import encode_token, hash_token, token_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.http.api.admin import revocation
+from kvp2p.runtime.audit.settings import EXCHANGES_FILE
 from kvp2p.runtime.tokens import token_index
 from tests.http.api.sign_in.rig import AUDIENCE, bearer, code_of, running_member, signer
 from tests.runtime.audit.logs import lines_of
@@ -82,6 +84,7 @@ async def test_sign_out_fails_without_a_leader_and_without_admin(short_tmp_path)
 
 async def test_unverified_address_names_a_person_but_matches_no_rule(short_tmp_path):
     text = jwt_of("x7Qp", email="Ben@Example.com")
+    file = short_tmp_path / "n1" / EXCHANGES_FILE
     async with running_member(short_tmp_path) as member:
         await member.add("by-address", claims={"email": "Ben@Example.com"})
         assert "not verified" in (await member.exchange(text, "by-address")).text
@@ -90,6 +93,7 @@ async def test_unverified_address_names_a_person_but_matches_no_rule(short_tmp_p
         (revoked,) = (await sign_out(member, "ben@example.com")).json()["revoked"]
         assert revoked["subject"] == "unverified:Ben@Example.com"
         assert await member.described(token) is None
+        await until(lambda: "Ben@Example.com sub=x7Qp" in str(lines_of(file)))
 
 
 async def test_admin_who_signs_out_ends_what_it_has_created_and_sees_what_goes_on(short_tmp_path):
@@ -119,17 +123,24 @@ async def test_admin_who_signs_out_ends_what_it_has_created_and_sees_what_goes_o
         await until(lambda: logged() > {"ana", *(token["id"] for token in revoked)})
 
 
-async def test_interrupted_sign_out_says_so_and_can_be_repeated(short_tmp_path):
+@pytest.mark.parametrize("in_first_write", [1, 2])
+async def test_interrupted_sign_out_says_how_to_end_the_rest(short_tmp_path, in_first_write):
     async with running_member(short_tmp_path) as member:
-        await member.add()
-        tokens = [await member.sign_in() for _ in range(3)]
+        await member.add(**ADMINS)
+        ana = await member.sign_in(jwt_of("7", email="ana@b"))
+        await member.add("hers", ana, **ADMINS)
+        guest = await member.sign_in(jwt_of("guest"), "hers")
         with (
-            patch.object(revocation, "_REVOKED_PER_WRITE", 2),
+            patch.object(revocation, "_REVOKED_PER_WRITE", in_first_write),
             patch.object(revocation.Revocation, "_revoke_the_rest", return_value=False),
         ):
-            assert code_of(await sign_out(member, "job")) == "outcome_unknown"
-        assert len((await sign_out(member, "job")).json()["revoked"]) == 1
-        assert [await member.described(token) for token in tokens] == [None] * 3
+            error = (await sign_out(member, "7")).json()["error"]
+        assert error["code"] == "outcome_unknown"
+        assert error["message"].endswith("`kvp2p trust sign-out unverified:ana@b`")
+        repeated = (await sign_out(member, "unverified:ana@b")).json()
+        assert repeated["rules"] == ["hers"] * (in_first_write == 1)
+        assert [await member.described(token) for token in (ana, guest)] == [None, None]
+        assert code_of(await member.exchange(jwt_of("guest"), "hers")) == "rule_not_found"
 
 
 async def test_many_tokens_of_a_subject_take_few_writes_and_are_decoded_once(short_tmp_path):

@@ -1,6 +1,6 @@
 """Dex, as a stand-in.
 
-Source: dexidp/dex, the folders discovery, grants and tokens in server.
+Source: dexidp/dex, the folders discovery, grants, signer and tokens in server.
 """
 
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with

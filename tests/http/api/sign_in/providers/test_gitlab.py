@@ -1,6 +1,6 @@
 """gitlab.com, as a stand-in.
 
-Sources: in gitlabhq/gitlabhq, the page id_token_authentication and the requests of
+Sources: in gitlabhq/gitlabhq, the page id_token_authentication, JwksController and the requests of
 openid_connect_spec; its answers as alerta/alerta has recorded them for its tests.
 """
 

@@ -1,7 +1,8 @@
 """Google, as a stand-in.
 
 Sources: Google's OpenID Connect API Reference; Google's answers as alerta/alerta has recorded them
-for its tests. The error is from a user's report to googleapis/signet.
+for its tests. The error and the keys are from users' reports to googleapis/signet and
+joken-elixir/joken_jwks.
 """
 
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with
