@@ -161,6 +161,7 @@ SYSTEM_ROWS = {
             provenance=PROVENANCE,
             rule="ci",
             subject="job",
+            names=("digest",),
             since=7,
         ),
         id_in_key=KEY,
@@ -502,10 +503,11 @@ OF_COMMANDS_0_2 = {
     "rollout_stage": _json_example(_STAGE),
 }
 _NAMESPACE, _TOKEN = SYSTEM_ROWS["namespace"].record, SYSTEM_ROWS["token"].record
+_TOKEN_0_3 = replace(_TOKEN, names=(), since=0)
 SYSTEM_ROWS_0_2 = {
     "namespace_0_2": system_row(replace(_NAMESPACE, quota_bytes=None, quota_keys=None), SPACE),
     "token_0_2": system_row(
-        replace(_TOKEN, write_prefixes=(), provenance=NO_PROVENANCE, rule="", subject="", since=0),
+        replace(_TOKEN_0_3, write_prefixes=(), provenance=NO_PROVENANCE, rule="", subject=""),
         KEY,
     ),
     "outbox_0_2": meta_value(meta.OUTBOX_TOTALS, OutboxTotals(1, WriteId(b"w" * 24))),
@@ -514,6 +516,7 @@ SYSTEM_ROWS_0_2 = {
 }
 _PRESENT = SYSTEM_ROWS | META_VALUES | COPIES | OF_COMMANDS
 EXAMPLES = _PRESENT | OF_COMMANDS_0_2 | SYSTEM_ROWS_0_2
+EXAMPLES["token_0_3"] = system_row(_TOKEN_0_3, KEY)
 
 
 @pytest.mark.parametrize("name", EXAMPLES)

@@ -246,9 +246,10 @@ def list_tokens(
     print_tokens(document, shows_use=not signed_in)
     if signed_in:
         return
-    rules = session.ask(TrustList, "GET", "/trust").rules
-    if others := sum(rule.live_tokens for rule in rules):
-        say(f"--signed-in lists {counted(others, 'further token')} from trust rules.")
+    with contextlib.suppress(Failure):  # the list is complete without this remark
+        rules = session.ask(TrustList, "GET", "/trust").rules
+        if others := sum(rule.live_tokens for rule in rules):
+            say(f"--signed-in lists {counted(others, 'further token')} from trust rules.")
 
 
 @with_session
