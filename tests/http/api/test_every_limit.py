@@ -93,6 +93,7 @@ async def test_every_route_refuses_a_token_that_is_beyond_a_limit(
         token = add(rest, "limited", **limits)
         await Example("GET", "/v1").send(rest, token)  # this uses up its rate
         await REVOCATION.send(rest, token)  # and this its rate for revocations
+        rest.node.submitted.clear()  # it has asked the leader for its unknown id
         escaped = {}
         for example in limited_routes(rest):
             if "expires_at" in limits and example.target in FILES + SIGN_IN:

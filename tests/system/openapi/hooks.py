@@ -33,12 +33,13 @@ REFUSALS = (
     ("PUT /admin/v1/accounts/", "first account has no quota"),
     ("PUT /admin/v1/namespaces/", "bad_flag|cannot be in the bucket"),
     ("POST /admin/v1/authority/rotate", "only these names can be removed"),
-    ("POST /admin/v1/trust", "no account has"),
+    ("POST /admin/v1/trust", "no account has|would limit nothing"),
     # Only an issuer can make a JWT, a code, a key or a certificate.
     ("POST /sign-in/", "sign_in_refused|must be a form"),
     ("(PUT|POST) /admin/v1/trust", "key set is invalid|certificates as PEM"),
     # Only the node can make a cursor or a position.
     ("GET /v1/", "bad_cursor|bad_position"),
+    ("GET /admin/v1/tokens", "the cursor of the page before"),
     # One parameter or field limits another.
     (f"GET {_KEY}$", "with KV-Wait|cannot be linearizable"),
     (f"PUT {_KEY}", "not both"),

@@ -92,6 +92,7 @@ def arguments_by_form(
         "grant_to_token": {"permissions": ["write"], "write_prefixes": {"menu": ["a/"]}},
         "add_trust_rule": real_bodies["POST /admin/v1/trust"],
         "set_keys_of_trust_rule": real_bodies["PUT /admin/v1/trust/{rule}/keys"],
+        "sign_out": real_bodies["POST /admin/v1/sign-out"],
         "rename_namespace": {"title": "new"},
         "change_storage": {"storage": "bucket"},
         "mark_flags": {"has_flags": True},

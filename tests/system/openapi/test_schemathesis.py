@@ -21,6 +21,7 @@ from kvp2p.http.api.openapi.schemas import PARAMETERS
 from scripts.programs.third_party.installing import SCHEMATHESIS, installed
 from tests.http.api.sign_in.rig import signer
 from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.long
 
@@ -49,6 +50,9 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
     rights = {"claims": {"sub": "job"}, "permissions": ["read"]}
     for name in ("ci", "ended"):
         client.admin("POST", "/trust", {"name": name, **rule, **rights})
+    client.admin("POST", "/trust", {"name": "staff", **rule, **rights, "claims": {"sub": "ben"}})
+    leaver = jwt_form(signer().sign("kv", sub="ben"))
+    httpx.post(f"{cluster.member.url}/sign-in/staff", data=leaver, trust_env=False, timeout=WAIT_S)
     forms: dict[str, dict[str, list[str]]] = {}
     for whole, form in request_forms():
         line, _, selector = whole.partition("?")
@@ -77,6 +81,7 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
         # No random body of these operations is valid.
         "bodies": {
             "POST /admin/v1/trust": {"name": "new", **rule, **rights},
+            "POST /admin/v1/sign-out": {"name": "ben"},
             "PUT /admin/v1/trust/{rule}/keys": {"keys": signer().key_set},
             "POST /admin/v1/edges/{edge}/import": {
                 "public_key": "ab" * 32,

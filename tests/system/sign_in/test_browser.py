@@ -142,7 +142,7 @@ def test_person_signs_in_writes_a_key_and_signs_out(
         (
             "eve",
             {"email": "ana@example.com"},
-            "unverified:ana@example.com",
+            "unverified:ana@example.com sub=eve",
             "claim email is not verified",
         ),
     ],
