@@ -34,7 +34,7 @@ _QUERY_PARAMETERS = {
     "/admin/v1/leader/journal/export": ("after",),
     "/admin/v1/nodes/{node_id}/{route:path}": ("after",),
     "/admin/v1/self": ("title",),
-    "/admin/v1/tokens": ("cursor", "related_to", "signed_in"),
+    "/admin/v1/tokens": ("cursor", "related_to", "signed_in"),  # only for the list
     "/admin/v1/tokens/{token_id}": ("with_children",),
     "/admin/v1/traffic": ("after",),
     "/outbox": ("state", "namespace", "prefix", "cursor"),
@@ -80,7 +80,9 @@ class Endpoints:
             self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
             # Without a valid token, the handler returns 401 whatever the query is.
             if route.startswith(("/admin/", *_FOR_PROGRAMS)) and guarded(request).token is not None:
-                _require_known_query(request, _QUERY_PARAMETERS.get(route, ()))
+                is_creation = request.method == "POST" and route == "/admin/v1/tokens"
+                known = () if is_creation else _QUERY_PARAMETERS.get(route, ())
+                _require_known_query(request, known)
             await self._wait_if_linearizable(request)
             return await handler(request)
         except RequestError as error:
