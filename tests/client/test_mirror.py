@@ -1,6 +1,7 @@
 """The Python mirrors: reads, callbacks, age, expiry, failures, their file, and `fork`."""
 
 import errno
+import json
 import threading
 import time
 from pathlib import Path
@@ -94,16 +95,19 @@ def test_failed_save_leaves_the_old_file_and_is_repeated(
     def fail(_: int) -> None:
         raise OSError(errno.ENOSPC, "full")
 
+    def saved_keys() -> list[str]:  # not the bytes: a mirror also saves a new position
+        return [put["key"] for put in json.loads(file.read_bytes())["keys"]]
+
     file = tmp_path / "copy"
+    admin.put(space, "old", "v")
     admin.mirror(space, file=file).close()
-    old = file.read_bytes()
     with admin.mirror(space, file=file):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("os.fsync", fail)
             admin.put(space, "k", "v")
             wait_until(lambda: "cannot save" in caplog.text)
-            assert file.read_bytes() == old
-        wait_until(lambda: file.read_bytes() != old)
+            assert saved_keys() == ["old"]
+        wait_until(lambda: "k" in saved_keys())
     assert list(tmp_path.iterdir()) == [file]
 
 
