@@ -2,8 +2,8 @@
 
 Decides: which claim names a subject, and which tokens belong to a name.
 Keeps true:
-* A name that the issuer does not vouch for has a mark in front of it, so that no shortening of the
-  text can hide the mark. Names never decide whether a rule matches.
+* An unverified name begins with `unverified:`. The mark comes first, so it is still visible when a
+  list shortens the name. Names never decide whether a rule matches.
 * A token stores only digests of the other names, because edges get its row.
 * A search errs on the side of finding too many tokens. Their owners can sign in again.
 In and out: verified claims in, the fields `subject` and `names` of a token out.

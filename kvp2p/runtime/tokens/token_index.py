@@ -1,6 +1,7 @@
 """All tokens of a member in memory, so that no request has to decode the rows of all of them.
 
-Decides: what is kept of a token, and for whom a signed-in token counts.
+Decides: which fields of a token stay in memory. It counts the signed-in tokens of each subject, of
+each rule and of the cluster.
 Keeps true: `token_index` returns an index that agrees with the transaction. It decodes only the
 rows that have changed since the last call. A row without a valid head counts as missing.
 In and out: a read transaction in; tokens and counts out. Use the index only until the next `await`.

@@ -43,7 +43,7 @@ class AdminSignOut:
             raise RequestError("token_not_found", f"{name[:80]!r} has no token")
         replica, ids = self._permissions.replica, {token.token_id for token in named}
         revocation = Revocation(request, replica, self._node, caller, ids, with_children=True)
-        # The tokens of a rule that the person has added have only this one of the names.
+        # Advise the subject: tokens from a rule that the person has added lack their other names.
         subject = max(token.subject for token in named) or name
         advice = f"repeat it with `kvp2p trust sign-out {shlex.quote(subject)}`"
         require_acked(await revocation.run(f"some tokens may still work; {advice}"))
