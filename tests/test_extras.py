@@ -30,7 +30,8 @@ for module, names in (
         vars(module).pop(name, None)
 import kvp2p
 package = pathlib.Path(kvp2p.__file__).parent
-for file in [*package.glob("client/**/*.py"), *package.glob("cli/**/*.py")]:
+base = ("schema", "client", "tools", "cli")
+for file in [file for name in base for file in package.glob(name + "/**/*.py")]:
     if file.name != "prepare_pod.py":  # it runs in the container of a node
         importlib.import_module(".".join(file.relative_to(package.parent).with_suffix("").parts))
 from kvp2p.cli.main import main

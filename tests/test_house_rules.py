@@ -27,7 +27,19 @@ WATCHDOG_SECONDS = PYTEST_OPTIONS["ini_options"]["faulthandler_timeout"]
 LONG_LINES_ALLOWED = (".json", ".jsonl", ".txt", ".py")
 
 # A package of kvp2p imports only those before it.
-PACKAGES = ("core", "store", "net", "client", "runtime", "http", "server", "testing", "cli")
+PACKAGES = (
+    "core",
+    "schema",
+    "store",
+    "net",
+    "client",
+    "runtime",
+    "http",
+    "server",
+    "testing",
+    "tools",
+    "cli",
+)
 TOP_MODULES = (
     "__init__.py",
     "__main__.py",
@@ -564,8 +576,8 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_of_a_command, A_COMMAND, "from kvp2p.cli.commands.undo import point_of\n", 1),
     (import_of_a_command, A_COMMAND, "def f():\n    from . import keys\n", 1),
     (import_of_a_command, A_COMMAND, "if TYPE_CHECKING:\n    from .wait import Site\n", 1),
-    (import_of_a_command, A_COMMAND, "from kvp2p.cli.bulk import undo\n", 0),
-    (import_of_a_command, "kvp2p/cli/bulk/a.py", "from kvp2p.cli import commands\n", 1),
+    (import_of_a_command, A_COMMAND, "from kvp2p.tools.bulk import undo\n", 0),
+    (import_of_a_command, "kvp2p/tools/bulk/a.py", "from kvp2p.cli import commands\n", 1),
     (script_that_imports_tests, "scripts/a.py", "from tests import simulator\n", 1),
     (script_that_imports_tests, "tests/a.py", "import tests.chaos, scripts.programs\n", 0),
     (name_that_some_builds_lack, "a.py", "from os import P_PIDFD\nos.mem" + "fd_create('')\n", 2),

@@ -18,10 +18,10 @@ from socketserver import ThreadingTCPServer
 from typing import Final
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from kvp2p.cli.failures import REFUSED, Failure, usage
-from kvp2p.cli.output import say
 from kvp2p.client.admin_documents import SignInTerms
 from kvp2p.net.addresses import LOOPBACK, is_loopback
+from kvp2p.tools.failures import REFUSED, Failure, usage
+from kvp2p.tools.output import say
 
 _PATH: Final = "/callback"
 _REQUEST_S_MAX: Final = 10.0  # browsers open connections that they never use

@@ -22,9 +22,7 @@ import click
 from click.shell_completion import shell_complete
 
 from kvp2p.cli.command_table import COMMANDS, COMMANDS_BY_TASK, ListedCommand, ListedGroup
-from kvp2p.cli.failures import EXIT_CODES, NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
 from kvp2p.cli.options.files import path_only
-from kvp2p.cli.output import exit_code_kept, shown_lines
 from kvp2p.cli.parameters import (
     COMPLETION_VARIABLE,
     PROGRAM,
@@ -33,10 +31,12 @@ from kvp2p.cli.parameters import (
     parameters_of,
 )
 from kvp2p.cli.session import Json, Session, given_token, print_json
-from kvp2p.cli.standard_streams import NotPrinted, run_program
 from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
 from kvp2p.extras import MissingExtra, require_extra
 from kvp2p.net.addresses import URL_DEFAULT
+from kvp2p.tools.failures import EXIT_CODES, NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
+from kvp2p.tools.output import exit_code_kept, shown_lines
+from kvp2p.tools.standard_streams import NotPrinted, run_program
 
 _HELP: Final = (
     "A self-hosted key-value store: write to any node, read from the local disk.\n\n"

@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import click
 from msgspec import ValidationError, convert, to_builtins
 
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, interrupted, refused, unknown, usage
-from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 from kvp2p.client import OutcomeUnknown, RequestFailed
 from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.client.tokens.sources import TOKEN_FILE_IGNORED, HeldToken, TokenSource
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
+from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, interrupted, refused, unknown, usage
+from kvp2p.tools.output import say
 
 if TYPE_CHECKING:
     from kvp2p.client.addresses import KnownAddress

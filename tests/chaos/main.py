@@ -54,7 +54,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from kvp2p.cli.standard_streams import run_program
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs.cluster_trial import make_parser, run_trial
 from tests.chaos.chaos_report import describe, find_useless_faults, print_table
 from tests.chaos.chaos_run import run

@@ -16,9 +16,9 @@ from urllib.parse import parse_qs, unquote_to_bytes, urlsplit
 
 import pytest
 
-from kvp2p.cli.bulk import writes as bulk_writes
 from kvp2p.cli.main import main
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
+from kvp2p.tools.bulk import writes as bulk_writes
 from tests.client.status.statuses import PLACE
 
 TOKEN = "kv_secret"

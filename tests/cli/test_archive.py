@@ -13,8 +13,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvp2p.cli.failures import REFUSED, Failure
-from kvp2p.cli.standard_streams import Stderr
 from kvp2p.client.admin_documents import ArchiveStatus
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
@@ -27,6 +25,8 @@ from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.reads.replica import Replica
 from kvp2p.testing.ports import choose_ports
+from kvp2p.tools.failures import REFUSED, Failure
+from kvp2p.tools.standard_streams import Stderr
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from kvp2p.cli.standard_streams import Stderr
 from kvp2p.core.data.messages import Member
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.state.system_state import voters_of
 from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import ROWS
+from kvp2p.tools.standard_streams import Stderr
 
 Run = Callable[..., Any]
 

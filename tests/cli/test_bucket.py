@@ -18,11 +18,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p.cli.admin import object_stores, restore_sources
-from kvp2p.cli.bulk import spool
-from kvp2p.cli.bulk import writes as bulk_writes
-from kvp2p.cli.bulk.formats import large_json
 from kvp2p.cli.commands import namespaces
-from kvp2p.cli.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
 from kvp2p.client import RequestFailed
 from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
 from kvp2p.client.status.wording import shown_time
@@ -46,6 +42,10 @@ from kvp2p.store.checks.scrub import Finding
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.cached_values import ValueCipher
 from kvp2p.store.reads.replica import Replica
+from kvp2p.tools.bulk import spool
+from kvp2p.tools.bulk import writes as bulk_writes
+from kvp2p.tools.bulk.formats import large_json
+from kvp2p.tools.failures import DAMAGED, NOT_WELL, REFUSED, USAGE, Failure
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result

@@ -5,8 +5,8 @@ import re
 import click
 import pytest
 
-from kvp2p.cli import failures
 from kvp2p.cli.command_table import COMMANDS, COMMANDS_BY_TASK
+from kvp2p.tools import failures
 from tests.cli.command_tree import all_commands
 from tests.documents.test_documents import DOCS
 

@@ -20,7 +20,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.cli.main import main
-from kvp2p.cli.standard_streams import parts_of
+from kvp2p.tools.standard_streams import parts_of
 from tests.programs import KVP2P
 from tests.waiting import WAIT_S, wait_until
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from kvp2p.cli.failures import Failure
 from kvp2p.cli.main import _Command
-from kvp2p.cli.standard_streams import Stdout
+from kvp2p.tools.failures import Failure
+from kvp2p.tools.standard_streams import Stdout
 from tests.cli.command_tree import all_commands
 from tests.cli.conftest import TOKEN
 from tests.programs import KVP2P, output_of
@@ -163,7 +163,7 @@ def test_ctrl_c_while_a_result_is_printed_counts_as_lost_output(
     def select(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("kvp2p.cli.standard_streams.select", SimpleNamespace(select=select))
+    monkeypatch.setattr("kvp2p.tools.standard_streams.select", SimpleNamespace(select=select))
     with full_pipe() as stdout, descriptor_replaced(1, stdout):
         result = kvp2p("token", "create", "web", "-p", "read")
     assert (result.status, result.err) == (3, f"{UNDONE}interrupted\n")

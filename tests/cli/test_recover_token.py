@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p.cli.commands.tokens import _require_node
-from kvp2p.cli.failures import Failure
 from kvp2p.runtime.ipc.messages import Hello, encode_local
+from kvp2p.tools.failures import Failure
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.programs import KVP2P, output_of

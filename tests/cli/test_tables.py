@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from kvp2p.cli.output import print_table
+from kvp2p.tools.output import print_table
 
 
 def test_columns_are_aligned_and_one_is_wrapped_without_loss(

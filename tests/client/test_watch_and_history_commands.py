@@ -155,7 +155,7 @@ def test_history_names_the_authors_that_other_nodes_know(
     assert (rows[1][0], result.err) == (newest, "")
     with monkeypatch.context() as terminal:
         terminal.setenv("COLUMNS", "80")
-        terminal.setattr("kvp2p.cli.standard_streams.Stdout.isatty", lambda _: True)
+        terminal.setattr("kvp2p.tools.standard_streams.Stdout.isatty", lambda _: True)
         shown = run_command("history", space, "k").out.decode()
     assert re.search(rf"{newest} \S+Z current 5 bytes,\s+by eve", shown), shown
 

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from kvp2p import Client
-from kvp2p.cli.reserved_keys import HEARTBEAT_KEY
 from kvp2p.client import KeyDelete, KeyPut
+from kvp2p.tools.reserved_keys import HEARTBEAT_KEY
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from kvp2p.cli.reserved_keys import HEARTBEAT_KEY, ROLLOUT_KEY
+from kvp2p.tools.reserved_keys import HEARTBEAT_KEY, ROLLOUT_KEY
 from scripts.programs.cluster.node import Node
 from scripts.programs.other_commits import checkout_of, has_history, python_of
 from scripts.programs.screenshots.browser import button, link, sign_in

@@ -35,8 +35,8 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from kvp2p.cli.standard_streams import run_program
 from kvp2p.runtime.log_output import configure
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs import ROOT
 from scripts.programs.command_line import program_parser
 from tests.fuzz import member_target

@@ -18,8 +18,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvp2p.cli.standard_streams import run_program
 from kvp2p.runtime import log_output
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.figures import replica
 from tests.guard.counted_imports import count_imports

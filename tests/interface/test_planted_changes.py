@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli import failures
 from kvp2p.cli.command_table import COMMANDS
 from kvp2p.cli.commands import local_node
 from kvp2p.cli.parameters import Argument, Option
@@ -19,6 +18,7 @@ from kvp2p.http.api.metrics import METRIC_HELP
 from kvp2p.http.api.openapi.document import openapi_json
 from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime import config
+from kvp2p.tools import failures
 from tests.interface import declared
 from tests.interface.facts import Facts, breaks
 from tests.interface.formats import add_format

@@ -35,7 +35,7 @@ from typing import Any, Final
 
 import trio
 
-from kvp2p.cli.standard_streams import run_program
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs.cluster.archive import key_of, wait_until_archived
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster_trial import make_parser, run_trial

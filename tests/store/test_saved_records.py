@@ -15,25 +15,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from kvp2p.cli.delivery.directory.records import (
-    DirectoryRecord,
-    SavedFile,
-    StateManifest,
-    StoredContent,
-    SyncedFile,
-    WayBack,
-)
-from kvp2p.cli.delivery.reports import LastRefusal, SyncReport
-from kvp2p.cli.delivery.rollout.records import (
-    BakeTimes,
-    KeyContent,
-    PlannedChange,
-    RollCall,
-    StagePhase,
-    StagePlan,
-    StageRecord,
-    StageRules,
-)
 from kvp2p.core.archive.objects import RowPart, Segment, SnapshotManifest, StoreOrigin
 from kvp2p.core.data import admission, edges, sites, system_rows
 from kvp2p.core.data.archive_row import ArchiveProgress, ArchiveRow
@@ -76,6 +57,25 @@ from kvp2p.store.encryption.whole_store import EncryptionProgress
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.history import HistoryTotals
 from kvp2p.store.tables.store_format import StoreFormat
+from kvp2p.tools.rollout.records import (
+    BakeTimes,
+    KeyContent,
+    PlannedChange,
+    RollCall,
+    StagePhase,
+    StagePlan,
+    StageRecord,
+    StageRules,
+)
+from kvp2p.tools.sync.directory.records import (
+    DirectoryRecord,
+    SavedFile,
+    StateManifest,
+    StoredContent,
+    SyncedFile,
+    WayBack,
+)
+from kvp2p.tools.sync.reports import LastRefusal, SyncReport
 
 
 class Example(NamedTuple):

@@ -6,10 +6,10 @@ from urllib.parse import quote
 
 from msgspec import Struct
 
-from kvp2p.cli.failures import Failure
-from kvp2p.cli.output import shown
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import AccessList, Grant, TokenInfo
+from kvp2p.tools.failures import Failure
+from kvp2p.tools.output import shown
 
 NAMED_MAX: Final = 20  # grants that a revocation names without --json
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvp2p.cli.output import confirm, say, shown
 from kvp2p.client.status.wording import shown_time
+from kvp2p.tools.output import confirm, say, shown
 
 if TYPE_CHECKING:
     from kvp2p.server.offline.later_access import EndedAccess, LaterAccess

@@ -4,10 +4,10 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from kvp2p.cli.failures import Failure
-from kvp2p.cli.output import columns_shown, print_table, say
 from kvp2p.cli.session import Session
 from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.tools.failures import Failure
+from kvp2p.tools.output import columns_shown, print_table, say
 
 WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
 

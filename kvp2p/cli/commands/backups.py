@@ -25,7 +25,6 @@ from kvp2p.cli.admin.restore_sources import (
     warn_of_removed_values,
 )
 from kvp2p.cli.admin.restored_access import WITHOUT_A_PEER, later_access_fields, say_later_access
-from kvp2p.cli.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.cli.options.files import DASH, file_or_dash, path_only
 from kvp2p.cli.options.local_node import (
     Advertise,
@@ -39,11 +38,12 @@ from kvp2p.cli.options.local_node import (
     require_socket_version,
     warn_of_key_beside_store,
 )
-from kvp2p.cli.output import byte_progress, exit_code_kept, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client.status.lost_edges import notes_after_restore
 from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
+from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, usage
+from kvp2p.tools.output import byte_progress, exit_code_kept, say, shown
 
 if TYPE_CHECKING:
     from kvp2p.server.bucket.scrub import BucketSummary

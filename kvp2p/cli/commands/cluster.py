@@ -16,9 +16,7 @@ from msgspec import UNSET
 
 from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import Node, ask_cluster, ask_members, find_member, leader_session
-from kvp2p.cli.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.times import parse_duration_s
-from kvp2p.cli.output import columns_shown, confirm, exit_code_kept, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import (
@@ -51,6 +49,8 @@ from kvp2p.client.status.report import (
 from kvp2p.client.status.wording import counted, fault, listed, shown_duration
 from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
+from kvp2p.tools.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
+from kvp2p.tools.output import columns_shown, confirm, exit_code_kept, print_table, say
 
 LEAVING_SECONDS_MAX: Final = 5.0
 _CHECK_ACCESS: Final = (

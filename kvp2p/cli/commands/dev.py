@@ -18,24 +18,24 @@ from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, Final, NoReturn
 
-from kvp2p.cli.delivery.followed_keys import StateRefused
-from kvp2p.cli.delivery.hooks import require_unix
-from kvp2p.cli.failures import REFUSED, Failure, refused, usage
+from kvp2p.cli.options import worker as options
 from kvp2p.cli.options.files import path_only
-from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of
-from kvp2p.cli.standard_streams import exiting_on_signals
-from kvp2p.cli.workers import options
-from kvp2p.cli.workers.building import build_release
-from kvp2p.cli.workers.host import WorkerHost
-from kvp2p.cli.workers.release import MODULES, WorkerModule, WorkerRelease, write_manifest
-from kvp2p.cli.workers.workerd import find_workerd
-from kvp2p.cli.workers.workerd_config import COMPATIBILITY_DATE, MachineSettings, plain_config
-from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import LOOPBACK
 from kvp2p.path_checks import is_dir, is_file
+from kvp2p.tools.failures import REFUSED, Failure, refused, usage
+from kvp2p.tools.output import say
+from kvp2p.tools.standard_streams import exiting_on_signals
+from kvp2p.tools.sync.followed_keys import StateRefused
+from kvp2p.tools.sync.hooks import require_unix
+from kvp2p.tools.workers.building import build_release
+from kvp2p.tools.workers.host import WorkerHost
+from kvp2p.tools.workers.release import MODULES, WorkerModule, WorkerRelease, write_manifest
+from kvp2p.tools.workers.workerd import find_workerd
+from kvp2p.tools.workers.workerd_config import COMPATIBILITY_DATE, MachineSettings, plain_config
+from kvp2p.tools.workers.wrangler import bundle
 
 _POLL_S: Final = 0.25  # for changes of the source files; guess
 _NOT_WATCHED: Final = ("node_modules", ".git", ".wrangler", ".next", ".venv")

@@ -8,8 +8,6 @@ from typing import Annotated, Final
 from msgspec import to_builtins
 
 from kvp2p.cli.admin.withdrawn_rights import confirm_withdrawal, rights_by_name, withdrawn_rights
-from kvp2p.cli.failures import usage
-from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.status.edges import (
@@ -21,6 +19,8 @@ from kvp2p.client.status.edges import (
 )
 from kvp2p.client.status.lost_edges import NO_RESEND_NOTE, RESEND_NOTE
 from kvp2p.client.status.wording import counted, shown_duration
+from kvp2p.tools.failures import usage
+from kvp2p.tools.output import confirm, print_table, say
 
 _NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
 _NoResend = Annotated[

@@ -14,14 +14,14 @@ from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from kvp2p.cli.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.cli.options.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, key_of
-from kvp2p.cli.output import columns_shown, moment, print_table, say, shown, without_none
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, check_version, print_json, with_session
 from kvp2p.client import Found, PastVersion, RequestFailed
 from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
+from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, usage
+from kvp2p.tools.output import columns_shown, moment, print_table, say, shown, without_none
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

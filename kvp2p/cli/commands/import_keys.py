@@ -10,18 +10,18 @@ import time
 from pathlib import Path
 from typing import Annotated
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
-from kvp2p.cli.bulk.formats.entries import DumpFormat, read_items
-from kvp2p.cli.bulk.import_run import ImportOptions, import_writes, writes_with_prefix
-from kvp2p.cli.bulk.spool import open_spool
-from kvp2p.cli.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally, sorted_writes
-from kvp2p.cli.failures import usage
 from kvp2p.cli.options.directories import Exclude, Include
 from kvp2p.cli.options.files import DASH, SaveOld, file_or_dash
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.wait import Site, Timeout, Waits, plan_wait
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import DryRun, Session, Yes, with_session
+from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
+from kvp2p.tools.bulk.formats.entries import DumpFormat, read_items
+from kvp2p.tools.bulk.import_run import ImportOptions, import_writes, writes_with_prefix
+from kvp2p.tools.bulk.spool import open_spool
+from kvp2p.tools.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally, sorted_writes
+from kvp2p.tools.failures import usage
 
 
 @with_session
@@ -175,8 +175,8 @@ def import_file(
     skipped = SkippedKeys(excluded=patterns_of(exclude))
     with open_spool() as spool:
         if file is None:
-            from kvp2p.cli.bulk.from_cloudflare.move import MoveOptions, move, read_all
-            from kvp2p.cli.bulk.from_cloudflare.source import open_source
+            from kvp2p.tools.bulk.from_cloudflare.move import MoveOptions, move, read_all
+            from kvp2p.tools.bulk.from_cloudflare.source import open_source
 
             assert from_cloudflare is not None
             own_token = session.current_tokens()[0].text if not session.tokens.is_empty else None

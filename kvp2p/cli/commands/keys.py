@@ -22,8 +22,6 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 
-from kvp2p.cli.failures import UNKNOWN, Failure, not_written, refused, usage
-from kvp2p.cli.options.content_type import guessed_type
 from kvp2p.cli.options.files import DASH, Output, SaveOld, file_or_dash, open_file
 from kvp2p.cli.options.keys import (
     KEY_HELP,
@@ -36,15 +34,6 @@ from kvp2p.cli.options.keys import (
     key_of,
 )
 from kvp2p.cli.options.wait import PlannedWait, Site, Timeout, Waits, plan_wait
-from kvp2p.cli.output import (
-    byte_progress,
-    moment,
-    print_table,
-    say,
-    shown,
-    value_fields,
-    without_none,
-)
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import (
     DryRun,
@@ -55,7 +44,6 @@ from kvp2p.cli.session import (
     report,
     with_session,
 )
-from kvp2p.cli.standard_streams import finish_output, parts_of
 from kvp2p.client import (
     FileChanged,
     KeyDelete,
@@ -71,6 +59,18 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, EXPIRES_AT_MAX, LIST_KEYS_MAX, VALUE_BYTES_MAX
 from kvp2p.http.value_headers import encode_headers
 from kvp2p.store.atomic_file import replace_atomically
+from kvp2p.tools.content_type import guessed_type
+from kvp2p.tools.failures import UNKNOWN, Failure, not_written, refused, usage
+from kvp2p.tools.output import (
+    byte_progress,
+    moment,
+    print_table,
+    say,
+    shown,
+    value_fields,
+    without_none,
+)
+from kvp2p.tools.standard_streams import finish_output, parts_of
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
 
@@ -297,7 +297,7 @@ def delete(
         if idempotency_key is not None:
             usage("--idempotency-key names one write, so it works without --prefix")
         wait = plan_wait(session, namespace, site, timeout, waits=waits)
-        from kvp2p.cli.bulk.delete_keys import delete_prefix  # `kvp2p get` must not load it
+        from kvp2p.tools.bulk.delete_keys import delete_prefix  # `kvp2p get` must not load it
 
         delete_prefix(
             session,

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import structs
 
 from kvp2p.cli.deploy import FILES, path_of
-from kvp2p.cli.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.local_node import (
     Advertise,
     DataPort,
@@ -32,15 +31,23 @@ from kvp2p.cli.options.local_node import (
     absolute_key_file,
     warn_of_key_beside_store,
 )
-from kvp2p.cli.output import byte_progress, confirm, print_table, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
-from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client import OutboxSummary
 from kvp2p.client.status.edges import SAVE_OUTBOX, shown_outbox
 from kvp2p.client.status.wording import shown_size
 from kvp2p.core.errors import JoinUnconfirmed
 from kvp2p.net.tls.names import advice_on_missing
+from kvp2p.tools.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
+from kvp2p.tools.output import (
+    byte_progress,
+    confirm,
+    print_table,
+    say,
+    shown,
+    undone_if_not_printed,
+)
+from kvp2p.tools.standard_streams import exiting_on_signals
 
 if TYPE_CHECKING:
     from kvp2p.net.joining import JoinWait

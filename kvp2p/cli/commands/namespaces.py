@@ -14,9 +14,7 @@ from msgspec import structs
 
 from kvp2p.cli.admin.object_stores import require_bucket, wait_for_move
 from kvp2p.cli.admin.withdrawn_rights import rights_by_name
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.cli.options.times import parse_duration_s
-from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import (
@@ -51,6 +49,8 @@ from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
     KEEP_DELETED_S_MAX,
 )
+from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, refused, usage
+from kvp2p.tools.output import confirm, print_table, say
 
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")
 _AMOUNT: Final = re.compile(r"([0-9]{1,16}) ?(?:([KMGT])(i?)B)?", re.IGNORECASE | re.ASCII)

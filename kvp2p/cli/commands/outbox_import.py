@@ -15,9 +15,7 @@ from urllib.parse import quote
 import msgspec
 from msgspec import structs
 
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.files import file_or_dash, open_input
-from kvp2p.cli.output import count_progress, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, report, with_session
 from kvp2p.client.admin_requests import ExportedWriteRequest, OutboxImportRequest
@@ -30,6 +28,8 @@ from kvp2p.client.outbox_documents import (
 from kvp2p.client.status.lost_edges import KEEP_EXPORT_NOTE
 from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
+from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
+from kvp2p.tools.output import count_progress, print_table, say, shown
 
 _RESULTS: Final = {
     "applied": "applied now",

@@ -22,45 +22,45 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec.structs import replace
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
-from kvp2p.cli.bulk.spool import open_spool
-from kvp2p.cli.bulk.writes import RETRY_S
-from kvp2p.cli.delivery.hooks import require_unix
-from kvp2p.cli.delivery.rollout.heartbeat import beating
-from kvp2p.cli.delivery.rollout.records import (
+from kvp2p.cli.options.directories import Exclude, Include
+from kvp2p.cli.options.files import path_only
+from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
+from kvp2p.cli.parameters import Argument, Option
+from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
+from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
+from kvp2p.client.status.wording import shown_duration
+from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
+from kvp2p.tools.bulk.spool import open_spool
+from kvp2p.tools.bulk.writes import RETRY_S
+from kvp2p.tools.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
+from kvp2p.tools.output import say, shown, text_progress
+from kvp2p.tools.reserved_keys import IMPORT_PREFIX
+from kvp2p.tools.rollout.heartbeat import beating
+from kvp2p.tools.rollout.records import (
     STAGES_MAX,
     TIMEOUT_S_DEFAULT,
     StagePhase,
     StageRecord,
     is_tolerance,
 )
-from kvp2p.cli.delivery.rollout.report_scope import require_own_prefixes
-from kvp2p.cli.delivery.rollout.stage import RulesChange, Stage, StageLost
-from kvp2p.cli.delivery.rollout.stage_health import StageFailed, StageHealth
-from kvp2p.cli.delivery.rollout.status import StatusReader, describe_status, undo_command
-from kvp2p.cli.delivery.rollout.steps import (
+from kvp2p.tools.rollout.report_scope import require_own_prefixes
+from kvp2p.tools.rollout.stage import RulesChange, Stage, StageLost
+from kvp2p.tools.rollout.stage_health import StageFailed, StageHealth
+from kvp2p.tools.rollout.status import StatusReader, describe_status, undo_command
+from kvp2p.tools.rollout.steps import (
     CheckFailedBefore,
     Rollout,
     RolloutFiles,
     RolloutOptions,
     say_lines,
 )
-from kvp2p.cli.delivery.rollout.takeover import (
+from kvp2p.tools.rollout.takeover import (
     agreed_record,
     find_hidden_stage,
     take_over,
     undo_scope,
 )
-from kvp2p.cli.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
-from kvp2p.cli.options.directories import Exclude, Include
-from kvp2p.cli.options.files import path_only
-from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
-from kvp2p.cli.output import say, shown, text_progress
-from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.reserved_keys import IMPORT_PREFIX
-from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
-from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.client.status.wording import shown_duration
+from kvp2p.tools.sync.hooks import require_unix
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

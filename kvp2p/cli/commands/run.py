@@ -19,7 +19,15 @@ from typing import Annotated, Final, NoReturn
 
 import click
 
-from kvp2p.cli.delivery.followed_keys import (
+from kvp2p.cli.options.files import path_only
+from kvp2p.cli.options.sync import DAY_S, Namespaces, QuietMs, StrippedPrefix
+from kvp2p.cli.parameters import PROGRAM, Option
+from kvp2p.cli.session import Token, Url, session_of
+from kvp2p.client import RequestFailed
+from kvp2p.tools.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.tools.output import say, shown
+from kvp2p.tools.standard_streams import exiting_on_signals
+from kvp2p.tools.sync.followed_keys import (
     QUIET_MS_DEFAULT,
     READ_RETRY_S,
     FollowedKeys,
@@ -27,17 +35,9 @@ from kvp2p.cli.delivery.followed_keys import (
     StateRefused,
     no_keys,
 )
-from kvp2p.cli.delivery.hooks import reap_orphans, require_unix, signal_group
-from kvp2p.cli.delivery.options import DAY_S, Namespaces, QuietMs, StrippedPrefix
-from kvp2p.cli.delivery.safe_names import require_variables
-from kvp2p.cli.delivery.saved_variables import SavedVariables
-from kvp2p.cli.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.cli.options.files import path_only
-from kvp2p.cli.output import say, shown
-from kvp2p.cli.parameters import PROGRAM, Option
-from kvp2p.cli.session import Token, Url, session_of
-from kvp2p.cli.standard_streams import exiting_on_signals
-from kvp2p.client import RequestFailed
+from kvp2p.tools.sync.hooks import reap_orphans, require_unix, signal_group
+from kvp2p.tools.sync.safe_names import require_variables
+from kvp2p.tools.sync.saved_variables import SavedVariables
 
 # Linux allows 128 KiB for NAME=VALUE with its NUL, and usually 2 MiB with all arguments.
 VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2

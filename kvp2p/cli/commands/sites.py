@@ -15,11 +15,8 @@ import msgspec
 
 from kvp2p.cli.admin.site_risks import warn_of_risks
 from kvp2p.cli.admin.withdrawn_rights import confirm_withdrawal, rights_by_name, withdrawn_rights
-from kvp2p.cli.bulk.writes import batches_of
-from kvp2p.cli.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.rights import parse_write_prefixes
-from kvp2p.cli.output import confirm, print_table, say
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import Namespace
@@ -31,6 +28,9 @@ from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_t
 from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
+from kvp2p.tools.bulk.writes import batches_of
+from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
+from kvp2p.tools.output import confirm, print_table, say
 
 _FILE_BYTES_MAX: Final = 1_024 * SITES_MAX  # guess
 _BATCH_BYTES_MAX: Final = API_BODY_BYTES_MAX // 2  # the rows also have their provenance

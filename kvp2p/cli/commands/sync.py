@@ -14,12 +14,8 @@ from typing import Annotated
 import click
 from click.core import ParameterSource
 
-from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace, default_state_folder
-from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
-from kvp2p.cli.delivery.directory.synced_directory import FileModes, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT, READ_RETRY_S, FollowedKeys
-from kvp2p.cli.delivery.hooks import require_unix, run_on_folder
-from kvp2p.cli.delivery.options import (
+from kvp2p.cli.options.files import path_only
+from kvp2p.cli.options.sync import (
     DAY_S,
     Namespaces,
     QuietMs,
@@ -28,17 +24,21 @@ from kvp2p.cli.delivery.options import (
     Reports,
     StrippedPrefix,
 )
-from kvp2p.cli.delivery.reports import Reporter
-from kvp2p.cli.delivery.sync_loop import locked, reporter_for, sync_while
-from kvp2p.cli.delivery.syncer import Syncer, SyncOptions, files_of_keys
-from kvp2p.cli.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.cli.options.files import path_only
-from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Token, Url, session_of
-from kvp2p.cli.standard_streams import exiting_on_signals
 from kvp2p.client.status.wording import counted
 from kvp2p.runtime.log_stream import stderr_without_waiting
+from kvp2p.tools.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
+from kvp2p.tools.output import say
+from kvp2p.tools.standard_streams import exiting_on_signals
+from kvp2p.tools.sync.directory.files_in_place import FilesInPlace, default_state_folder
+from kvp2p.tools.sync.directory.linked_files import LinkedFiles
+from kvp2p.tools.sync.directory.synced_directory import FileModes, SyncedDirectory
+from kvp2p.tools.sync.followed_keys import QUIET_MS_DEFAULT, READ_RETRY_S, FollowedKeys
+from kvp2p.tools.sync.hooks import require_unix, run_on_folder
+from kvp2p.tools.sync.reports import Reporter
+from kvp2p.tools.sync.sync_loop import locked, reporter_for, sync_while
+from kvp2p.tools.sync.syncer import Syncer, SyncOptions, files_of_keys
 
 
 def sync(
@@ -161,7 +161,7 @@ def sync(
         usage("use either --with-keys or --templates-only")
     templates = []
     if template:
-        from kvp2p.cli.delivery.templates import FileTemplate
+        from kvp2p.tools.sync.templates import FileTemplate
 
         templates = list(map(FileTemplate, template))
         if len({made.name for made in templates}) < len(templates):

@@ -27,11 +27,9 @@ from kvp2p.cli.admin.grants import (
     grants_left_by,
 )
 from kvp2p.cli.admin.token_lists import ask_for_tokens, print_tokens, shown_limits, shown_scopes
-from kvp2p.cli.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.local_node import Directory, require_socket_version
-from kvp2p.cli.output import moment, say, shown, undone_if_not_printed
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Session, print_json, report, with_session
 from kvp2p.client.admin_documents import Grant, TokenInfo, TrustList
@@ -39,6 +37,8 @@ from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.client.status.wording import counted
 from kvp2p.core import limits
 from kvp2p.path_checks import is_file
+from kvp2p.tools.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
+from kvp2p.tools.output import moment, say, shown, undone_if_not_printed
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome

@@ -11,11 +11,9 @@ from urllib.parse import quote
 
 from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
-from kvp2p.cli.failures import Failure, usage
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.times import parse_bounded_duration_s
-from kvp2p.cli.output import confirm, moment, print_table, say, shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client.admin_documents import SignedOut, TrustInfo, TrustList
@@ -24,6 +22,8 @@ from kvp2p.client.status.edges import some_of
 from kvp2p.client.status.trust import shown_claims, shown_rule_rights
 from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core import limits
+from kvp2p.tools.failures import Failure, usage
+from kvp2p.tools.output import confirm, moment, print_table, say, shown
 
 _Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]
 

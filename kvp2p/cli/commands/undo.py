@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from kvp2p.cli.bulk.past_keys import point_of
-from kvp2p.cli.bulk.undo import undo_to
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import DryRun, Session, Yes, with_session
+from kvp2p.tools.bulk.past_keys import point_of
+from kvp2p.tools.bulk.undo import undo_to
 
 
 @with_session

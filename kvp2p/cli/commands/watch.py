@@ -17,15 +17,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from kvp2p.cli.admin.members import other_data_urls, trusting_members
-from kvp2p.cli.bulk.spool import SpooledValue, open_spool
-from kvp2p.cli.delivery.hooks import describe_exit, reap_orphans
-from kvp2p.cli.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.cli.options.keys import Namespace, Prefix
-from kvp2p.cli.output import say, shown, value_fields, without_none
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Session, with_session
 from kvp2p.client import Change, RequestFailed, Unavailable
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
+from kvp2p.tools.bulk.spool import SpooledValue, open_spool
+from kvp2p.tools.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
+from kvp2p.tools.output import say, shown, value_fields, without_none
+from kvp2p.tools.sync.hooks import describe_exit, reap_orphans
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

@@ -2,7 +2,7 @@
 
 Decides: `serve` is `kvp2p sync` into its own directory, whose reload is the start of workerd. So a
 release that does not start is taken back and reported like any refused state.
-`cli/workers/` has the parts.
+`tools/workers/` has the parts.
 """
 
 import os
@@ -16,32 +16,32 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from kvp2p.cli.delivery.directory.files_in_place import default_state_folder
-from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
-from kvp2p.cli.delivery.directory.synced_directory import FileModes, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import READ_RETRY_S, FollowedKeys, StateRefused
-from kvp2p.cli.delivery.hooks import require_unix
-from kvp2p.cli.delivery.options import ReportLifetime, ReportName, Reports
-from kvp2p.cli.delivery.reports import SyncReport
-from kvp2p.cli.delivery.sync_loop import locked, reporter_for, sync_while
-from kvp2p.cli.delivery.syncer import Syncer, SyncOptions
-from kvp2p.cli.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
+from kvp2p.cli.options import worker as options
 from kvp2p.cli.options.files import path_only
-from kvp2p.cli.output import say
+from kvp2p.cli.options.sync import ReportLifetime, ReportName, Reports
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of
-from kvp2p.cli.standard_streams import exiting_on_signals
-from kvp2p.cli.workers import options
-from kvp2p.cli.workers.building import build_release
-from kvp2p.cli.workers.host import WorkerHost
-from kvp2p.cli.workers.release import BINDING_NAME, MANIFEST
-from kvp2p.cli.workers.workerd import START_S_MAX, find_workerd
-from kvp2p.cli.workers.workerd_config import MachineSettings
-from kvp2p.cli.workers.wrangler import bundle
 from kvp2p.client import RequestFailed, Unavailable
 from kvp2p.client.status.wording import counted
 from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.runtime.log_stream import stderr_without_waiting
+from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
+from kvp2p.tools.output import say
+from kvp2p.tools.standard_streams import exiting_on_signals
+from kvp2p.tools.sync.directory.files_in_place import default_state_folder
+from kvp2p.tools.sync.directory.linked_files import LinkedFiles
+from kvp2p.tools.sync.directory.synced_directory import FileModes, SyncedDirectory
+from kvp2p.tools.sync.followed_keys import READ_RETRY_S, FollowedKeys, StateRefused
+from kvp2p.tools.sync.hooks import require_unix
+from kvp2p.tools.sync.reports import SyncReport
+from kvp2p.tools.sync.sync_loop import locked, reporter_for, sync_while
+from kvp2p.tools.sync.syncer import Syncer, SyncOptions
+from kvp2p.tools.workers.building import build_release
+from kvp2p.tools.workers.host import WorkerHost
+from kvp2p.tools.workers.release import BINDING_NAME, MANIFEST
+from kvp2p.tools.workers.workerd import START_S_MAX, find_workerd
+from kvp2p.tools.workers.workerd_config import MachineSettings
+from kvp2p.tools.workers.wrangler import bundle
 
 # An import is one write, or marks itself as incomplete. So there is no burst to wait for.
 _QUIET_S: Final = 0.02

@@ -14,9 +14,9 @@ from typing import IO, Annotated, Any, Final
 
 import click
 
-from kvp2p.cli.failures import usage
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.standard_streams import parts_of
+from kvp2p.tools.failures import usage
+from kvp2p.tools.standard_streams import parts_of
 
 DASH: Final = Path("-")
 

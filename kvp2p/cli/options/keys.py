@@ -5,10 +5,10 @@ import re
 from typing import Annotated, Final
 from urllib.parse import unquote_to_bytes
 
-from kvp2p.cli.failures import usage
-from kvp2p.cli.output import shown
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.core.limits import EXPIRES_IN_MAX, TTL_SECONDS_MIN
+from kvp2p.tools.failures import usage
+from kvp2p.tools.output import shown
 
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 Namespace = Annotated[str, Argument(help="Title or id of the namespace.")]

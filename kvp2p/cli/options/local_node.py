@@ -7,10 +7,10 @@ import socket
 from pathlib import Path
 from typing import Annotated, Final
 
-from kvp2p.cli.failures import REFUSED, Failure, usage
 from kvp2p.cli.options.files import path_only
-from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
+from kvp2p.tools.failures import REFUSED, Failure, usage
+from kvp2p.tools.output import say
 
 _HELLO_SECONDS: Final = 2.0  # a node sends its first message at once; guess
 Directory = Annotated[

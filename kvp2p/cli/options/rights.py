@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
-from kvp2p.cli.failures import usage
-from kvp2p.cli.output import say
 from kvp2p.cli.parameters import Option
+from kvp2p.tools.failures import usage
+from kvp2p.tools.output import say
 
 if TYPE_CHECKING:
     from kvp2p.core.data.system_rows import Permission

@@ -1,4 +1,4 @@
-// The keys in which commands keep their state. cli/reserved_keys.py describes them.
+// The keys in which commands keep their state. tools/reserved_keys.py describes them.
 
 export const RESERVED_PREFIX = ".kvp2p/";
 export const IMPORT_PREFIX = `${RESERVED_PREFIX}import/`;

@@ -1,4 +1,4 @@
-// Writes a change of many keys, as `whole_change.py` and `old_values.py` in cli/bulk/ do.
+// Writes a change of many keys, as `whole_change.py` and `old_values.py` in tools/bulk/ do.
 //
 // Keeps true: a change of several writes has a mark from before its first write until after its
 // last, so `kvp2p sync` loads no part of it. Old values are saved if the history is too small.

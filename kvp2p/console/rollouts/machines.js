@@ -1,5 +1,5 @@
 // What the reports of `kvp2p sync` prove about each machine of a stage. These are the rules of
-// status.py and report_scope.py in cli/delivery/rollout. A test compares the results.
+// status.py and report_scope.py in tools/rollout. A test compares the results.
 //
 // Keeps true: a value can claim anything. Only its key decides whether a report counts.
 

@@ -1,4 +1,4 @@
-// Reads what `kvp2p rollout` stores in its stages. cli/delivery/rollout/records.py has the formats.
+// Reads what `kvp2p rollout` stores in its stages. tools/rollout/records.py has the formats.
 //
 // Keeps true: each writer of a stage can forge these keys. So each field is checked before it is
 // used, and no large value is fetched in place of a record.

@@ -2,7 +2,7 @@
 //
 // Keeps true
 // * A rollout is `running` only with a fresh heartbeat of its command.
-// * If the records disagree, there is no command, as in cli/delivery/rollout/takeover.py.
+// * If the records disagree, there is no command, as in tools/rollout/takeover.py.
 // * A command has only titles, ids and numbers. A shell takes each of them as one plain word.
 
 import { shown } from "../format.js";

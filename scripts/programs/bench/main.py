@@ -54,8 +54,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvp2p.cli.standard_streams import run_program
 from kvp2p.runtime import log_output
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs.bench.bar_chart import bar_chart
 from scripts.programs.bench.bench_report import text_of
 from scripts.programs.bench.effort import Effort

@@ -14,9 +14,9 @@ import signal
 import time
 from pathlib import Path
 
-from kvp2p.cli.standard_streams import run_program
 from kvp2p.client import RequestFailed
 from kvp2p.core.errors import ConfigError
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs.cluster.cluster import Cluster, master_key
 from scripts.programs.cluster_trial import directory_for_cluster
 from scripts.programs.command_line import interrupt_on, program_parser

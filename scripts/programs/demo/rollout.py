@@ -6,7 +6,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from kvp2p.cli.failures import UNDONE
+from kvp2p.tools.failures import UNDONE
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.demo.output import Summary, console, heading

@@ -21,8 +21,8 @@ from urllib.parse import quote
 from playwright.sync_api import Locator, Page, Route, expect
 
 from kvp2p import Client
-from kvp2p.cli.standard_streams import run_program
 from kvp2p.client import KeyDelete, KeyPut
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.command_line import program_parser

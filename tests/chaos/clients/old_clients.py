@@ -20,9 +20,9 @@ from typing import Any, Final, cast
 
 import trio
 
-from kvp2p.cli import failures
 from kvp2p.client import Found, KeyInfo, KeyPage, OutcomeUnknown, RequestFailed
 from kvp2p.client.steps import Response
+from kvp2p.tools import failures
 from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import python_of
 from scripts.programs.outcome_client import Acked, OutcomeClient, Refused, Unknown, WriteOutcome

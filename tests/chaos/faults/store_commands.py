@@ -13,9 +13,9 @@ from typing import Final
 
 import trio
 
-from kvp2p.cli.failures import UNFINISHED
 from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.store.reads.replica import Replica
+from kvp2p.tools.failures import UNFINISHED
 from scripts.programs.cluster.cluster import master_key
 from scripts.programs.failures import CannotError
 from tests.chaos.clients.client_sessions import CONTESTED, LASTING

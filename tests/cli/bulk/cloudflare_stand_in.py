@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from kvp2p.cli.bulk.from_cloudflare import api, source
+from kvp2p.tools.bulk.from_cloudflare import api, source
 from tests.cli.conftest import Server
 
 TOKEN = "token-of-cloudflare"

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvp2p.cli.standard_streams import Stderr
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.store.reads.replica import Replica
+from kvp2p.tools.standard_streams import Stderr
 from tests.system.cluster.rig import kvp2p_at, running_cluster
 
 pytestmark = pytest.mark.long

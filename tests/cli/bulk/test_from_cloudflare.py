@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.bulk import old_values
-from kvp2p.cli.bulk.from_cloudflare import move
-from kvp2p.cli.bulk.writes import Tally, write_all
-from kvp2p.cli.reserved_keys import CLOUDFLARE_PREFIX, IMPORT_PREFIX, is_reserved
 from kvp2p.client import KeyInfo
 from kvp2p.core.limits import HISTORY_BYTES_DEFAULT
+from kvp2p.tools.bulk import old_values
+from kvp2p.tools.bulk.from_cloudflare import move
+from kvp2p.tools.bulk.writes import Tally, write_all
+from kvp2p.tools.reserved_keys import CLOUDFLARE_PREFIX, IMPORT_PREFIX, is_reserved
 from scripts.programs.cluster.cluster import Cluster
 from tests.cli.bulk.cloudflare_stand_in import (
     CALLS_MAX,

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.bulk import writes as bulk_writes
 from kvp2p.core.limits import VALUE_BYTES_MAX
+from kvp2p.tools.bulk import writes as bulk_writes
 from tests.cli.conftest import CLOCK, version_of
 
 Run = Callable[..., Any]

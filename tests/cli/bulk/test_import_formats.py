@@ -222,8 +222,8 @@ def test_import_without_room_for_its_values_writes_nothing(
     kvp2p: Run, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     full = SimpleNamespace(TemporaryFile=lambda: Path("/dev/full").open("r+b"))  # noqa: SIM115
-    monkeypatch.setattr("kvp2p.cli.bulk.spool.tempfile", full)
-    monkeypatch.setattr("kvp2p.cli.bulk.spool._MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr("kvp2p.tools.bulk.spool.tempfile", full)
+    monkeypatch.setattr("kvp2p.tools.bulk.spool._MEMORY_BYTES_MAX", 0)
     result = imported(kvp2p, CONSUL, "--format consul")
     assert (result.status, node.requests) == (3, [])
     assert "No space left on device\nSet TMPDIR" in result.err

@@ -17,10 +17,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvp2p import Client
-from kvp2p.cli.bulk import spool
-from kvp2p.cli.bulk.formats import large_json
-from kvp2p.cli.bulk.import_mark import mark_hash
-from kvp2p.cli.bulk.spool import sorted_on_disk
+from kvp2p.tools.bulk import spool
+from kvp2p.tools.bulk.formats import large_json
+from kvp2p.tools.bulk.import_mark import mark_hash
+from kvp2p.tools.bulk.spool import sorted_on_disk
 from tests.cli.bulk.test_import_export import bulk_file
 
 Run = Callable[..., Any]

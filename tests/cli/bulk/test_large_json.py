@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from kvp2p.cli.bulk.formats import large_json
-from kvp2p.cli.bulk.formats.large_json import read_large_json
+from kvp2p.tools.bulk.formats import large_json
+from kvp2p.tools.bulk.formats.large_json import read_large_json
 
 ENTRIES = r'[ {"key": "größe \ud83d\ude00 \" and more text", "n": [-Infinity, {}]}, 12.5e+10, null]'
 DOCUMENTS = [ENTRIES, f'{{"count": 123456, "none": [ ],\n"kvs" : {ENTRIES}}} ', "{}", "7"]

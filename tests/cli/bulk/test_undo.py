@@ -16,12 +16,12 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.bulk import delete_keys, import_run, undo
-from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.client import BatchIncomplete, KeyPut, OutcomeUnknown, RequestFailed
 from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.store.tables.history_shares import size_after_drop
+from kvp2p.tools.bulk import delete_keys, import_run, undo
+from kvp2p.tools.reserved_keys import is_reserved
 from scripts.programs.cluster.cluster import Cluster
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until

@@ -1,6 +1,6 @@
 """The commands of `--check` and `--reload` have limits for their time and their output."""
 
-from kvp2p.cli.delivery.hooks import OUTPUT_BYTES_MAX, run_hook
+from kvp2p.tools.sync.hooks import OUTPUT_BYTES_MAX, run_hook
 from tests.waiting import WAIT_S
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvp2p.cli.delivery.rollout.report_scope import possible_forgers, scope_of
 from kvp2p.client import SiteAccess
+from kvp2p.tools.rollout.report_scope import possible_forgers, scope_of
 
 KEYS = ["berlin/till", "berlin-2/till", "paris/till", "removed/till", "till:/etc/till", "berlin"]
 WITHOUT_SITE = ["till:/etc/till", "berlin"]

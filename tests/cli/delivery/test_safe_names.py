@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvp2p.cli.delivery.followed_keys import StateRefused
-from kvp2p.cli.delivery.safe_names import require_paths, require_variables
+from kvp2p.tools.sync.followed_keys import StateRefused
+from kvp2p.tools.sync.safe_names import require_paths, require_variables
 
 
 @pytest.mark.parametrize(

@@ -16,11 +16,11 @@ from unittest.mock import patch
 
 import pytest
 
-from kvp2p.cli.delivery.directory.files_in_place import FilesInPlace
-from kvp2p.cli.delivery.directory.linked_files import LinkedFiles
-from kvp2p.cli.delivery.directory.open_folder import OpenFolder
-from kvp2p.cli.delivery.directory.synced_directory import FileModes, NewState, SyncedDirectory
-from kvp2p.cli.delivery.followed_keys import KeyState, StateRefused
+from kvp2p.tools.sync.directory.files_in_place import FilesInPlace
+from kvp2p.tools.sync.directory.linked_files import LinkedFiles
+from kvp2p.tools.sync.directory.open_folder import OpenFolder
+from kvp2p.tools.sync.directory.synced_directory import FileModes, NewState, SyncedDirectory
+from kvp2p.tools.sync.followed_keys import KeyState, StateRefused
 from tests.system.delivery.rig import Files, files_in, write_files
 
 OLD = {"a": b"old", "d/same": b"1", "gone": b"1", "file": b"1", "folder/x/y": b"1"}
@@ -30,7 +30,7 @@ both_layouts = pytest.mark.parametrize("is_in_place", [False, True], ids=["links
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvp2p.cli.delivery.directory.linked_files._OLD_STATE_S", 0)
+    monkeypatch.setattr("kvp2p.tools.sync.directory.linked_files._OLD_STATE_S", 0)
 
 
 def directory_at(path: Path, *, is_in_place: bool) -> SyncedDirectory:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.delivery.followed_keys import StateRefused
-from kvp2p.cli.delivery.templates import FileTemplate
+from kvp2p.tools.sync.followed_keys import StateRefused
+from kvp2p.tools.sync.templates import FileTemplate
 from tests.system.delivery.rig import write_files
 
 KEYS = {"db": b'{"port": 1}', "code": b"{{ 1 + 1 }}", "binary": b"\xff"}

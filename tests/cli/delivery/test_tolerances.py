@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvp2p.cli.delivery.rollout.records import is_tolerance, tolerated_of
+from kvp2p.tools.rollout.records import is_tolerance, tolerated_of
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from kvp2p.cli.workers.host import trim_folder
+from kvp2p.tools.workers.host import trim_folder
 
 
 def test_oldest_entries_are_removed_until_the_rest_fits(tmp_path: Path) -> None:

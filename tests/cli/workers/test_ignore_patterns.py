@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvp2p.cli.options.ignore_patterns import IgnorePatterns
+from kvp2p.tools.ignore_patterns import IgnorePatterns
 
 PATHS = ["a.js", "a.js.map", "b/", "b/a.js", "b/c/", "b/c/a.js", "c", "#x", "[a]", "A.JS"]
 

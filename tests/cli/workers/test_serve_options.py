@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.failures import USAGE
+from kvp2p.tools.failures import USAGE
 from tests.cli.conftest import Result
 
 

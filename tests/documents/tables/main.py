@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvp2p.cli.standard_streams import run_program
+from kvp2p.tools.standard_streams import run_program
 from scripts.programs import ROOT
 from scripts.programs.command_line import program_parser
 from tests.documents.tables import limits_table, metrics_table, reference_tables

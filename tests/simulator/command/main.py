@@ -40,8 +40,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from kvp2p.cli.standard_streams import run_program
 from kvp2p.core.limits import EDGES_MAX
+from kvp2p.tools.standard_streams import run_program
 from tests.simulator.command.content_seeds import CI_SEEDS, content_seeds
 from tests.simulator.command.edge_figures import show_figures
 from tests.simulator.command.grading import GRADE_SEEDS, RANGE_STEP, grade

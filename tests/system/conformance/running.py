@@ -19,7 +19,7 @@ import httpx
 import msgspec
 
 from kvp2p import Client
-from kvp2p.cli.workers.release import MANIFEST, MODULES, WorkerModule, WorkerRelease
+from kvp2p.tools.workers.release import MANIFEST, MODULES, WorkerModule, WorkerRelease
 from scripts.programs.third_party.installing import node_folder, workerd_program
 from tests.programs import KVP2P, is_listening, running_program
 from tests.system.conformance.binding_cases import BINDING_GROUPS

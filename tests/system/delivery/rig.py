@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from kvp2p import Client
-from kvp2p.cli.delivery.reports import SyncReport, parse_report
+from kvp2p.tools.sync.reports import SyncReport, parse_report
 from tests.programs import KVP2P, running_program
 from tests.waiting import WAIT_S, wait_until
 

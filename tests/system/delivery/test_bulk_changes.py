@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from kvp2p import Client
-from kvp2p.cli.bulk import one_moment
-from kvp2p.cli.bulk.spool import open_spool
-from kvp2p.cli.failures import Failure
-from kvp2p.cli.reserved_keys import is_reserved
 from kvp2p.client import KeyIncrement, KeyPage, RequestFailed
+from kvp2p.tools.bulk import one_moment
+from kvp2p.tools.bulk.spool import open_spool
+from kvp2p.tools.failures import Failure
+from kvp2p.tools.reserved_keys import is_reserved
 from tests.system.delivery.rig import Fleet, write_files
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until

@@ -12,9 +12,9 @@ import pytest
 
 import kvp2p
 from kvp2p import Client
-from kvp2p.cli.delivery.reports import SyncReport
-from kvp2p.cli.delivery.rollout.report_scope import possible_forgers
 from kvp2p.client import RequestFailed
+from kvp2p.tools.rollout.report_scope import possible_forgers
+from kvp2p.tools.sync.reports import SyncReport
 from tests.system.delivery.rig import Fleet
 from tests.system.edges.rig import EdgeCluster
 from tests.waiting import WAIT_S, wait_until

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
-from kvp2p.cli.bulk.spool import open_spool
-from kvp2p.cli.failures import Failure
+from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
+from kvp2p.tools.bulk.spool import open_spool
+from kvp2p.tools.failures import Failure
 from tests.system.delivery.rig import Files, Fleet, write_files
 
 FILES = {".gitignore": b".env\n", "config/app.conf": b"new", "config/.env": b"PASSWORD=hunter2"}
@@ -157,7 +157,7 @@ def test_checkout_in_which_git_cannot_answer_is_refused_with_the_way_on(
     elif fault == "has not answered":
         write_files(tmp_path, {"git": b"#!/bin/sh\nexec sleep 600\n"}).joinpath("git").chmod(0o700)
         monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-        monkeypatch.setattr("kvp2p.cli.bulk.formats.git_ignored._TIMEOUT_S", 0.1)
+        monkeypatch.setattr("kvp2p.tools.bulk.formats.git_ignored._TIMEOUT_S", 0.1)
     else:
         monkeypatch.setenv("PATH", str(tmp_path))
     refusal = refusal_of(config)

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from kvp2p.cli.reserved_keys import ROLLOUT_KEY, marks_incomplete
+from kvp2p.tools.reserved_keys import ROLLOUT_KEY, marks_incomplete
 from tests.system.delivery.rig import AFTER_CHANGE, Fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

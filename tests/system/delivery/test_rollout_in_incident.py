@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvp2p.cli.delivery.reports import SyncReport
+from kvp2p.tools.sync.reports import SyncReport
 from scripts.programs.other_commits import checkout_of, has_history, python_of
 from tests.programs import KVP2P
 from tests.system.delivery.rig import AFTER_CHANGE, Fleet, Running

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.failures import UNFINISHED
 from kvp2p.runtime.config import edit_settings
+from kvp2p.tools.failures import UNFINISHED
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import kvp2p_at
 from tests.system.disks.nodes import cluster_with_things, get, new_key, put

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.failures import UNDONE
 from kvp2p.testing.ports import choose_ports
+from kvp2p.tools.failures import UNDONE
 from scripts.programs.cluster.cluster import Cluster
 from tests.documents.test_documents import DOCS, code_blocks
 from tests.programs import is_listening

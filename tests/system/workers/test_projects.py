@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.failures import REFUSED, USAGE
 from kvp2p.testing.ports import choose_ports
+from kvp2p.tools.failures import REFUSED, USAGE
 from scripts.programs.third_party.installing import NPM, installed, with_node
 from tests.system.conformance.running import wrangler_variables
 from tests.system.delivery.rig import files_in, write_files

@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from kvp2p import Client
-from kvp2p.cli.delivery.followed_keys import QUIET_MS_DEFAULT
-from kvp2p.cli.delivery.reports import parse_report
-from kvp2p.cli.failures import UNDONE
+from kvp2p.tools.failures import UNDONE
+from kvp2p.tools.sync.followed_keys import QUIET_MS_DEFAULT
+from kvp2p.tools.sync.reports import parse_report
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_most, quantiles_ms
 from scripts.programs.cluster.cluster import Cluster

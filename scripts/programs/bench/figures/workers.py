@@ -11,9 +11,9 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
-from kvp2p.cli.workers.release import MODULES, WorkerModule, WorkerRelease, write_manifest
-from kvp2p.cli.workers.workerd_config import COMPATIBILITY_DATE
 from kvp2p.testing.ports import choose_ports
+from kvp2p.tools.workers.release import MODULES, WorkerModule, WorkerRelease, write_manifest
+from kvp2p.tools.workers.workerd_config import COMPATIBILITY_DATE
 from scripts.programs.bench.effort import Effort
 from scripts.programs.bench.results import CannotMeasure, Figure, Row, Spread, at_least, at_most
 from scripts.programs.cluster.cluster import Cluster

@@ -1,0 +1,60 @@
+"""The loop of `sync` and `worker serve`: lock a directory, repeat a step, and report each result.
+
+Keeps true: only a signal ends the report. After any other end, the report expires.
+"""
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+from kvp2p.cli.session import Session
+from kvp2p.tools.failures import REFUSED, Failure
+from kvp2p.tools.sync.directory.synced_directory import SyncedDirectory
+from kvp2p.tools.sync.followed_keys import StateRefused
+from kvp2p.tools.sync.hooks import reap_orphans
+from kvp2p.tools.sync.reports import Reporter, SyncReport
+
+
+@contextmanager
+def locked(directory: SyncedDirectory) -> Iterator[Callable[[], bool]]:
+    """Lock a directory as `SyncedDirectory.locked` does. Raises Failure if that is not possible."""
+    with ExitStack() as stack:
+        try:
+            has_lock = stack.enter_context(directory.locked())
+        except (OSError, StateRefused) as error:
+            message = f"cannot use {directory.path}: {error}"
+            raise Failure(REFUSED, "bad_directory", message) from error
+        yield has_lock
+
+
+def reporter_for(
+    stack: ExitStack,
+    session: Session,
+    directory: SyncedDirectory,
+    namespace: str | None,
+    name: str | None,
+    lifetime_s: int,
+) -> Reporter | None:
+    """Return the reporter for the options, if they ask for one. Its client closes with `stack`."""
+    if namespace is None:
+        return None
+    # A client of its own, because at an older node all reads wait for the last write.
+    writer = stack.enter_context(session.client())
+    name = name or f"{socket.gethostname()}:{directory.path}"
+    return Reporter(writer, namespace, name, lifetime_s)
+
+
+def sync_while(
+    has_lock: Callable[[], bool], step: Callable[[], SyncReport], reporter: Reporter | None
+) -> None:
+    """Repeat a step and send its report, until the directory is lost or a signal comes."""
+    try:
+        while has_lock():
+            report = step()
+            reap_orphans()
+            if reporter is not None:
+                reporter.update(report)
+    except KeyboardInterrupt, SystemExit:  # only a signal is a clean end
+        if reporter is not None:
+            reporter.end()
+        raise
