@@ -20,12 +20,12 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Final, Self
 
-from kvp2p.client.documents import Change, KeyInfo, KeyPage, Namespace
 from kvp2p.client.failover import fork_safe_lock
 from kvp2p.core.data.row import decode_headers
 from kvp2p.core.errors import ConfigError, RequestError, StoreError
 from kvp2p.core.ids import ID_BYTES, AccountId
 from kvp2p.core.limits import LIST_KEYS_MAX
+from kvp2p.schema.documents import Change, KeyInfo, KeyPage, Namespace
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica, ReplicaChange
 

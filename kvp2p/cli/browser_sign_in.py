@@ -18,8 +18,8 @@ from socketserver import ThreadingTCPServer
 from typing import Final
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from kvp2p.client.admin_documents import SignInTerms
 from kvp2p.net.addresses import LOOPBACK, is_loopback
+from kvp2p.schema.admin_documents import SignInTerms
 from kvp2p.tools.failures import REFUSED, Failure, usage
 from kvp2p.tools.output import say
 

@@ -25,10 +25,10 @@ from msgspec import ValidationError, convert, to_builtins
 
 from kvp2p.cli.parameters import Option
 from kvp2p.client import OutcomeUnknown, RequestFailed
-from kvp2p.client.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.client.tokens.sources import TOKEN_FILE_IGNORED, HeldToken, TokenSource
 from kvp2p.core.errors import ConfigError
 from kvp2p.net.addresses import URL_DEFAULT, parse_data_url
+from kvp2p.schema.admin_documents import Health, ListedMember, NodeStatus
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, interrupted, refused, unknown, usage
 from kvp2p.tools.output import say
 

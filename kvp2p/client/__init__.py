@@ -5,7 +5,25 @@ The two clients are in `client.py`. They are not imported here, because a node n
 documents.
 """
 
-from kvp2p.client.documents import (
+from kvp2p.client.errors import (
+    BatchIncomplete,
+    ConditionFailed,
+    NotArrived,
+    OutcomeUnknown,
+    RequestFailed,
+    Unavailable,
+)
+from kvp2p.client.steps import FileChanged
+from kvp2p.core.errors import (
+    ConfigError,
+    KvError,
+    RequestError,
+    StoreCorrupt,
+    StoreError,
+    StoreVersionError,
+    ValueUnavailable,
+)
+from kvp2p.schema.documents import (
     Arrival,
     Author,
     Change,
@@ -25,25 +43,7 @@ from kvp2p.client.documents import (
     ValueInfo,
     WrittenVersion,
 )
-from kvp2p.client.errors import (
-    BatchIncomplete,
-    ConditionFailed,
-    NotArrived,
-    OutcomeUnknown,
-    RequestFailed,
-    Unavailable,
-)
-from kvp2p.client.outbox_documents import OutboxPage, OutboxSummary, Queued, QueuedWrite
-from kvp2p.client.steps import FileChanged
-from kvp2p.core.errors import (
-    ConfigError,
-    KvError,
-    RequestError,
-    StoreCorrupt,
-    StoreError,
-    StoreVersionError,
-    ValueUnavailable,
-)
+from kvp2p.schema.outbox_documents import OutboxPage, OutboxSummary, Queued, QueuedWrite
 
 __all__ = [
     "Arrival",

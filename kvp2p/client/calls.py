@@ -19,7 +19,16 @@ import msgspec
 from msgspec import UNSET
 
 from kvp2p.client import steps
-from kvp2p.client.admin_documents import (
+from kvp2p.client.errors import NotArrived, RequestFailed, Unavailable, failure_of
+from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
+from kvp2p.client.idempotency import KeyedWrite
+from kvp2p.client.many_writes import ManyWrites
+from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series
+from kvp2p.client.watching import ValueFetcher, watch_events
+from kvp2p.core.data.row import VALUE_HEADERS
+from kvp2p.core.ids import LOOKS_LIKE_ID
+from kvp2p.core.limits import ATOMIC_BYTES_MAX, BUCKET_THRESHOLD_BYTES_DEFAULT, VALUE_BYTES_MAX
+from kvp2p.schema.admin_documents import (
     EdgeList,
     EdgeSettings,
     Health,
@@ -28,8 +37,8 @@ from kvp2p.client.admin_documents import (
     SiteList,
     SiteSettings,
 )
-from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
-from kvp2p.client.documents import (
+from kvp2p.schema.admin_requests import EdgeChangeRequest, EpochRequest, SiteRequest
+from kvp2p.schema.documents import (
     Arrival,
     Change,
     Found,
@@ -51,16 +60,7 @@ from kvp2p.client.documents import (
     page_at,
     past_version_of,
 )
-from kvp2p.client.errors import NotArrived, RequestFailed, Unavailable, failure_of
-from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
-from kvp2p.client.idempotency import KeyedWrite
-from kvp2p.client.many_writes import ManyWrites
-from kvp2p.client.outbox_documents import OutboxPage, Queued, QueuedWrite
-from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series
-from kvp2p.client.watching import ValueFetcher, watch_events
-from kvp2p.core.data.row import VALUE_HEADERS
-from kvp2p.core.ids import LOOKS_LIKE_ID
-from kvp2p.core.limits import ATOMIC_BYTES_MAX, BUCKET_THRESHOLD_BYTES_DEFAULT, VALUE_BYTES_MAX
+from kvp2p.schema.outbox_documents import OutboxPage, Queued, QueuedWrite
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change

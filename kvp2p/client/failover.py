@@ -24,7 +24,6 @@ import msgspec
 
 from kvp2p.client import steps
 from kvp2p.client.addresses import ALTERNATIVES_S, SILENT_S, Addresses, StartProbe
-from kvp2p.client.documents import Namespace
 from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.idempotency import SHARE_FULL, WITHOUT_KEY_S, KeyedWrite
 from kvp2p.client.own_writes import NAMES_MAX, OwnWrites
@@ -32,6 +31,7 @@ from kvp2p.client.plain_http import PlainAddresses
 from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
 from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
+from kvp2p.schema.documents import Namespace
 
 # Guesses. A new leader takes over within a second or a few.
 PAUSE_S_MIN: Final = 0.1

@@ -16,7 +16,6 @@ from typing import Final
 
 import msgspec
 
-from kvp2p.client.documents import KeyDelete, KeyPut, WrittenVersion, operation_document
 from kvp2p.client.errors import (
     BatchIncomplete,
     OutcomeUnknown,
@@ -27,6 +26,7 @@ from kvp2p.client.errors import (
 from kvp2p.client.failover import Nodes, Rounds, target_of
 from kvp2p.client.steps import Headers, Plan, Response
 from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX
+from kvp2p.schema.documents import KeyDelete, KeyPut, WrittenVersion, operation_document
 
 # About one write of the leader. So several batches fit into the share of a token.
 BATCH_BYTES: Final = BATCH_BODY_BYTES_MAX // 2

@@ -44,11 +44,11 @@ from urllib.parse import quote
 
 import anyio
 
-from kvp2p.client.documents import Change, change_of
 from kvp2p.client.errors import RequestFailed, Unavailable
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, fork_safe_lock, target_of
 from kvp2p.client.steps import Deliver, Pause, Series
 from kvp2p.client.watching import KeptPosition, ValueFetcher, watch_events
+from kvp2p.schema.documents import Change, change_of
 
 # Guesses.
 KEY_OVERHEAD_BYTES: Final = 400  # the objects of one key

@@ -21,7 +21,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, get_args
 
-from kvp2p.client.documents import Change, EventKind, change_of
 from kvp2p.client.errors import ConditionFailed, RequestFailed, Unavailable, failure_of, is_foreign
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, Rounds, target_of
 from kvp2p.client.steps import (
@@ -37,6 +36,7 @@ from kvp2p.client.steps import (
     Step,
 )
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
+from kvp2p.schema.documents import Change, EventKind, change_of
 
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]

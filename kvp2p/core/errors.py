@@ -111,7 +111,7 @@ class TlsFailed(KvError):
 class RequestError(KvError):
     """The request of a client is invalid.
 
-    `code` tells programs what is wrong; `http/error_statuses.py` lists the codes. If the
+    `code` tells programs what is wrong; `schema/error_statuses.py` lists the codes. If the
     request exceeds a limit, `limit` is that limit, and `given` is the number in the request. A
     client that may retry should wait for `retry_after_s`, or for a second if it is 0.
     """

@@ -10,7 +10,6 @@ from base64 import b64encode
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from kvp2p.client.outbox_documents import OutboxOrigin, QueuedWrite
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.operations import NO_IDEMPOTENCY_KEY, Condition, Delete, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxTable, WriteId, decode_entry
@@ -18,6 +17,7 @@ from kvp2p.core.data.row import decode_headers, split_metadata
 from kvp2p.core.edges.messages import EdgeCertificate, decode_signed
 from kvp2p.core.edges.outbox.store import first_kept_after, outbox_tables
 from kvp2p.core.state.store_port import ReadTransaction
+from kvp2p.schema.outbox_documents import OutboxOrigin, QueuedWrite
 
 _TABLE_OF_STATE = {
     "waiting": OutboxTable.WAITING,

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import msgspec
 
-from kvp2p.client.outbox_documents import OutboxExport, OutboxOrigin, QueuedWrite, export_of
 from kvp2p.core.data.outbox import OutboxTable, WriteId, decode_entry
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.errors import StoreError
 from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY
 from kvp2p.runtime.outbox_listing import describe_entry, origin_of
+from kvp2p.schema.outbox_documents import OutboxExport, OutboxOrigin, QueuedWrite, export_of
 from kvp2p.store.file_locks import running_supervisor
 from kvp2p.store.lmdb_environment import file_key
 from kvp2p.store.lmdb_store import LmdbStore

@@ -18,11 +18,11 @@ import trio
 
 from kvp2p.client import Found, KeyPage, Namespace, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.calls import put_headers
-from kvp2p.client.documents import key_page
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.many_writes import key_ends
 from kvp2p.client.steps import ConnectionLost, Headers, NotSent, Response
+from kvp2p.schema.documents import key_page
 from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 
 _NODE = "the node"

@@ -19,7 +19,7 @@ import pytest
 from kvp2p.cli.main import main
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.tools.bulk import writes as bulk_writes
-from tests.client.status.statuses import PLACE
+from tests.schema.status.statuses import PLACE
 
 TOKEN = "kv_secret"
 CLOCK = 4_000_000_000  # the time at the fake node, in unix seconds

@@ -13,11 +13,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvp2p.client.admin_documents import ArchiveStatus
-from kvp2p.client.status.wording import shown_time
 from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal
+from kvp2p.schema.admin_documents import ArchiveStatus
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.server.offline import restore_archive as restore
 from kvp2p.server.offline.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store

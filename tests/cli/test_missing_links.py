@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.admin_documents import LinkedMember, ListedMember, MemberReport, NodeStatus
-from kvp2p.client.status.members import (
+from kvp2p.schema.admin_documents import LinkedMember, ListedMember, MemberReport, NodeStatus
+from kvp2p.schema.status.members import (
     Answer,
     cuts,
     missing_links,
@@ -15,7 +15,7 @@ from kvp2p.client.status.members import (
     unlinked_pairs,
     with_status,
 )
-from kvp2p.client.status.report import State, remarks_about, state_of
+from kvp2p.schema.status.report import State, remarks_about, state_of
 
 Run = Callable[..., Any]
 

@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import pytest
 
-from kvp2p.client.status.wording import shown_time
 from kvp2p.core.data.admission import JOIN_PREFIX
 from kvp2p.core.data.row import is_value
 from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import system_rows_under
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.server.offline.data_directory import create_edge, create_member
 from kvp2p.store.reads.replica import Replica
 from kvp2p.testing.ports import choose_ports

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Struct, structs
 
-from kvp2p.client import admin_documents
+from kvp2p.schema import admin_documents
 
 # A client must not mistake these for fields of its own objects.
 FIELDS = {"later": {"nested": [1, None]}, "type": "later"}

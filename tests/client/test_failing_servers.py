@@ -97,7 +97,7 @@ def test_help_shows_what_the_calls_return() -> None:
         "linearizable: bool = False) -> bytes | None"
     )
     assert str(inspect.signature(AsyncClient.watch)).endswith(
-        "-> collections.abc.AsyncIterator[kvp2p.client.documents.Change]"
+        "-> collections.abc.AsyncIterator[kvp2p.schema.documents.Change]"
     )
 
 

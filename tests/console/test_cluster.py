@@ -56,7 +56,7 @@ def test_plots_add_up_the_intervals_of_all_nodes(page: Page, node: Node) -> None
 
 
 def test_cluster_page_shows_the_release_and_the_cluster_version(page: Page, node: Node) -> None:
-    """The same remark has the next step of an upgrade: see tests/client/status/test_releases.py."""
+    """The same remark has the next step of an upgrade: see tests/schema/status/test_releases.py."""
     sign_in(page, node.url, node.token, "cluster")
     expect(page.get_by_label("Remarks")).to_contain_text(
         f"The release is {__version__}, and the cluster version is {CLUSTER_VERSIONS.newest}."

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from kvp2p.client import admin_requests
 from kvp2p.core import limits
+from kvp2p.schema import admin_requests
 from scripts.programs import ROOT
 from tests.documents.tables.limits_table import SECTIONS
 from tests.documents.tables.main import TABLES, main

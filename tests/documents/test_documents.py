@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import httpx
 import pytest
 
-from kvp2p.client.status.wording import shown_time
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.testing.ports import choose_ports
 from kvp2p.version import __version__
 from scripts.programs.cluster.cluster import Cluster

@@ -7,7 +7,7 @@ from urllib.parse import quote
 from msgspec import Struct
 
 from kvp2p.cli.session import Session
-from kvp2p.client.admin_documents import AccessList, Grant, TokenInfo
+from kvp2p.schema.admin_documents import AccessList, Grant, TokenInfo
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import shown
 

@@ -14,15 +14,15 @@ from msgspec import Struct, field
 
 from kvp2p.cli.parameters import Argument
 from kvp2p.cli.session import Session
-from kvp2p.client.admin_documents import (
+from kvp2p.net.addresses import is_loopback
+from kvp2p.schema.admin_documents import (
     AuthorityInfo,
     EdgeTotals,
     LeaderInfo,
     MemberInfo,
     MemberReport,
 )
-from kvp2p.client.status.members import ANSWER_TIMEOUT_S, with_status
-from kvp2p.net.addresses import is_loopback
+from kvp2p.schema.status.members import ANSWER_TIMEOUT_S, with_status
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, usage
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id

@@ -9,11 +9,11 @@ from typing import Final
 from msgspec import structs
 
 from kvp2p.cli.session import Session
-from kvp2p.client.admin_documents import BucketStatus
-from kvp2p.client.admin_requests import ArchiveRequest, BucketRequest
-from kvp2p.client.status.bucket import shown_move
 from kvp2p.core.errors import ArchiveError
 from kvp2p.runtime.objects.bucket_urls import checked_url
+from kvp2p.schema.admin_documents import BucketStatus
+from kvp2p.schema.admin_requests import ArchiveRequest, BucketRequest
+from kvp2p.schema.status.bucket import shown_move
 from kvp2p.tools.failures import NOT_WELL, REFUSED, Failure, usage
 from kvp2p.tools.output import confirm, say, text_progress
 

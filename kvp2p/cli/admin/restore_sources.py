@@ -19,10 +19,10 @@ from kvp2p.cli.options.local_node import absolute_key_file
 from kvp2p.cli.options.times import parse_time
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import print_json
-from kvp2p.client.status.lost_edges import notes_after_restore
-from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.core.errors import ArchiveError, ConfigError, MasterKeyError, ObjectTooNew
 from kvp2p.core.ids import version_ms
+from kvp2p.schema.status.lost_edges import notes_after_restore
+from kvp2p.schema.status.wording import counted, shown_time
 from kvp2p.tools.failures import REFUSED, Failure, usage
 from kvp2p.tools.output import byte_progress, say
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvp2p.client.status.wording import shown_time
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.tools.output import confirm, say, shown
 
 if TYPE_CHECKING:

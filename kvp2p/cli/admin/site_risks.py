@@ -15,9 +15,9 @@ from typing import Final
 from kvp2p.cli.options.rights import warn_of_open_prefixes
 from kvp2p.cli.session import Session
 from kvp2p.client import Namespace
-from kvp2p.client.admin_documents import NamespaceQuota, SiteSettings
 from kvp2p.core.data.edges import matches_title
 from kvp2p.core.data.sites import Rights
+from kvp2p.schema.admin_documents import NamespaceQuota, SiteSettings
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import say, shown
 

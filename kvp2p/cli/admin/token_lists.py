@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvp2p.cli.session import Session
-from kvp2p.client.admin_documents import TokenInfo, TokenList
+from kvp2p.schema.admin_documents import TokenInfo, TokenList
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import columns_shown, print_table, say
 

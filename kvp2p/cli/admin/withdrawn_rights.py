@@ -4,11 +4,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from kvp2p.client import Namespace
-from kvp2p.client.admin_documents import SiteSettings
-from kvp2p.client.status.edges import patterns_by_right, some_of
 from kvp2p.core.data.edges import matches_title
 from kvp2p.core.data.sites import Rights, prefix_pairs
 from kvp2p.core.ids import LOOKS_LIKE_ID
+from kvp2p.schema.admin_documents import SiteSettings
+from kvp2p.schema.status.edges import patterns_by_right, some_of
 from kvp2p.tools.output import confirm, say
 
 _WARNINGS_MAX: Final = 10  # the table of an import has all sites

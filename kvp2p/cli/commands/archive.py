@@ -27,13 +27,13 @@ from kvp2p.cli.admin.restore_sources import (
 from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import ArchiveStatus
-from kvp2p.client.admin_requests import ArchiveRequest
-from kvp2p.client.status.archive import archive_problem, describe_archive
-from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectTooNew, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX, ARCHIVE_RETENTION_SECONDS_MIN
+from kvp2p.schema.admin_documents import ArchiveStatus
+from kvp2p.schema.admin_requests import ArchiveRequest
+from kvp2p.schema.status.archive import archive_problem, describe_archive
+from kvp2p.schema.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.tools.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.tools.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.tools.standard_streams import exiting_on_signals

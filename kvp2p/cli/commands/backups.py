@@ -40,8 +40,8 @@ from kvp2p.cli.options.local_node import (
 )
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
-from kvp2p.client.status.lost_edges import notes_after_restore
-from kvp2p.client.status.wording import counted, listed, shown_size, shown_time
+from kvp2p.schema.status.lost_edges import notes_after_restore
+from kvp2p.schema.status.wording import counted, listed, shown_size, shown_time
 from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, usage
 from kvp2p.tools.output import byte_progress, exit_code_kept, say, shown
 

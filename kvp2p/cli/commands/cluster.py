@@ -1,6 +1,6 @@
 """`kvp2p status`, `member`, `join-token` and `cluster`: the members, their version and authority.
 
-Decides: the exit code of `status`. Its table and the sentences below it come from `client/status/`.
+Decides: the exit code of `status`. Its table and the sentences below it come from `schema/status/`.
 `join-token create` and `cluster ca` print only the token or the certificates to stdout, so that
 scripts can pass them on.
 """
@@ -19,7 +19,9 @@ from kvp2p.cli.admin.members import Node, ask_cluster, ask_members, find_member,
 from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import (
+from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
+from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
+from kvp2p.schema.admin_documents import (
     AuthorityInfo,
     Finalization,
     JoinTokenInfo,
@@ -28,15 +30,15 @@ from kvp2p.client.admin_documents import (
     NewJoinToken,
     SettingsInfo,
 )
-from kvp2p.client.admin_requests import (
+from kvp2p.schema.admin_requests import (
     FinalizeRequest,
     JoinTokenRequest,
     RotationRequest,
     SettingsRequest,
 )
-from kvp2p.client.status.edges import some_of
-from kvp2p.client.status.members import ANSWER_TIMEOUT_S
-from kvp2p.client.status.report import (
+from kvp2p.schema.status.edges import some_of
+from kvp2p.schema.status.members import ANSWER_TIMEOUT_S
+from kvp2p.schema.status.report import (
     COLUMNS,
     EDGE_COLUMNS,
     State,
@@ -46,9 +48,7 @@ from kvp2p.client.status.report import (
     row_of_edge,
     state_of,
 )
-from kvp2p.client.status.wording import counted, fault, listed, shown_duration
-from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
-from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
+from kvp2p.schema.status.wording import counted, fault, listed, shown_duration
 from kvp2p.tools.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import columns_shown, confirm, exit_code_kept, print_table, say
 

@@ -18,8 +18,8 @@ from kvp2p.cli.options.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, check_version, print_json, with_session
 from kvp2p.client import Found, PastVersion, RequestFailed
-from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
+from kvp2p.schema.status.wording import listed
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.tools.output import columns_shown, moment, print_table, say, shown, without_none
 

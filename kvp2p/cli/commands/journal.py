@@ -19,10 +19,10 @@ from kvp2p.cli.admin.members import ask_members, find_member, session_with
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import JournalRow, JournalStep, MemberInfo
-from kvp2p.client.admin_requests import DiscardRequest
-from kvp2p.client.status.wording import counted, listed
 from kvp2p.core.ids import Version
+from kvp2p.schema.admin_documents import JournalRow, JournalStep, MemberInfo
+from kvp2p.schema.admin_requests import DiscardRequest
+from kvp2p.schema.status.wording import counted, listed
 from kvp2p.tools.bulk.journal_export import COLUMNS, JournalExport, cells_of
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, not_written, usage

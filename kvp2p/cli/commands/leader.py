@@ -17,12 +17,12 @@ from msgspec import structs
 from kvp2p.cli.admin.members import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
-from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
-from kvp2p.client.status.leadership import may_elect, possible_losses
-from kvp2p.client.status.lost_edges import RESEND_NOTE
-from kvp2p.client.status.members import Answer, answers_in
-from kvp2p.client.status.wording import counted, listed
+from kvp2p.schema.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
+from kvp2p.schema.admin_requests import NodeRequest, SettingsRequest
+from kvp2p.schema.status.leadership import may_elect, possible_losses
+from kvp2p.schema.status.lost_edges import RESEND_NOTE
+from kvp2p.schema.status.members import Answer, answers_in
+from kvp2p.schema.status.wording import counted, listed
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import confirm, say
 

@@ -34,10 +34,10 @@ from kvp2p.cli.options.local_node import (
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client import OutboxSummary
-from kvp2p.client.status.edges import SAVE_OUTBOX, shown_outbox
-from kvp2p.client.status.wording import shown_size
 from kvp2p.core.errors import JoinUnconfirmed
 from kvp2p.net.tls.names import advice_on_missing
+from kvp2p.schema.status.edges import SAVE_OUTBOX, shown_outbox
+from kvp2p.schema.status.wording import shown_size
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import (
     byte_progress,

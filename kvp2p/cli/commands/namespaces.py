@@ -17,7 +17,14 @@ from kvp2p.cli.admin.withdrawn_rights import rights_by_name
 from kvp2p.cli.options.times import parse_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import (
+from kvp2p.core.data.edges import matches_title
+from kvp2p.core.ids import LOOKS_LIKE_ID
+from kvp2p.core.limits import (
+    BUCKET_THRESHOLD_BYTES_MAX,
+    BUCKET_THRESHOLD_BYTES_MIN,
+    KEEP_DELETED_S_MAX,
+)
+from kvp2p.schema.admin_documents import (
     AccountInfo,
     AccountList,
     DeletedNamespace,
@@ -27,7 +34,7 @@ from kvp2p.client.admin_documents import (
     NamespaceStorage,
     SettingsInfo,
 )
-from kvp2p.client.admin_requests import (
+from kvp2p.schema.admin_requests import (
     AccountRequest,
     FlagsRequest,
     NamespaceQuotaRequest,
@@ -37,18 +44,11 @@ from kvp2p.client.admin_requests import (
     StorageRequest,
     TitleRequest,
 )
-from kvp2p.client.documents import Namespace, SiteAccess
-from kvp2p.client.status.bucket import shown_storage
-from kvp2p.client.status.edges import some_of
-from kvp2p.client.status.quotas import used_of_quota
-from kvp2p.client.status.wording import counted, shown_duration, shown_size, shown_time
-from kvp2p.core.data.edges import matches_title
-from kvp2p.core.ids import LOOKS_LIKE_ID
-from kvp2p.core.limits import (
-    BUCKET_THRESHOLD_BYTES_MAX,
-    BUCKET_THRESHOLD_BYTES_MIN,
-    KEEP_DELETED_S_MAX,
-)
+from kvp2p.schema.documents import Namespace, SiteAccess
+from kvp2p.schema.status.bucket import shown_storage
+from kvp2p.schema.status.edges import some_of
+from kvp2p.schema.status.quotas import used_of_quota
+from kvp2p.schema.status.wording import counted, shown_duration, shown_size, shown_time
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.tools.output import confirm, print_table, say
 

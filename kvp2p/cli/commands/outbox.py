@@ -16,10 +16,10 @@ from kvp2p.cli.options.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import OutboxPage, QueuedWrite
-from kvp2p.client.outbox_documents import OutboxExport, export_of
-from kvp2p.client.status.edges import shown_outbox
-from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.extras import require_extra
+from kvp2p.schema.outbox_documents import OutboxExport, export_of
+from kvp2p.schema.status.edges import shown_outbox
+from kvp2p.schema.status.wording import counted, shown_time
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, not_written, refused, usage
 from kvp2p.tools.output import confirm, count_progress, print_table, say, shown

@@ -18,16 +18,16 @@ from msgspec import structs
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, report, with_session
-from kvp2p.client.admin_requests import ExportedWriteRequest, OutboxImportRequest
-from kvp2p.client.outbox_documents import (
+from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
+from kvp2p.schema.admin_requests import ExportedWriteRequest, OutboxImportRequest
+from kvp2p.schema.outbox_documents import (
     ImportedWrite,
     OutboxExport,
     OutboxImportResult,
     QueuedWrite,
 )
-from kvp2p.client.status.lost_edges import KEEP_EXPORT_NOTE
-from kvp2p.client.status.wording import counted
-from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
+from kvp2p.schema.status.lost_edges import KEEP_EXPORT_NOTE
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import count_progress, print_table, say, shown
 

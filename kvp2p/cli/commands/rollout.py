@@ -28,7 +28,7 @@ from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.client.status.wording import shown_duration
+from kvp2p.schema.status.wording import shown_duration
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.bulk.writes import RETRY_S

@@ -20,14 +20,14 @@ from kvp2p.cli.options.rights import parse_write_prefixes
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import Namespace
-from kvp2p.client.admin_documents import EdgeList, SiteSettings
-from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
-from kvp2p.client.status.edges import patterns_by_right, removal_warnings, shown_rights, some_of
-from kvp2p.client.status.wording import counted
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
 from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
+from kvp2p.schema.admin_documents import EdgeList, SiteSettings
+from kvp2p.schema.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
+from kvp2p.schema.status.edges import patterns_by_right, removal_warnings, shown_rights, some_of
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.writes import batches_of
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import confirm, print_table, say

@@ -26,8 +26,8 @@ from kvp2p.cli.options.sync import (
 )
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Token, Url, session_of
-from kvp2p.client.status.wording import counted
 from kvp2p.runtime.log_stream import stderr_without_waiting
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import INTERRUPTED, NOT_WELL, REFUSED, Failure, usage
 from kvp2p.tools.output import say
 from kvp2p.tools.standard_streams import exiting_on_signals

@@ -16,12 +16,12 @@ from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
-from kvp2p.client.admin_documents import SignedOut, TrustInfo, TrustList
-from kvp2p.client.admin_requests import SignOutRequest, TrustKeysRequest, TrustRequest
-from kvp2p.client.status.edges import some_of
-from kvp2p.client.status.trust import shown_claims, shown_rule_rights
-from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core import limits
+from kvp2p.schema.admin_documents import SignedOut, TrustInfo, TrustList
+from kvp2p.schema.admin_requests import SignOutRequest, TrustKeysRequest, TrustRequest
+from kvp2p.schema.status.edges import some_of
+from kvp2p.schema.status.trust import shown_claims, shown_rule_rights
+from kvp2p.schema.status.wording import counted, listed, shown_duration
 from kvp2p.tools.failures import Failure, usage
 from kvp2p.tools.output import confirm, moment, print_table, say, shown
 

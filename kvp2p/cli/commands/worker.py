@@ -22,9 +22,9 @@ from kvp2p.cli.options.sync import ReportLifetime, ReportName, Reports
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.client import RequestFailed, Unavailable
-from kvp2p.client.status.wording import counted
 from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.runtime.log_stream import stderr_without_waiting
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
 from kvp2p.tools.output import say
 from kvp2p.tools.standard_streams import exiting_on_signals

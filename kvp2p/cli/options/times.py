@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
 
-from kvp2p.client.status.wording import shown_duration, shown_time
+from kvp2p.schema.status.wording import shown_duration, shown_time
 from kvp2p.tools.failures import usage
 
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -12,9 +12,9 @@ from msgspec import to_builtins
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Session
 from kvp2p.client import Arrival, NotArrived
-from kvp2p.client.status.arrival import describe_arrival, describe_missing
-from kvp2p.client.status.wording import counted
 from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.schema.status.arrival import describe_arrival, describe_missing
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import INTERRUPTED, NOT_WELL, Failure, usage
 from kvp2p.tools.output import say, text_progress
 

@@ -22,7 +22,6 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
-from kvp2p.client.admin_documents import Health, SignedIn, SignInTerms
 from kvp2p.client.errors import RequestFailed
 from kvp2p.client.failover import fork_safe_lock
 from kvp2p.client.steps import Headers, Pause, Plan, Response
@@ -46,6 +45,7 @@ from kvp2p.client.tokens.sources import (
 )
 from kvp2p.core.errors import ConfigError
 from kvp2p.path_checks import exists
+from kvp2p.schema.admin_documents import Health, SignedIn, SignInTerms
 
 VARIABLES: Final = ("KVP2P_TOKEN", "KVP2P_TOKEN_FILE", "KVP2P_JWT_FILE")  # the first one counts
 

@@ -39,7 +39,7 @@ _IN_STREAMS: Final = (CLUSTER_VERSION_KEY, NAMESPACE_PREFIX, REVOKED_PREFIX, TOK
 
 
 class Reason(StrEnum):
-    """Why a node does not count. `client/status/arrival.py` has a sentence for each."""
+    """Why a node does not count. `schema/status/arrival.py` has a sentence for each."""
 
     NO_ANSWER = "no_answer"
     NO_LEADER = "no_leader"

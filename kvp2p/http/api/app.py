@@ -20,8 +20,6 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import NodeStatus
-from kvp2p.client.status.tokens import NAMED_MAX
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.shown import Shown, shown_by_member
@@ -74,6 +72,8 @@ from kvp2p.runtime.ipc.member_documents import MemberDocuments
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, expiring_tokens
 from kvp2p.runtime.tokens.token_limits import SharedRates
+from kvp2p.schema.admin_documents import NodeStatus
+from kvp2p.schema.status.tokens import NAMED_MAX
 from kvp2p.store.reads.replica import Replica
 
 # These metrics are 0 until the bucket process has started.

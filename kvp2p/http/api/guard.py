@@ -26,7 +26,6 @@ from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.http.api.json_responses import begin_write, has_begun_write
 from kvp2p.http.api.request_arrival import received_bytes
 from kvp2p.http.cloudflare.credentials import bearer_of
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import AuditLog, Operation
 from kvp2p.runtime.ipc.node_client import NodeClient
@@ -34,6 +33,7 @@ from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.runtime.tokens.token_check import TokenChecker, member_required
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules, describe_address, is_allowed
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 from kvp2p.store.reads.replica import Replica
 
 _ENTRY: Final = "kvp2p.guarded"

@@ -1,6 +1,6 @@
 """The JSON of the api process: bodies of requests, responses, and errors.
 
-Decides: the JSON of an error. Codes and statuses are in `http/error_statuses.py`, which the
+Decides: the JSON of an error. Codes and statuses are in `schema/error_statuses.py`, which the
 gateways use, too.
 Keeps true: I10. If a bug ends a request after its write was sent, the response says that the
 outcome is unknown.
@@ -19,9 +19,9 @@ from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import API_BODY_BYTES_MAX
 from kvp2p.http.api.request_arrival import may_be_old
-from kvp2p.http.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
 from kvp2p.http.json_text import strict_json
 from kvp2p.runtime.secret_hiding import hide_secrets
+from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
 
 _WRITE_SENT: Final = "kvp2p.write_sent"
 

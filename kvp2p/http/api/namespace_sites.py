@@ -18,7 +18,6 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.documents import NamespaceSites, SiteAccess
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import WAITS_MAX
@@ -26,6 +25,7 @@ from kvp2p.http.api.admin.edges import EdgeSurvey
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded
 from kvp2p.runtime.tokens.fair_shares import Shares
+from kvp2p.schema.documents import NamespaceSites, SiteAccess
 
 _HEADERS: Final = {"Cache-Control": "no-store"}
 

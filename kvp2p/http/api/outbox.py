@@ -18,13 +18,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.outbox_documents import (
-    OutboxOrigin,
-    OutboxPage,
-    OutboxSummary,
-    Queued,
-    QueuedWrite,
-)
 from kvp2p.core.data.operations import Put, without_version
 from kvp2p.core.data.outbox import WRITE_ID_BYTES, OutboxEntry, WriteId, key_from_id
 from kvp2p.core.data.system_rows import Permission, Token
@@ -47,6 +40,13 @@ from kvp2p.runtime.outbox_listing import (
     state_of_entry,
 )
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.schema.outbox_documents import (
+    OutboxOrigin,
+    OutboxPage,
+    OutboxSummary,
+    Queued,
+    QueuedWrite,
+)
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.replica import View
 from kvp2p.store.tables.store_format import format_in

@@ -13,7 +13,7 @@ from contextlib import suppress
 import trio
 
 from kvp2p.core.errors import RequestError
-from kvp2p.http.error_statuses import ERROR_STATUSES
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 
 
 async def refuse_all(listener: socket.socket, error: RequestError) -> None:

@@ -20,8 +20,6 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.documents import Arrival, MissingNode
-from kvp2p.client.status.arrival import describe_reason
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.edges.arrival import ArrivalJudge, Reason, Verdict, require_committed
@@ -39,6 +37,8 @@ from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.fair_shares import Shares
+from kvp2p.schema.documents import Arrival, MissingNode
+from kvp2p.schema.status.arrival import describe_reason
 
 _SITE_PATTERN: Final = re.compile(rf"[A-Za-z0-9._*-]{{1,{EDGE_NAME_CHARS_MAX}}}")
 _WITHOUT_CONTACT: Final = (Reason.SILENT, Reason.NO_REPORT)

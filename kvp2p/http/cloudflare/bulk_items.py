@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from kvp2p.http.error_statuses import value_too_large
+from kvp2p.schema.error_statuses import value_too_large
 
 
 def flag_of(fields: Mapping[str, object], name: str) -> bool:

@@ -1,6 +1,6 @@
 """The errors of Cloudflare's REST API, and the translation of kvp2p's errors into them.
 
-Decides: the code and the text of each error. The statuses are in `http/error_statuses.py`.
+Decides: the code and the text of each error. The statuses are in `schema/error_statuses.py`.
 Keeps true:
 * If there are errors, `success` is false. `result` is null, unless a bulk write was applied in
   part.
@@ -16,9 +16,9 @@ from typing import Final
 
 from kvp2p.core.errors import KvError, RequestError
 from kvp2p.http.cloudflare.parameters import cloudflare_text
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.secret_hiding import hide_secrets
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 
 AUTHENTICATION: Final = 10000
 GENERIC: Final = 10001

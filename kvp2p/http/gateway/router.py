@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from kvp2p.client.admin_documents import Health
 from kvp2p.core.edges.messages import EdgeCertificate, decode_signed
 from kvp2p.core.errors import RequestError, ValueArriving
 from kvp2p.http.cloudflare.errors import method_not_allowed
@@ -45,6 +44,7 @@ from kvp2p.http.gateway.submitter import Submitter
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import DELETE_KEY, GET_KEY, LIST_KEYS, PUT_KEY, Operation
 from kvp2p.runtime.config import NodeConfig
+from kvp2p.schema.admin_documents import Health
 from kvp2p.version import __version__
 
 # A handler returns the response, or None if it comes later. It raises one of REFUSALS.

@@ -33,7 +33,6 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.system_state import cluster_version_of
-from kvp2p.http.error_statuses import failure_of
 from kvp2p.http.gateway.merged_puts import PAUSED, RequestBatch, may_merge
 from kvp2p.http.gateway.native.queued import end_queued, outbox_entry
 from kvp2p.http.gateway.native.writes import as_atomic
@@ -44,6 +43,7 @@ from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.uploads import LargeWriteQueue, Upload
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.url_paths import title_in
+from kvp2p.schema.error_statuses import failure_of
 
 _KEY: Final = Route.KEY  # reading a member of an enum is slower
 

@@ -21,7 +21,7 @@ _VERSION: Final = re.compile(rb',"version":"([0-9a-f]{40})"')
 
 
 class LoggedAuthor(Struct, frozen=True, omit_defaults=True):
-    """Who has written a version. `client/documents.py` explains the fields, at `Author`."""
+    """Who has written a version. `schema/documents.py` explains the fields, at `Author`."""
 
     token: str
     token_id: str

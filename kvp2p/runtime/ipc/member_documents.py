@@ -24,7 +24,6 @@ import msgspec
 import trio
 from msgspec import structs
 
-from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
 from kvp2p.core.edges.contacts import ContactPage
 from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import KvError
@@ -33,6 +32,7 @@ from kvp2p.core.limits import DOCUMENT_BYTES_MAX, MEMBERS_MAX
 from kvp2p.runtime.audit.author_questions import AUTHORS_QUESTION, AuthorAnswers
 from kvp2p.runtime.ipc.messages import Query
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import NamespaceStatus, NodeStatus
 
 _NAME: Final = re.compile(r"status|traffic(?:\?after=(\d{1,12}))?", re.ASCII)
 # While no publisher runs, the node process asks for this document instead of `contacts`. The number

@@ -23,7 +23,6 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from kvp2p.client.admin_documents import ExpiringToken
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION, CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import EDGE_PREFIX, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put
@@ -50,6 +49,7 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import find_rule
+from kvp2p.schema.admin_documents import ExpiringToken
 from kvp2p.store.reads.replica import Replica
 
 DAY_S: Final = 86_400

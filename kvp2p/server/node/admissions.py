@@ -21,9 +21,6 @@ import structlog
 import trio
 from msgspec import structs
 
-from kvp2p.client.admin_documents import EdgeInfo
-from kvp2p.client.outbox_documents import OutboxSummary
-from kvp2p.client.status.edges import outbox_warning
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
     JoinTerms,
@@ -70,6 +67,9 @@ from kvp2p.runtime.config import SOCKET_FILE
 from kvp2p.runtime.ipc.member_documents import fetch_document
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.token_limits import is_allowed
+from kvp2p.schema.admin_documents import EdgeInfo
+from kvp2p.schema.outbox_documents import OutboxSummary
+from kvp2p.schema.status.edges import outbox_warning
 from kvp2p.store.lmdb_store import LmdbStore
 
 # A member begins no write later than this after a request. With the write's deadline, its answer

@@ -18,9 +18,6 @@ import structlog
 import trio
 from msgspec import structs
 
-from kvp2p.client.admin_documents import NodeStatus, PurgeStatus
-from kvp2p.client.outbox_documents import OutboxSummary
-from kvp2p.client.status.lost_edges import rescue_steps
 from kvp2p.core.data.operations import Ending, Outcome, refused
 from kvp2p.core.data.outbox import NO_WRITE_ID
 from kvp2p.core.data.sites import NO_RIGHTS, prefix_lists
@@ -49,6 +46,9 @@ from kvp2p.runtime.ipc.messages import (
 )
 from kvp2p.runtime.listeners import open_cache_listener
 from kvp2p.runtime.own_address import end_at_new_address, listen_address
+from kvp2p.schema.admin_documents import NodeStatus, PurgeStatus
+from kvp2p.schema.outbox_documents import OutboxSummary
+from kvp2p.schema.status.lost_edges import rescue_steps
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import certificate_gauges, edge_credentials
 from kvp2p.server.node.edge_driver import STOPPING, EdgeDriver

@@ -16,7 +16,6 @@ import structlog
 import trio
 from msgspec import structs
 
-from kvp2p.client.admin_documents import NodeStatus
 from kvp2p.core.data.messages import Member
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.system_state import bucket_of
@@ -26,6 +25,7 @@ from kvp2p.runtime.audit.audit_log import BEGIN_TO_LEAD, STOP_LEADING, AuditLog
 from kvp2p.runtime.child_process import NODE_DRAIN_SECONDS, ChildProcess
 from kvp2p.runtime.config import SOCKET_FILE, NodeConfig
 from kvp2p.runtime.own_address import listen_address
+from kvp2p.schema.admin_documents import NodeStatus
 from kvp2p.server.node import status
 from kvp2p.server.node.certificates import Certificates
 from kvp2p.server.node.ipc_server import MemberServer

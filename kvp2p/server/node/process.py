@@ -14,11 +14,6 @@ from typing import Final
 import structlog
 import trio
 
-from kvp2p.client.admin_documents import (
-    EncryptionStatus,
-    NodeStatus,
-)
-from kvp2p.client.status.node_health import PARTS, faults_of
 from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.core.state.system_state import cluster_version_of
@@ -30,6 +25,11 @@ from kvp2p.runtime.config import LOCK_FILE, STORE_DIRECTORY, NodeConfig
 from kvp2p.runtime.heartbeat import ProcessHeartbeat
 from kvp2p.runtime.log_output import logged_problems, problem_samples
 from kvp2p.runtime.own_address import has_lost_address, listen_address
+from kvp2p.schema.admin_documents import (
+    EncryptionStatus,
+    NodeStatus,
+)
+from kvp2p.schema.status.node_health import PARTS, faults_of
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
 from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
 from kvp2p.server.node.store_upgrade import finish_upgrades

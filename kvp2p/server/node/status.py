@@ -11,13 +11,6 @@ from typing import NamedTuple
 
 import trio
 
-from kvp2p.client.admin_documents import (
-    LinkedMember,
-    NodeStatus,
-    OtherEpoch,
-    PeerStatus,
-    PurgeStatus,
-)
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.ids import (
@@ -35,6 +28,13 @@ from kvp2p.core.member.shared_state import SharedState
 from kvp2p.core.state.store_port import NO_TOTALS, Identity
 from kvp2p.net.members.link import Traffic
 from kvp2p.net.members.link_opening import FailedDial
+from kvp2p.schema.admin_documents import (
+    LinkedMember,
+    NodeStatus,
+    OtherEpoch,
+    PeerStatus,
+    PurgeStatus,
+)
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.store_writer import Store
 from kvp2p.store.lmdb_store import LmdbStore

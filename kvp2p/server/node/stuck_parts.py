@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Final
 
-from kvp2p.client.status.wording import listed, shown_size
 from kvp2p.core.limits import STUCK_MS
 from kvp2p.runtime.heartbeat import RESTART_SECONDS, SUPERVISOR, ProcessHeartbeat
+from kvp2p.schema.status.wording import listed, shown_size
 from kvp2p.server.supervisor.process_group import process_name, processor_seconds
 from kvp2p.store.full_disk import open_readers
 from kvp2p.store.lmdb_store import LmdbStore

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvp2p.cli.options.wait import PlannedWait
 from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
-from kvp2p.client.status.wording import counted
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.import_mark import ImportMark
 from kvp2p.tools.bulk.old_values import history_bytes, require_way_back, save_old_values
 from kvp2p.tools.bulk.spool import open_spool

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.session import Session
 from kvp2p.client import ConditionFailed, KeyAt, KeyPut, OutcomeUnknown
-from kvp2p.client.status.wording import shown_time
 from kvp2p.core.data.change_marks import HASH_CHARS, SCOPE_BYTES_MAX, SCOPED_MARKS
 from kvp2p.core.ids import Version, version_ms
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.tools.bulk.reads import pages_ahead, unless_forbidden
 from kvp2p.tools.bulk.writes import RETRY_S, KeyWrite, Tally, operation_of
 from kvp2p.tools.failures import REFUSED, Failure

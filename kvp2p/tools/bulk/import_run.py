@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
-from kvp2p.client.status.wording import counted
 from kvp2p.core.data.system_rows import common_prefix
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.formats.directory import SkippedKeys
 from kvp2p.tools.bulk.import_changes import (
     ImportChanges,

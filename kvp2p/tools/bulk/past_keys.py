@@ -15,8 +15,8 @@ from functools import partial
 from kvp2p.cli.options.times import parse_past_time
 from kvp2p.cli.session import Session, is_version
 from kvp2p.client import KeyAt, ValueInfo
-from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.core.ids import Version, version_ms
+from kvp2p.schema.status.wording import counted, shown_time
 from kvp2p.tools.bulk.reads import find_large, pages_ahead
 from kvp2p.tools.bulk.spool import Spool, SpooledValue
 from kvp2p.tools.bulk.writes import RETRY_S, expires_too_soon

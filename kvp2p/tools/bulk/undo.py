@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING
 
 from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
 from kvp2p.client import KeyAt, ValueInfo
-from kvp2p.client.status.wording import counted, shown_time
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
+from kvp2p.schema.status.wording import counted, shown_time
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.import_mark import UndoneMarks
 from kvp2p.tools.bulk.old_values import history_bytes, history_holds, saving

@@ -41,7 +41,6 @@ from kvp2p.client import (
     Unavailable,
 )
 from kvp2p.client.many_writes import BATCH_BYTES
-from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import (
     ATOMIC_BYTES_MAX,
     ATOMIC_OPERATIONS_MAX,
@@ -49,6 +48,7 @@ from kvp2p.core.limits import (
     INLINE_VALUE_BYTES_MAX,
     TTL_SECONDS_MIN,
 )
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.spool import Spool, SpooledList, SpooledValue, sorted_on_disk
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
 from kvp2p.tools.output import count_progress, say, shown

@@ -25,9 +25,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvp2p.client import Arrival, MissingNode, NotArrived, RequestFailed
-from kvp2p.client.status.arrival import describe_missing
-from kvp2p.client.status.wording import counted
 from kvp2p.core.limits import WAIT_LISTED_MAX
+from kvp2p.schema.status.arrival import describe_missing
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.output import shown
 from kvp2p.tools.rollout.records import RollCall, tolerated_of
 from kvp2p.tools.rollout.report_scope import ReportScope, scope_of, sites_of

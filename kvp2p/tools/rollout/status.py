@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from kvp2p.client import KeyPage, Namespace, RequestFailed, Unavailable
-from kvp2p.client.status.edges import some_of
-from kvp2p.client.status.wording import counted, shown_duration
+from kvp2p.schema.status.edges import some_of
+from kvp2p.schema.status.wording import counted, shown_duration
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.rollout.heartbeat import command_state
 from kvp2p.tools.rollout.records import (

@@ -23,7 +23,7 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from kvp2p.client import OutcomeUnknown, RequestFailed
-from kvp2p.client.status.wording import counted
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.formats.directory import SkippedKeys
 from kvp2p.tools.bulk.spool import SpooledValue
 from kvp2p.tools.bulk.writes import KeyWrite

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET, UnsetType
 
 from kvp2p.client import RequestFailed
-from kvp2p.client.status.wording import counted
+from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.reads import VersionGone
 from kvp2p.tools.output import count_progress, say, shown
 from kvp2p.tools.sync.directory.records import StateManifest

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 import msgspec
 
-from kvp2p.client.status.edges import some_of
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.path_checks import is_dir, is_file
+from kvp2p.schema.status.edges import some_of
 from kvp2p.tools.bulk.formats.git_ignored import GitCannotAnswer, ignored_among
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.ignore_patterns import IgnorePatterns

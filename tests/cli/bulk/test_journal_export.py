@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvp2p.client.admin_documents import JournalRow, JournalValue
 from kvp2p.core.ids import VERSION_ZERO, EpochId, first_stamp_at, make_version
+from kvp2p.schema.admin_documents import JournalRow, JournalValue
 from kvp2p.tools.bulk.journal_export import JournalExport
 from kvp2p.tools.bulk.spool import open_spool
 

@@ -17,8 +17,8 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.client import BatchIncomplete, KeyPut, OutcomeUnknown, RequestFailed
-from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.store.tables.history_shares import size_after_drop
 from kvp2p.tools.bulk import delete_keys, import_run, undo
 from kvp2p.tools.reserved_keys import is_reserved

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvp2p.cli.options.times import parse_time
-from kvp2p.client.status.wording import shown_time
+from kvp2p.schema.status.wording import shown_time
 from kvp2p.tools.failures import USAGE, Failure
 
 NOON_MS = 1_772_366_400_000  # 2026-03-01T12:00:00Z

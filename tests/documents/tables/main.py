@@ -2,7 +2,7 @@
 
     bad-input      what a node answers to bad input: the rows of tests/system/bad_input
     compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/system/conformance
-    error-codes    all error codes: kvp2p/http/error_statuses.py
+    error-codes    all error codes: kvp2p/schema/error_statuses.py
     limits         the limits that users can meet: kvp2p/core/limits.py
     settings       all settings: the `#:` comments of the settings classes
     metrics        all metrics and alerts: metrics.py and alerts.yml in kvp2p/

@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime.config import NOT_SETTINGS, NodeConfig
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 from tests.documents.document_tables import put_between, table_head, table_row
 
 # The first word of this table that is a word of a setting's name gives its unit.

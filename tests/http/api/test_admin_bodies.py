@@ -3,11 +3,11 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.client import admin_requests as bodies
-from kvp2p.client.admin_requests import AdminRequest
 from kvp2p.core.errors import RequestError
 from kvp2p.http.api.admin.bodies import parse_request
 from kvp2p.http.api.openapi.document import request_forms
+from kvp2p.schema import admin_requests as bodies
+from kvp2p.schema.admin_requests import AdminRequest
 
 KINDS = dict.fromkeys(
     form.takes

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.admin_requests import SettingsRequest
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.system_rows import LEADER_KEY, ClusterSettings, encode_leader, removed_key
@@ -16,6 +15,7 @@ from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.http.api.admin.bodies import parse_request
 from kvp2p.http.api.admin.cluster import changed_settings
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
+from kvp2p.schema.admin_requests import SettingsRequest
 from tests.http.api.test_admin_routes import Served, serving_api
 
 N2, N3, STRANGER = (NodeId(name * 16) for name in (b"2", b"3", b"s"))

@@ -12,7 +12,6 @@ import pytest
 import trio
 from msgspec import structs
 
-from kvp2p.client.status.edges import describe_edges
 from kvp2p.core.data.edges import (
     REVOKED_PREFIX,
     REWIND_KEY,
@@ -42,6 +41,7 @@ from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import NodeStateBatch
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.audit.settings import AuditSettings
+from kvp2p.schema.status.edges import describe_edges
 from tests.core.edges.test_false_keys import Deception
 from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
 from tests.http.api.test_audit import logged

@@ -5,14 +5,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvp2p.client.admin_documents import MemberReport
-from kvp2p.client.status.edges import describe_edges
 from kvp2p.core.data.operations import not_applied, unknown
 from kvp2p.http.api.admin import finalize
 from kvp2p.http.api.admin.other_nodes import AdminNodes
+from kvp2p.schema.admin_documents import MemberReport
+from kvp2p.schema.status.edges import describe_edges
 from kvp2p.version import CLUSTER_VERSIONS
-from tests.client.status.test_releases import members
 from tests.http.api.test_admin_edges import N2, two_members
+from tests.schema.status.test_releases import members
 
 NOW = CLUSTER_VERSIONS.newest
 NEXT = NOW + 1

@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 import trio
 
-from kvp2p.client.admin_documents import ExpiringToken
-from kvp2p.client.status.tokens import describe_expiring
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
 from kvp2p.core.data.edges import edge_key
 from kvp2p.core.data.operations import Delete, Put, refused
@@ -23,6 +21,8 @@ from kvp2p.core.limits import TOKEN_IN_USE_DAYS
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.runtime.tokens import last_use
 from kvp2p.runtime.tokens.last_use import DAY_S, expiring_tokens
+from kvp2p.schema.admin_documents import ExpiringToken
+from kvp2p.schema.status.tokens import describe_expiring
 from tests.http.api.cloudflare_rest.rig import TITLE
 from tests.http.api.sign_in.rig import Member, bearer, running_member
 from tests.waiting import until

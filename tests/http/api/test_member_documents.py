@@ -9,7 +9,6 @@ import msgspec
 import pytest
 import trio
 
-from kvp2p.client.admin_documents import NamespaceStatus, NodeStatus
 from kvp2p.core.edges.contacts import ContactPage, ContactQuery, LastReport
 from kvp2p.core.edges.shown import Shown
 from kvp2p.core.errors import NodeUnavailable
@@ -20,6 +19,7 @@ from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.ipc.member_documents import MemberDocuments, first_that_fits
 from kvp2p.runtime.ipc.messages import Query
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import NamespaceStatus, NodeStatus
 
 MEMBER = NodeId(b"m" * 16)
 

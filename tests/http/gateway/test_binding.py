@@ -15,8 +15,8 @@ from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put
 from kvp2p.core.data.system_rows import LEADER_KEY, Permission, encode_leader
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NodeId
 from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
-from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.runtime.ipc.messages import ReadinessReport
+from kvp2p.schema.error_statuses import unknown_outcome_text
 from kvp2p.testing.ports import choose_ports
 from tests.http.gateway.rig import (
     ADMIN,

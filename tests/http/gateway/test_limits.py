@@ -14,7 +14,6 @@ import trio.testing
 from kvp2p.core.data.operations import Outcome, Put
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.gateway import server, submitter
 from kvp2p.http.gateway.connection.pipeline import Pipeline
 from kvp2p.http.gateway.current_view import CurrentView
@@ -26,6 +25,7 @@ from kvp2p.http.gateway.response.responses import error_response
 from kvp2p.http.uploads import BodyMemory
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc import node_client
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 from kvp2p.store.reads.replica import Replica
 from tests.http.gateway.rig import NAMESPACE, Rig, Wire, hex_version, request, rig
 from tests.waiting import until

@@ -3,12 +3,12 @@
 from types import SimpleNamespace
 from typing import cast
 
-from kvp2p.client.admin_documents import ListedMember
-from kvp2p.client.status.members import with_status
-from kvp2p.client.status.report import State, remarks_about, state_of
 from kvp2p.core.data.operations import Acknowledge
 from kvp2p.core.data.system_rows import ClusterSettings
 from kvp2p.net.clocks import WallClock
+from kvp2p.schema.admin_documents import ListedMember
+from kvp2p.schema.status.members import with_status
+from kvp2p.schema.status.report import State, remarks_about, state_of
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import status_document
 from tests.core.harness import Cluster

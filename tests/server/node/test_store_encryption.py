@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.client.admin_documents import EncryptionStatus
 from kvp2p.runtime.config import edit_settings
+from kvp2p.schema.admin_documents import EncryptionStatus
 from kvp2p.server.node import process
 from kvp2p.server.node.process import StoreEncryption
 from kvp2p.server.offline.data_directory import create_cluster

@@ -16,10 +16,6 @@ from itertools import combinations
 from types import SimpleNamespace
 from typing import Final, NamedTuple, cast
 
-from kvp2p.client.admin_documents import ListedMember, MemberReport, NodeStatus
-from kvp2p.client.status.leadership import describe_leadership
-from kvp2p.client.status.members import NOT_OVER_LINKS, answers_in, with_status
-from kvp2p.client.status.report import State, state_of
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.data.voters import VoterId, VoterIds
@@ -27,6 +23,10 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
 from kvp2p.core.member.raft.log import chunks_of_entry
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.net.clocks import WallClock
+from kvp2p.schema.admin_documents import ListedMember, MemberReport, NodeStatus
+from kvp2p.schema.status.leadership import describe_leadership
+from kvp2p.schema.status.members import NOT_OVER_LINKS, answers_in, with_status
+from kvp2p.schema.status.report import State, state_of
 from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.status import status_document
 from tests.simulator.checkers.availability import healthy_majority

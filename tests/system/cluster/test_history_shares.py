@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client
-from kvp2p.client.status.wording import shown_time
 from kvp2p.core.ids import Version, version_ms
+from kvp2p.schema.status.wording import shown_time
 from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import kvp2p_at, running_cluster

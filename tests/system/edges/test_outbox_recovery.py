@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.status.lost_edges import KEEP_EXPORT_NOTE, RESEND_NOTE
 from kvp2p.core.data.outbox import OutboxTable
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
+from kvp2p.schema.status.lost_edges import KEEP_EXPORT_NOTE, RESEND_NOTE
 from kvp2p.server.offline.data_directory import create_edge
 from kvp2p.store.tables import meta
 from kvp2p.store.tables.layout import META

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from kvp2p import Client
 from kvp2p.cli import browser_sign_in
 from kvp2p.cli.commands import login
-from kvp2p.client.admin_documents import SignInTerms
 from kvp2p.client.tokens.logins import login_path, save_login, stored_login
+from kvp2p.schema.admin_documents import SignInTerms
 from kvp2p.tools.failures import Failure
 from tests.cli.conftest import Result
 from tests.http.api.sign_in.rig import DISCOVERY, running_issuer

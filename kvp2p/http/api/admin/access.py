@@ -14,9 +14,6 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import AccessList, Grant
-from kvp2p.client.status.edges import shown_rights
-from kvp2p.client.status.trust import shown_claims, shown_rule_rights
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AdmittedRow, admitted_node
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
 from kvp2p.core.data.operations import Ending
@@ -36,6 +33,9 @@ from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import all_rules
 from kvp2p.runtime.tokens.token_index import token_index, whole_token
+from kvp2p.schema.admin_documents import AccessList, Grant
+from kvp2p.schema.status.edges import shown_rights
+from kvp2p.schema.status.trust import shown_claims, shown_rule_rights
 from kvp2p.store.reads.replica import Replica, View
 
 _EVERYTHING: Final = "all data, and the keys of the cluster"

@@ -15,8 +15,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import AccountInfo, AccountList
-from kvp2p.client.admin_requests import AccountRequest, QuotaRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Condition, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
@@ -32,6 +30,8 @@ from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import AccountInfo, AccountList
+from kvp2p.schema.admin_requests import AccountRequest, QuotaRequest
 from kvp2p.store.reads.replica import View
 
 

@@ -18,9 +18,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import ArchiveStatus
-from kvp2p.client.admin_requests import ArchiveRequest
-from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.archive.objects import epoch_folder
 from kvp2p.core.archive.uploader import progress_of, waiting_since_ms
 from kvp2p.core.bucket.promised_times import change_archive, shortening
@@ -41,6 +38,9 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
+from kvp2p.schema.admin_documents import ArchiveStatus
+from kvp2p.schema.admin_requests import ArchiveRequest
+from kvp2p.schema.status.wording import shown_duration
 from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s

@@ -13,8 +13,6 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import AuthorityInfo
-from kvp2p.client.admin_requests import RotationRequest
 from kvp2p.core.data.admission import AUTHORITY_KEY, Authority, decode_authority, encode_authority
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
@@ -30,6 +28,8 @@ from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.net.joining import fingerprint_of
 from kvp2p.net.tls.names import LOOPBACK_NAMES, address_of, authority_names, spelled
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import AuthorityInfo
+from kvp2p.schema.admin_requests import RotationRequest
 from kvp2p.store.reads.replica import View
 
 

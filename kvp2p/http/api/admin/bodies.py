@@ -1,4 +1,4 @@
-"""Parses the bodies of requests to /admin/v1. `client/admin_requests.py` declares them.
+"""Parses the bodies of requests to /admin/v1. `schema/admin_requests.py` declares them.
 
 Decides: the error for an invalid body. It names the field, and says which values are valid. Both
 come from the declaration. A type with a pattern explains it in its `description`.
@@ -11,9 +11,9 @@ from typing import NamedTuple
 from msgspec import convert, inspect, structs
 from starlette.requests import Request
 
-from kvp2p.client.admin_requests import AdminRequest, ChangeRequest
 from kvp2p.core.errors import RequestError
 from kvp2p.http.api.json_responses import parse_object, read_body
+from kvp2p.schema.admin_requests import AdminRequest, ChangeRequest
 
 
 class _ValidValues(NamedTuple):

@@ -17,8 +17,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import BucketStatus, NamespaceStorage
-from kvp2p.client.admin_requests import BucketRequest, StorageRequest
 from kvp2p.core.archive.objects import SNAPSHOTS, epoch_folders
 from kvp2p.core.bucket.promised_times import change_bucket
 from kvp2p.core.data import system_rows
@@ -42,6 +40,8 @@ from kvp2p.http.api.json_responses import json_response
 from kvp2p.runtime.ipc.member_client import MemberClient
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
+from kvp2p.schema.admin_documents import BucketStatus, NamespaceStorage
+from kvp2p.schema.admin_requests import BucketRequest, StorageRequest
 from kvp2p.store.reads.replica import Replica
 
 _NO_BUCKET: Final = "the cluster has no bucket; set one with `kvp2p bucket set URL`"

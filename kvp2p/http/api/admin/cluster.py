@@ -14,8 +14,6 @@ from msgspec import UNSET
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import LeaderInfo, ListedMember, SettingsInfo
-from kvp2p.client.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
 from kvp2p.core.data.idempotency import (
@@ -48,6 +46,8 @@ from kvp2p.http.api.json_responses import begin_write, json_response, read_objec
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import AdminCommand
+from kvp2p.schema.admin_documents import LeaderInfo, ListedMember, SettingsInfo
+from kvp2p.schema.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.store.reads.replica import View
 
 

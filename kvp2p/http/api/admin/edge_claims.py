@@ -10,8 +10,6 @@ In and out: a report and the facts of the cluster in; the fields of an `EdgeInfo
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvp2p.client.admin_documents import EdgeInfo, Transfer
-from kvp2p.client.status.arrival import describe_transfer
 from kvp2p.core.data.edges import KeyId, SigningRow
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges.arrival import ArrivalJudge
@@ -22,6 +20,8 @@ from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.streams import Holding
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
+from kvp2p.schema.admin_documents import EdgeInfo, Transfer
+from kvp2p.schema.status.arrival import describe_transfer
 
 _STAYS_BEHIND_MS: Final = 55_000  # three regular reports in a row
 _KEY_PROBLEMS: Final = {

@@ -12,8 +12,6 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
-from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals, QueueReason
-from kvp2p.client.outbox_documents import OutboxSummary
 from kvp2p.core.data.edges import sessions_key
 from kvp2p.core.data.outbox_sessions import sessions_in
 from kvp2p.core.edges.connection import SILENT_MS
@@ -22,6 +20,8 @@ from kvp2p.core.edges.messages import LONG_WAITS, OutboxReason
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import COUNTER_MAX
 from kvp2p.http.api.admin.edge_claims import ClusterFacts
+from kvp2p.schema.admin_documents import EdgeInfo, EdgeTotals, QueueReason
+from kvp2p.schema.outbox_documents import OutboxSummary
 
 
 def add_outbox(edge: EdgeInfo, report: LastReport | None, facts: ClusterFacts) -> None:

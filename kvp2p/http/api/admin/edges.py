@@ -25,9 +25,6 @@ from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
-from kvp2p.client.admin_requests import EdgeChangeRequest, EpochRequest
-from kvp2p.client.status.wording import shown_duration
 from kvp2p.core.data.edges import (
     SIGNING_KEY,
     EdgeRow,
@@ -76,6 +73,9 @@ from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, read_object, require_acked
 from kvp2p.runtime.audit.audit_log import FORGET_EDGE, OUTCOMES, AuditLog
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
+from kvp2p.schema.admin_requests import EdgeChangeRequest, EpochRequest
+from kvp2p.schema.status.wording import shown_duration
 
 _LOG: Final = structlog.get_logger("kvp2p.api")
 STATES: Final = ("current", "unconfirmed", "behind", "silent", "unknown")

@@ -1,6 +1,6 @@
 """`POST /admin/v1/cluster/finalize`: raises the cluster version at the end of an upgrade.
 
-Decides: which edges the answer names. `client/status/releases.py` says when the version may rise.
+Decides: which edges the answer names. `schema/status/releases.py` says when the version may rise.
 Keeps true
 * I13. The version never falls: the write has a condition on the row that was read.
 * A member may go back between its answer and the write. It then stops before it applies the write
@@ -10,9 +10,6 @@ Keeps true
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import Finalization
-from kvp2p.client.admin_requests import FinalizeRequest
-from kvp2p.client.status.releases import upgrade_state
 from kvp2p.core.data.cluster_version import (
     CLUSTER_VERSION_KEY,
     cluster_version_put,
@@ -29,6 +26,9 @@ from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import Finalization
+from kvp2p.schema.admin_requests import FinalizeRequest
+from kvp2p.schema.status.releases import upgrade_state
 
 
 class AdminFinalize:

@@ -17,8 +17,6 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
-from kvp2p.client.admin_requests import JoinTokenRequest
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms, join_token_creation, join_token_id
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Delete
@@ -43,6 +41,8 @@ from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.net.join_messages import SECRET_BYTES
 from kvp2p.net.joining import JoinToken, fingerprint_of
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
+from kvp2p.schema.admin_requests import JoinTokenRequest
 from kvp2p.store.reads.replica import View
 
 _ID_DIGITS: Final = 16  # the id of a token is the start of its hash

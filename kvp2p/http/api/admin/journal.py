@@ -19,9 +19,6 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import JournalRow, JournalStep, JournalValue
-from kvp2p.client.admin_requests import DiscardRequest
-from kvp2p.client.status.bucket import shown_storage
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.edges import SIGNING_KEY, decode_row_value, matches
 from kvp2p.core.data.log_entry import KeyedRow
@@ -66,6 +63,9 @@ from kvp2p.http.api.guard import guarded
 from kvp2p.http.api.json_responses import begin_write, json_response, require_acked
 from kvp2p.runtime.ipc.messages import LocalForgetJournal
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import JournalRow, JournalStep, JournalValue
+from kvp2p.schema.admin_requests import DiscardRequest
+from kvp2p.schema.status.bucket import shown_storage
 from kvp2p.store.reads.replica import stored_value
 
 if TYPE_CHECKING:

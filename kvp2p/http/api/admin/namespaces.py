@@ -16,20 +16,6 @@ from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import (
-    DeletedNamespace,
-    DeletedNamespaceList,
-    NamespaceFlags,
-    NamespaceQuota,
-    NamespaceStatus,
-)
-from kvp2p.client.admin_requests import (
-    FlagsRequest,
-    NamespaceQuotaRequest,
-    RenameRequest,
-    TitleRequest,
-)
-from kvp2p.client.status.quotas import fullness
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.flags import why_not_a_flag
@@ -62,6 +48,20 @@ from kvp2p.http.api.cloudflare_rest.namespaces import checked_title
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import (
+    DeletedNamespace,
+    DeletedNamespaceList,
+    NamespaceFlags,
+    NamespaceQuota,
+    NamespaceStatus,
+)
+from kvp2p.schema.admin_requests import (
+    FlagsRequest,
+    NamespaceQuotaRequest,
+    RenameRequest,
+    TitleRequest,
+)
+from kvp2p.schema.status.quotas import fullness
 from kvp2p.store.reads.listing import flag_rows, require_namespace
 from kvp2p.store.reads.replica import View
 

@@ -25,18 +25,6 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from kvp2p.client import OutcomeUnknown, RequestFailed
-from kvp2p.client.admin_documents import ListedMember, MemberReport, NodeStatus
-from kvp2p.client.status.leadership import epochs_of, may_elect, possible_losses
-from kvp2p.client.status.members import (
-    ANOTHER,
-    ANSWER_TIMEOUT_S,
-    NOT_OVER_LINKS,
-    Answer,
-    answers_in,
-    needed_links,
-    with_status,
-)
-from kvp2p.client.status.report import COLUMNS, remarks_about, row_of, state_of
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError, KvError, RequestError
 from kvp2p.core.ids import NodeId
@@ -51,8 +39,20 @@ from kvp2p.http.api.json_responses import (
     parse_object,
     read_body,
 )
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.runtime.ipc.member_documents import MemberDocuments, travels_over_links
+from kvp2p.schema.admin_documents import ListedMember, MemberReport, NodeStatus
+from kvp2p.schema.error_statuses import ERROR_STATUSES
+from kvp2p.schema.status.leadership import epochs_of, may_elect, possible_losses
+from kvp2p.schema.status.members import (
+    ANOTHER,
+    ANSWER_TIMEOUT_S,
+    NOT_OVER_LINKS,
+    Answer,
+    answers_in,
+    needed_links,
+    with_status,
+)
+from kvp2p.schema.status.report import COLUMNS, remarks_about, row_of, state_of
 
 if TYPE_CHECKING:
     from kvp2p.client.client import AsyncClient

@@ -13,8 +13,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_requests import ExportedWriteRequest, OutboxImportRequest
-from kvp2p.client.outbox_documents import ImportedWrite, OutboxImportResult
 from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Ending, IdempotencyKey, Outcome
 from kvp2p.core.data.outbox import (
@@ -35,9 +33,11 @@ from kvp2p.http.api.admin.bodies import parse_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import ApiGuard, guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, parse_object, read_body, require_acked
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.json_operations import atomic_operations
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_requests import ExportedWriteRequest, OutboxImportRequest
+from kvp2p.schema.error_statuses import ERROR_STATUSES
+from kvp2p.schema.outbox_documents import ImportedWrite, OutboxImportResult
 
 _CODE_OF_STATE = {"rejected": "rejected", "unknown": UNKNOWN_CODE}
 

@@ -10,8 +10,6 @@ from collections import defaultdict
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import Grant, SignedOut, SignedOutToken
-from kvp2p.client.admin_requests import SignOutRequest
 from kvp2p.core.data.subjects import tokens_named
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
@@ -23,6 +21,8 @@ from kvp2p.http.api.guard import guarded
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.token_index import token_index
+from kvp2p.schema.admin_documents import Grant, SignedOut, SignedOutToken
+from kvp2p.schema.admin_requests import SignOutRequest
 
 
 class AdminSignOut:

@@ -19,8 +19,6 @@ from msgspec import UNSET, structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import SiteList, SiteSettings
-from kvp2p.client.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, decode_row_value
@@ -52,6 +50,8 @@ from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
 from kvp2p.http.api.json_responses import json_response, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.admin_documents import SiteList, SiteSettings
+from kvp2p.schema.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
 
 _GRANT_ATTEMPTS_MAX: Final = 32  # each failure means that another request has succeeded; guess
 

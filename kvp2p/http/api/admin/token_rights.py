@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from kvp2p.client.admin_requests import RightsRequest
 from kvp2p.core.data.sites import SITE_MARK
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
@@ -23,6 +22,7 @@ from kvp2p.core.limits import (
     TOKEN_PREFIXES_MAX,
     TOKEN_WRITE_PREFIXES_MAX,
 )
+from kvp2p.schema.admin_requests import RightsRequest
 from kvp2p.store.reads.replica import Replica
 
 # The namespaces of each permission. None means the whole account.

@@ -22,8 +22,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import TokenInfo, TokenList
-from kvp2p.client.admin_requests import RightsRequest, TokenRequest
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import EDGE_PREFIX
@@ -66,6 +64,8 @@ from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, last_used_at
 from kvp2p.runtime.tokens.signed_in import require_room
 from kvp2p.runtime.tokens.token_index import token_index, whole_token
 from kvp2p.runtime.tokens.token_limits import parse_addresses
+from kvp2p.schema.admin_documents import TokenInfo, TokenList
+from kvp2p.schema.admin_requests import RightsRequest, TokenRequest
 from kvp2p.store.reads.key_history import history_since_ms
 from kvp2p.store.reads.replica import Replica, View
 

@@ -19,8 +19,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import TrustInfo, TrustList
-from kvp2p.client.admin_requests import RightsRequest, TrustKeysRequest, TrustRequest
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, matches_title, normal_pattern
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put, unknown
@@ -52,6 +50,8 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import require_could_create
 from kvp2p.runtime.tokens.signed_in import StoredRule, all_rules, find_rule
 from kvp2p.runtime.tokens.token_index import token_index
+from kvp2p.schema.admin_documents import TrustInfo, TrustList
+from kvp2p.schema.admin_requests import RightsRequest, TrustKeysRequest, TrustRequest
 
 _DEFAULT_SCOPE: Final = "openid email profile"
 _SWEPT_MAX: Final = 50  # ended rules that one new rule removes; guess

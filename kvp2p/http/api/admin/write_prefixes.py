@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from kvp2p.client.admin_requests import RightsRequest
 from kvp2p.core.data.edges import decode_row_value, matches
 from kvp2p.core.data.sites import SITE_PREFIX, Rights, SiteRow
 from kvp2p.core.data.system_rows import Permission, StoredNamespace
@@ -19,6 +18,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.runtime.tokens.signed_in import all_rules
+from kvp2p.schema.admin_requests import RightsRequest
 
 _ALL: Final = ("*",)
 

@@ -14,7 +14,7 @@ from kvp2p.http.cloudflare.errors import (
     failure_body,
     translate_error,
 )
-from kvp2p.http.error_statuses import (
+from kvp2p.schema.error_statuses import (
     RETRY_AFTER_SECONDS,
     failure_of,
 )

@@ -15,13 +15,13 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvp2p.client import admin_documents as admin
-from kvp2p.client import admin_requests as bodies
-from kvp2p.client.documents import Arrival, NamespaceSites
-from kvp2p.client.outbox_documents import OutboxImportResult, OutboxPage, Queued, QueuedWrite
 from kvp2p.http.api.admin.other_nodes import PROXIED
 from kvp2p.http.api.openapi import schemas
 from kvp2p.http.api.openapi.schemas import PARAMETERS, Fields
+from kvp2p.schema import admin_documents as admin
+from kvp2p.schema import admin_requests as bodies
+from kvp2p.schema.documents import Arrival, NamespaceSites
+from kvp2p.schema.outbox_documents import OutboxImportResult, OutboxPage, Queued, QueuedWrite
 from kvp2p.version import __version__
 
 

@@ -10,12 +10,12 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, Meta, defstruct
 
-from kvp2p.client import admin_documents as admin
 from kvp2p.core import limits
 from kvp2p.core.data.outbox import WRITE_ID_BYTES
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.errors import Applied
-from kvp2p.http.error_statuses import ERROR_STATUSES
+from kvp2p.schema import admin_documents as admin
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 from kvp2p.store.reads.watch import EventKind
 
 Fields = dict[str, Any]

@@ -22,7 +22,6 @@ from msgspec import structs
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from kvp2p.client.admin_documents import SignedIn, SignInRules, SignInTerms
 from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Acknowledge, Outcome
 from kvp2p.core.data.row import row_version
@@ -42,6 +41,7 @@ from kvp2p.http.api.sign_in.rule_state import RuleStates, require_usable
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import all_rules, find_rule
 from kvp2p.runtime.tokens.token_limits import allows_address, describe_address
+from kvp2p.schema.admin_documents import SignedIn, SignInRules, SignInTerms
 from kvp2p.store.reads.removal import require_not_removed
 from kvp2p.store.reads.replica import Replica
 

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvp2p.client.admin_requests import TrustRequest
 from kvp2p.core.data.trust import claim_path
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import TRUST_CLAIMS_MAX, TRUST_TEXT_CHARS_MAX
 from kvp2p.http.api.sign_in.key_sets import key_set_in
+from kvp2p.schema.admin_requests import TrustRequest
 
 _SAME_FOR_ALL: Final = (["iss"], ["aud"], ["email_verified"], ["xms_edov"])
 _ENTRA: Final = r"(login\.(microsoftonline\.(com|us)|windows\.net)|sts\.windows\.net)"

@@ -13,8 +13,6 @@ import msgspec
 import trio
 from msgspec import structs
 
-from kvp2p.client.admin_documents import RefusingRule
-from kvp2p.client.admin_requests import RightsRequest
 from kvp2p.core.data.edges import literal_of, matches
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.data.trust import TrustRule
@@ -27,6 +25,8 @@ from kvp2p.http.api.admin.tokens import token_put
 from kvp2p.http.api.sign_in.rule_checks import why_open_to_strangers
 from kvp2p.runtime.tokens.inheritance import child_of
 from kvp2p.runtime.tokens.signed_in import all_rules, full_rules
+from kvp2p.schema.admin_documents import RefusingRule
+from kvp2p.schema.admin_requests import RightsRequest
 from kvp2p.store.reads.replica import Replica
 
 _LONGEST_NAMES: Final = "x" * 16_384  # room for the subject and the names of a token

@@ -39,7 +39,6 @@ from kvp2p.core.limits import (
     WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
-from kvp2p.http.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS, failure_of
 from kvp2p.http.gateway.current_view import WRITE
 from kvp2p.http.gateway.merged_puts import PAUSED
 from kvp2p.http.gateway.native.writes import batch_items, batch_operation, named_key
@@ -54,6 +53,7 @@ from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, require_keys
 from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.runtime.url_paths import title_in
+from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS, failure_of
 
 # The refusals that may concern only some keys of a write. `unavailable` may come from one damaged
 # row. A full disk refuses puts, but accepts deletes. `forbidden` may be for a site's prefix.

@@ -11,11 +11,11 @@ from kvp2p.core.data.operations import Delete, Ending, IdempotencyKey, Outcome, 
 from kvp2p.core.data.outbox import OutboxEntry
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError
-from kvp2p.http.error_statuses import failure_of
 from kvp2p.http.gateway.native.writes import as_atomic
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import json_response
+from kvp2p.schema.error_statuses import failure_of
 
 _LINES: Final = b"Location: /outbox/%b\r\nPreference-Applied: respond-async\r\n"
 _QUEUED: Final = b'{"id":"%b","edge":"%b"}'  # the name of an edge needs no escapes

@@ -27,12 +27,12 @@ from kvp2p.core.limits import (
 )
 from kvp2p.http.cloudflare.errors import CloudflareError
 from kvp2p.http.cloudflare.form import ValueForm, form_of
-from kvp2p.http.error_statuses import value_too_large
 from kvp2p.http.gateway.current_view import WRITE, CurrentView
 from kvp2p.http.gateway.request.exchange import EVALUATIONS, FORWARDED, Exchange, Route
 from kvp2p.http.gateway.request.headers import HeaderFields
 from kvp2p.http.uploads import BodyMemory
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
+from kvp2p.schema.error_statuses import value_too_large
 
 _OVERLOADED: Final = (
     "this gateway is receiving too many values, in all or of this token; nothing was stored; "

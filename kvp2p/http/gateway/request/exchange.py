@@ -19,7 +19,6 @@ from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import NamespaceId, Version
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.http.cloudflare.errors import CloudflareError
-from kvp2p.http.error_statuses import value_too_large
 from kvp2p.http.gateway.connection.response_sender import ResponseSender
 from kvp2p.http.gateway.request.client_address import Sender
 from kvp2p.http.gateway.request.headers import HeaderFields
@@ -29,6 +28,7 @@ from kvp2p.http.json_text import ascii_metadata
 from kvp2p.http.value_headers import DEFAULT_LINES
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.fair_shares import Holder
+from kvp2p.schema.error_statuses import value_too_large
 
 Response = bytes | Download | ValueStream
 # The errors that a handler may raise. Each becomes a response.

@@ -12,7 +12,6 @@ from functools import partial
 from urllib.parse import unquote, unquote_to_bytes
 
 from kvp2p.http.cloudflare.credentials import logged_namespace
-from kvp2p.http.error_statuses import ERROR_STATUSES
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.native.url_tokens import require_allowed_by_url_token
 from kvp2p.http.gateway.request.exchange import BINDING, REST, Exchange, KeyOutcome
@@ -22,6 +21,7 @@ from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.runtime.tokens.url_tokens import IN_URL
+from kvp2p.schema.error_statuses import ERROR_STATUSES
 
 
 @dataclass(frozen=True, slots=True)

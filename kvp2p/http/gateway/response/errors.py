@@ -5,7 +5,7 @@ Keeps true:
 * For a Worker, a 404 or a 410 means that the key has no value: it receives null. So a missing
   namespace and a lost version are 400. Error texts are in the reason phrase, in ASCII: workerd
   drops other texts. `KV-Applied` shows that an error is from a node, and not from a proxy.
-The statuses are in `http/error_statuses.py`.
+The statuses are in `schema/error_statuses.py`.
 """
 
 from typing import Final
@@ -17,7 +17,6 @@ from kvp2p.core.data.operations import CreateNamespace, Ending, Operation, Outco
 from kvp2p.core.errors import RequestError, StoreCorrupt, StoreError
 from kvp2p.http.cloudflare.errors import CloudflareError, failure_body, translate_error
 from kvp2p.http.cloudflare.parameters import cloudflare_text
-from kvp2p.http.error_statuses import ERROR_STATUSES, failure_of
 from kvp2p.http.gateway.flags.evaluation import failure
 from kvp2p.http.gateway.request.exchange import BINDING, EVALUATIONS, REST, Exchange, Route
 from kvp2p.http.gateway.response.responses import (
@@ -33,6 +32,7 @@ from kvp2p.http.gateway.response.responses import (
 )
 from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.secret_hiding import hide_secrets
+from kvp2p.schema.error_statuses import ERROR_STATUSES, failure_of
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 DAMAGED: Final = RequestError(

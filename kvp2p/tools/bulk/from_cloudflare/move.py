@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING
 from kvp2p.cli.options.wait import PlannedWait
 from kvp2p.cli.session import Session, failure_for
 from kvp2p.client import KeyInfo, OutcomeUnknown, RequestFailed
-from kvp2p.client.status.wording import counted, shown_duration, shown_time
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX
+from kvp2p.schema.status.wording import counted, shown_duration, shown_time
 from kvp2p.tools.bulk.from_cloudflare.pass_record import PassRecord, PassState
 from kvp2p.tools.bulk.from_cloudflare.source import (
     CloudflareSource,

@@ -22,8 +22,8 @@ from time import monotonic
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
-from kvp2p.client.status.wording import counted, shown_duration
 from kvp2p.core.limits import BULK_GET_KEYS_MAX
+from kvp2p.schema.status.wording import counted, shown_duration
 from kvp2p.tools.bulk.from_cloudflare.api import (
     KEY_NOT_FOUND,
     CloudflareApi,

@@ -17,9 +17,9 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.http.api.cloudflare_rest.bulk import _put_of, checked_operations, split_array
 from kvp2p.http.api.cloudflare_rest.call import BulkBodyMemory
-from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.http.uploads import LargeWriteQueue
 from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
+from kvp2p.schema.error_statuses import unknown_outcome_text
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, in_parts, serving_rest
 from tests.http.gateway.rig import request
 from tests.http.gateway.test_arriving_values import receive_row

@@ -10,8 +10,8 @@ import trio
 
 from kvp2p.core.data.operations import Delete, refused, unknown
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from kvp2p.http.error_statuses import unknown_outcome_text
 from kvp2p.http.pause_detector import OLD_BYTES_UNIX_SECONDS, PAUSE_SECONDS_MIN
+from kvp2p.schema.error_statuses import unknown_outcome_text
 from tests.http.api.cloudflare_rest.rig import MISSING, NAMESPACE, in_parts, serving_rest
 from tests.http.gateway.rig import Wire, request
 from tests.waiting import until

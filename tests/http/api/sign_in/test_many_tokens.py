@@ -8,7 +8,6 @@ import trio
 from msgspec import structs
 from trio.testing import wait_all_tasks_blocked
 
-from kvp2p.client.status.trust import remarks_about_rules
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.system_rows import Quota, account_key, encode_account
 from kvp2p.core.data.trust import trust_put
@@ -19,6 +18,7 @@ from kvp2p.http.api.admin import tokens
 from kvp2p.http.api.sign_in import exchange
 from kvp2p.runtime.ipc.messages import LocalOutcome
 from kvp2p.runtime.tokens import inheritance, signed_in
+from kvp2p.schema.status.trust import remarks_about_rules
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
 from tests.http.api.sign_in.test_sign_out import STAFF, copies_of, jwt_of
 from tests.waiting import until

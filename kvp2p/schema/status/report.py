@@ -11,14 +11,15 @@ from enum import StrEnum
 from itertools import starmap
 from typing import Final
 
-from kvp2p.client.admin_documents import EdgeTotals, MemberReport, NodeStatus
-from kvp2p.client.status import leadership
-from kvp2p.client.status.archive import archive_remark
-from kvp2p.client.status.bucket import bucket_remarks
-from kvp2p.client.status.edges import describe_edges, shown_outbox
-from kvp2p.client.status.leadership import are_writes_possible, epochs_of, has_moved
-from kvp2p.client.status.lost_edges import describe_unseen
-from kvp2p.client.status.members import (
+from kvp2p.core.ids import Version, version_stamp, version_term
+from kvp2p.schema.admin_documents import EdgeTotals, MemberReport, NodeStatus
+from kvp2p.schema.status import leadership
+from kvp2p.schema.status.archive import archive_remark
+from kvp2p.schema.status.bucket import bucket_remarks
+from kvp2p.schema.status.edges import describe_edges, shown_outbox
+from kvp2p.schema.status.leadership import are_writes_possible, epochs_of, has_moved
+from kvp2p.schema.status.lost_edges import describe_unseen
+from kvp2p.schema.status.members import (
     ANOTHER,
     Answer,
     answers_in,
@@ -28,12 +29,12 @@ from kvp2p.client.status.members import (
     show_links,
     unlinked_pairs,
 )
-from kvp2p.client.status.node_health import remarks_about_node
-from kvp2p.client.status.quotas import describe_full_namespaces, describe_quotas
-from kvp2p.client.status.releases import describe_releases
-from kvp2p.client.status.tokens import describe_expiring
-from kvp2p.client.status.trust import remarks_about_rules
-from kvp2p.client.status.wording import (
+from kvp2p.schema.status.node_health import remarks_about_node
+from kvp2p.schema.status.quotas import describe_full_namespaces, describe_quotas
+from kvp2p.schema.status.releases import describe_releases
+from kvp2p.schema.status.tokens import describe_expiring
+from kvp2p.schema.status.trust import remarks_about_rules
+from kvp2p.schema.status.wording import (
     Remark,
     counted,
     fact,
@@ -42,7 +43,6 @@ from kvp2p.client.status.wording import (
     shown_day,
     warning,
 )
-from kvp2p.core.ids import Version, version_stamp, version_term
 
 COLUMNS: Final = ("NODE", "ID", "ROLE", "READY", "LINKS", "LAG", "SKEW", "KEYS", "POSITION", "HASH")
 EDGE_COLUMNS: Final = ("NODE", "ROLE", "SITE", "READY", "UPSTREAM", "LAG", "KEYS", "POSITION")

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
-from kvp2p.client.admin_documents import NodeStatus
-from kvp2p.client.status.wording import Remark, counted, fault, listed, shown_day, warning
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.net.addresses import is_loopback
+from kvp2p.schema.admin_documents import NodeStatus
+from kvp2p.schema.status.wording import Remark, counted, fault, listed, shown_day, warning
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from kvp2p.client.admin_documents import Transfer
-from kvp2p.client.documents import Arrival, MissingNode
-from kvp2p.client.status.wording import counted, shown_duration, shown_size
+from kvp2p.schema.admin_documents import Transfer
+from kvp2p.schema.documents import Arrival, MissingNode
+from kvp2p.schema.status.wording import counted, shown_duration, shown_size
 
 # By the codes of `core/edges/arrival.py`.
 REASONS: Final = {

@@ -12,9 +12,9 @@ from collections.abc import Set as AbstractSet
 from itertools import combinations
 from typing import Final
 
-from kvp2p.client.admin_documents import ListedMember, MemberReport, NodeStatus
-from kvp2p.client.status.wording import listed
 from kvp2p.core.limits import QUESTION_MS_MAX, VOTERS_MAX
+from kvp2p.schema.admin_documents import ListedMember, MemberReport, NodeStatus
+from kvp2p.schema.status.wording import listed
 
 ANSWER_TIMEOUT_S: Final = QUESTION_MS_MAX / 1_000
 NOT_OVER_LINKS: Final = "no answer over the links"

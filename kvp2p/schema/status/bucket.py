@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from kvp2p.client.admin_documents import BucketStatus
-from kvp2p.client.status.wording import (
+from kvp2p.schema.admin_documents import BucketStatus
+from kvp2p.schema.status.wording import (
     Remark,
     counted,
     fact,

@@ -6,8 +6,8 @@ Decides: which of them `kvp2p status` names, and when one needs attention.
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvp2p.client.admin_documents import AccountInfo, NamespaceQuota
-from kvp2p.client.status.wording import counted, shown_size
+from kvp2p.schema.admin_documents import AccountInfo, NamespaceQuota
+from kvp2p.schema.status.wording import counted, shown_size
 
 NEARLY_FULL: Final = 0.9  # the share of a quota from which an account needs attention
 NAMED_MAX: Final = 5  # accounts that `status` names

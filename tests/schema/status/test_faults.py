@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from kvp2p.client.admin_documents import ArchiveStatus, BucketStatus, EncryptionStatus
-from kvp2p.client.status.node_health import PARTS, faults_of
-from kvp2p.client.status.report import State, remarks_about, state_of
-from tests.client.status.statuses import answered
+from kvp2p.schema.admin_documents import ArchiveStatus, BucketStatus, EncryptionStatus
+from kvp2p.schema.status.node_health import PARTS, faults_of
+from kvp2p.schema.status.report import State, remarks_about, state_of
 from tests.documents.tables.metrics_table import alert_rules
+from tests.schema.status.statuses import answered
 
 STUCK = ("process", "log", "disk", "reader", "values", "audit_log", "outbox")
 FAULTS: dict[str, dict[str, Any]] = {

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvp2p.client.admin_documents import ExpiringToken
+from kvp2p.schema.admin_documents import ExpiringToken
 
 NAMED_MAX: Final = 5  # tokens or rules that `status` names
 

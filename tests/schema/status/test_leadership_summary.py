@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from kvp2p.client.status.leadership import are_writes_possible, describe_leadership, possible_losses
-from kvp2p.client.status.members import Answer
-from tests.client.status.statuses import answered
+from kvp2p.schema.status.leadership import are_writes_possible, describe_leadership, possible_losses
+from kvp2p.schema.status.members import Answer
+from tests.schema.status.statuses import answered
 
 NO_WRITES = {"takes_writes": False, "leader": False}
 

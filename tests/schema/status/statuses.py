@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from kvp2p.client.status.members import Answer
+from kvp2p.schema.status.members import Answer
 
 _POSITION = "00000001" + "22" * 8 + "00" * 8
 # The fields about the log and the epoch, of a node that has everything.

@@ -6,8 +6,8 @@ Keeps true: all of them name the same steps for an edge that cannot follow its c
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvp2p.client.admin_documents import EdgeTotals
-from kvp2p.client.status.edges import some_of
+from kvp2p.schema.admin_documents import EdgeTotals
+from kvp2p.schema.status.edges import some_of
 
 RESEND_NOTE: Final = (
     "Edges send the queued writes again that the new epoch has lost. These can overwrite newer "

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvp2p.client.admin_documents import MemberReport
-from kvp2p.client.status.releases import describe_releases, upgrade_state
-from tests.client.status.statuses import answered
+from kvp2p.schema.admin_documents import MemberReport
+from kvp2p.schema.status.releases import describe_releases, upgrade_state
+from tests.schema.status.statuses import answered
 
 GO_BACK = "Each member can still go back to the release before."
 

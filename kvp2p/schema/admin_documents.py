@@ -7,7 +7,7 @@ its default.
 
 from msgspec import Struct, field
 
-from kvp2p.client.outbox_documents import OutboxSummary
+from kvp2p.schema.outbox_documents import OutboxSummary
 
 
 class Health(Struct, kw_only=True):

@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from kvp2p.client.admin_documents import EdgeInfo, EdgeTotals
-from kvp2p.client.outbox_documents import OutboxSummary
-from kvp2p.client.status.wording import counted, listed, shown_duration
 from kvp2p.core.data.sites import Rights
+from kvp2p.schema.admin_documents import EdgeInfo, EdgeTotals
+from kvp2p.schema.outbox_documents import OutboxSummary
+from kvp2p.schema.status.wording import counted, listed, shown_duration
 
 LIST_COLUMNS: Final = (
     *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "RELEASE"),

@@ -1,7 +1,7 @@
 """What `kvp2p status` says about nodes in different epochs."""
 
-from kvp2p.client.status.leadership import describe_epochs, describe_leadership
-from tests.client.status.statuses import answered
+from kvp2p.schema.status.leadership import describe_epochs, describe_leadership
+from tests.schema.status.statuses import answered
 
 NAMES = {"a": "n1", "b": "n2", "c": "n3"}
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from kvp2p.client.status.report import remarks_about
-from tests.client.status.statuses import answered
+from kvp2p.schema.status.report import remarks_about
+from tests.schema.status.statuses import answered
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Final
 
-from kvp2p.client.admin_documents import MemberReport, NodeStatus
-from kvp2p.client.status.members import Answer, unlinked_pairs
-from kvp2p.client.status.wording import Remark, counted, fact, fault, listed
 from kvp2p.core.ids import Version, version_stamp
 from kvp2p.core.limits import VOTERS_MAX
+from kvp2p.schema.admin_documents import MemberReport, NodeStatus
+from kvp2p.schema.status.members import Answer, unlinked_pairs
+from kvp2p.schema.status.wording import Remark, counted, fact, fault, listed
 
 _SET_JOIN: Final = "set `join` in the kvp2p.toml of the other members"
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvp2p.client.admin_documents import EdgeInfo
-from kvp2p.client.outbox_documents import OutboxSummary
-from kvp2p.client.status.edges import LIST_COLUMNS, edge_row
+from kvp2p.schema.admin_documents import EdgeInfo
+from kvp2p.schema.outbox_documents import OutboxSummary
+from kvp2p.schema.status.edges import LIST_COLUMNS, edge_row
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvp2p.client.admin_documents import MemberReport
-from kvp2p.client.status.leadership import are_writes_possible
-from kvp2p.client.status.members import answers_in
-from kvp2p.client.status.wording import listed
+from kvp2p.schema.admin_documents import MemberReport
+from kvp2p.schema.status.leadership import are_writes_possible
+from kvp2p.schema.status.members import answers_in
+from kvp2p.schema.status.wording import listed
 
 
 class UpgradeState(NamedTuple):

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator, Sequence
 
-from kvp2p.client.admin_documents import RefusingRule, TrustInfo
-from kvp2p.client.status.tokens import NAMED_MAX
-from kvp2p.client.status.wording import Remark, fault, listed, warning
+from kvp2p.schema.admin_documents import RefusingRule, TrustInfo
+from kvp2p.schema.status.tokens import NAMED_MAX
+from kvp2p.schema.status.wording import Remark, fault, listed, warning
 
 
 def shown_claims(rule: TrustInfo) -> str:

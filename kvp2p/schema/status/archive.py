@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Final
 
-from kvp2p.client.admin_documents import ArchiveStatus
-from kvp2p.client.status.wording import (
+from kvp2p.schema.admin_documents import ArchiveStatus
+from kvp2p.schema.status.wording import (
     Remark,
     fact,
     fault,

@@ -1,7 +1,7 @@
 """What `kvp2p status` says about the quotas of accounts and namespaces."""
 
-from kvp2p.client.admin_documents import AccountInfo, NamespaceQuota
-from kvp2p.client.status.quotas import describe_full_namespaces, describe_quotas
+from kvp2p.schema.admin_documents import AccountInfo, NamespaceQuota
+from kvp2p.schema.status.quotas import describe_full_namespaces, describe_quotas
 
 
 def test_status_names_the_five_fullest_accounts_and_warns_from_nine_tenths() -> None:
