@@ -35,7 +35,7 @@ from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
 from kvp2p.extras import MissingExtra, require_extra
 from kvp2p.net.addresses import URL_DEFAULT
 from kvp2p.tools.failures import EXIT_CODES, NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
-from kvp2p.tools.output import exit_code_kept, shown_lines
+from kvp2p.tools.output import escaped_lines, exit_code_kept
 from kvp2p.tools.standard_streams import NotPrinted, run_program
 
 _HELP: Final = (
@@ -272,7 +272,7 @@ def _report(failure: Failure) -> int:
             print_json(
                 {**failure.document, "error": {"code": failure.code, "message": failure.message}}
             )
-    sys.stderr.write(f"kvp2p: {shown_lines(failure.message)}\n")
+    sys.stderr.write(f"kvp2p: {escaped_lines(failure.message)}\n")
     if failure.advice:
-        sys.stderr.write(f"{shown_lines(failure.advice)}\n")
+        sys.stderr.write(f"{escaped_lines(failure.advice)}\n")
     return failure.status

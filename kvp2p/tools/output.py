@@ -20,7 +20,7 @@ from typing import Any, Final
 from unicodedata import category, east_asian_width
 
 from kvp2p.client.steps import OnProgress
-from kvp2p.schema.status.wording import shown_size
+from kvp2p.schema.status.wording import format_size
 from kvp2p.tools.failures import REFUSED, Failure, interrupted, usage
 from kvp2p.tools.standard_streams import NotPrinted, finish_output, parts_of
 
@@ -29,7 +29,7 @@ _VALUE_CHARS_MAX: Final = 24  # in the preview of a change
 _open_bars: list[Any] = []
 
 
-def shown(text: str) -> str:
+def escaped(text: str) -> str:
     """Return a name with all unprintable characters escaped."""
     if text.isprintable():
         return text
@@ -39,9 +39,9 @@ def shown(text: str) -> str:
     )
 
 
-def shown_lines(text: str) -> str:
-    """Return a message as `shown` does, but keep its lines. It may come from an edge."""
-    return "\n".join(map(shown, text.split("\n")))
+def escaped_lines(text: str) -> str:
+    """Return a message as `escaped` does, but keep its lines. It may come from an edge."""
+    return "\n".join(map(escaped, text.split("\n")))
 
 
 def without_none(document: dict[str, Any]) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def say(text: str) -> None:
     finish_output()
     for bar in _open_bars:
         bar.clear()  # its next update draws it again
-    sys.stderr.write(shown_lines(text) + "\n")
+    sys.stderr.write(escaped_lines(text) + "\n")
 
 
 def confirm(question: str, undone: str) -> None:
@@ -77,7 +77,7 @@ def confirm(question: str, undone: str) -> None:
         raise Failure(REFUSED, "declined", undone, "")
 
 
-def columns_shown() -> int | None:
+def terminal_columns() -> int | None:
     """Return the width of the terminal, or None if stdout is not a terminal."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
@@ -92,9 +92,9 @@ def print_table(
     """
     if not sys.stdout.isatty():
         for row in (columns, *rows) if has_header else rows:
-            sys.stdout.write("\t".join(map(shown, row)) + "\n")
+            sys.stdout.write("\t".join(map(escaped, row)) + "\n")
         return
-    header, *body = (list(map(shown, row)) for row in (columns, *rows))
+    header, *body = (list(map(escaped, row)) for row in (columns, *rows))
     widths = [max(map(_width, cells)) for cells in zip(header, *body, strict=True)]
     if folds in columns:
         folded = columns.index(folds)
@@ -188,7 +188,7 @@ def text_progress() -> Iterator[Callable[[str], None]]:
         yield lambda _text: None
         return
     with _bar(bar_format="{elapsed} {desc}", leave=False) as line:
-        yield lambda new: line.set_description_str(shown(new))
+        yield lambda new: line.set_description_str(escaped(new))
 
 
 @contextmanager
@@ -242,7 +242,7 @@ def described_value(
 ) -> str:
     """Return the start of a text or else the size of the value, with its metadata and expiry."""
     text = "\ufffd" if value is None else value.decode("utf-8", "replace")
-    parts = [shown_size(size) if "\ufffd" in text else _brief(text)]
+    parts = [format_size(size) if "\ufffd" in text else _brief(text)]
     if metadata is not None:
         parts.append(f"metadata {_brief(metadata)}")
     parts += [f"{name} {_brief(text)}" for name, text in headers.items()]

@@ -17,7 +17,7 @@ from kvp2p.core.errors import BucketError, StoreCorrupt, StoreFull
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, seal
 from kvp2p.schema.admin_documents import ArchiveStatus
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.server.offline import restore_archive as restore
 from kvp2p.server.offline.restored_cluster import found_restored_cluster
 from kvp2p.store import lmdb_store
@@ -126,7 +126,7 @@ def test_restore_gives_the_last_state_or_that_of_a_time(
     assert kvp2p("restore", archived.url, f"{tmp_path}/last", *archived.key).status == 0
     assert values_in(tmp_path / "last") == (b"light", None)
     master = ("--master-key", archived.key[1])
-    at = ("--at", shown_time(archived.before_ms))
+    at = ("--at", format_time(archived.before_ms))
     options = (*archived.key, *at, *master, "--no-archive")
     done = kvp2p("restore", archived.url, f"{tmp_path}/then", *options)
     assert "2 keys, with the writes up to" in done.err
@@ -154,7 +154,7 @@ def test_restore_by_root_leaves_the_directory_to_its_user(
 def test_restore_reaches_a_time_of_a_clock_that_was_ahead(
     kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    at = ("--at", shown_time(archived.before_ms))
+    at = ("--at", format_time(archived.before_ms))
     monkeypatch.setattr(time, "time_ns", lambda: (archived.before_ms - 3_600_000) * 1_000_000)
     assert kvp2p("restore", archived.url, f"{tmp_path}/n1", *archived.key, *at).status == 0
     assert values_in(tmp_path / "n1") == (b"dark", LARGE)
@@ -185,7 +185,7 @@ def test_export_reads_a_time_from_the_archive_without_a_node(
         archived.url,
         *archived.key,
         "--at",
-        shown_time(archived.before_ms),
+        format_time(archived.before_ms),
     )
     done = run_command("export", "settings", "--prefix", "th", *options)
     assert json.loads(done.out) == [{"key": "theme", "value": "dark"}]
@@ -289,7 +289,7 @@ def test_restore_continues_after_a_fault(
     monkeypatch.setattr(time, "sleep", lambda _: None)
     command = ("restore", archived.url, f"{tmp_path}/n1", *archived.key)
     # The first attempt is for an earlier time, as with '2 hours ago'.
-    failed = kvp2p(*command, "--at", shown_time(archived.status()["latest_ms"] - 1))
+    failed = kvp2p(*command, "--at", format_time(archived.status()["latest_ms"] - 1))
     assert (failed.status, "The same command continues the restore" in failed.err) == (3, True)
     assert not (tmp_path / "n1").exists()
     monkeypatch.setenv("OTHER_KEY", "1" * 64)

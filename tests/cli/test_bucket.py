@@ -36,7 +36,7 @@ from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.schema.admin_documents import BucketStatus, NamespaceStorage
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.server.bucket.scrub import BucketScrub, BucketSummary
 from kvp2p.store.checks.scrub import Finding
 from kvp2p.store.lmdb_store import LmdbStore
@@ -393,7 +393,7 @@ def test_archive_lacks_the_values_but_its_export_downloads_them(
     assert "stay longer than --keep" in kvp2p(*shorten).err
     assert "overlaps with" in kvp2p("bucket", "set", url).err
     assert "not in the archive" in kvp2p("archive", "verify").err
-    at = shown_time(bucketed.node.status()["archive"]["latest_ms"])
+    at = format_time(bucketed.node.status()["archive"]["latest_ms"])
     assert kvp2p("archive", "stop", "--yes").status == 0
     unconfirmed = kvp2p(*shorten)
     assert "would stay for 2 days instead of 90 days" in unconfirmed.err
@@ -532,7 +532,7 @@ def test_copies_stay_readable_after_the_documented_procedures(
     run("put assets logo", LARGE)
     run(f"archive start {archive} --key file:key")
     run("backup n1 backup")
-    exported, at = run("export assets"), shown_time(node.status()["archive"]["latest_ms"])
+    exported, at = run("export assets"), format_time(node.status()["archive"]["latest_ms"])
     shutil.copytree("old", "new")
     run(f"bucket set {new}")
     shutil.rmtree("old")

@@ -13,7 +13,7 @@ from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import system_rows_under
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.server.offline.data_directory import create_edge, create_member
 from kvp2p.store.reads.replica import Replica
 from kvp2p.testing.ports import choose_ports
@@ -85,7 +85,7 @@ def theft() -> Iterator[Theft]:
             client.create_namespace("prices")
             client.put("prices", "tea", b"3")
         kvp2p_at(owner, "archive", "start", url, "--key", key)
-        made = Theft(cluster, shown_time(wait_for_archive(owner)), tokens, for_edges["id"])
+        made = Theft(cluster, format_time(wait_for_archive(owner)), tokens, for_edges["id"])
         kvp2p_at(owner, "backup", owner.directory, folder / "backup")
 
         thief.ask("PUT", "/v1/prices/tea", b"ruined")

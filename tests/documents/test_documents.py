@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import httpx
 import pytest
 
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.testing.ports import choose_ports
 from kvp2p.version import __version__
 from scripts.programs.cluster.cluster import Cluster
@@ -491,7 +491,7 @@ def test_documented_commands_restore_a_cluster_whose_machines_are_all_lost(
     run_shell(f"rm -r n1\n{restore}", folder, environment)
     with serving(serve, folder, url):
         assert run_shell(f"{wait}\nkvp2p get settings theme", folder, environment) == "light"
-        one_namespace = one_namespace.replace("3 days ago", shown_time(then))
+        one_namespace = one_namespace.replace("3 days ago", format_time(then))
         commands = (
             one_namespace.replace("--replace", "--replace --yes") + "kvp2p get settings theme"
         )

@@ -9,7 +9,7 @@ from msgspec import Struct
 from kvp2p.cli.session import Session
 from kvp2p.schema.admin_documents import AccessList, Grant, TokenInfo
 from kvp2p.tools.failures import Failure
-from kvp2p.tools.output import shown
+from kvp2p.tools.output import escaped
 
 NAMED_MAX: Final = 20  # grants that a revocation names without --json
 
@@ -77,4 +77,4 @@ def describe_left(grants: list[Grant] | None, token_id: str) -> list[str]:
         lines.append(f"  and {len(grants) - NAMED_MAX} more: {command}")
     if any(grant.kind in {"member", "archive"} for grant in grants):
         lines.append("If a thief has added a member or the archive, follow SECURITY.md.")
-    return [shown(line) for line in lines]  # a thief may have chosen these texts
+    return [escaped(line) for line in lines]  # a thief may have chosen these texts

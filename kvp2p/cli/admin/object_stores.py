@@ -13,7 +13,7 @@ from kvp2p.core.errors import ArchiveError
 from kvp2p.runtime.objects.bucket_urls import checked_url
 from kvp2p.schema.admin_documents import BucketStatus
 from kvp2p.schema.admin_requests import ArchiveRequest, BucketRequest
-from kvp2p.schema.status.bucket import shown_move
+from kvp2p.schema.status.bucket import format_move
 from kvp2p.tools.failures import NOT_WELL, REFUSED, Failure, usage
 from kvp2p.tools.output import confirm, say, text_progress
 
@@ -83,7 +83,7 @@ def wait_for_move(session: Session, namespace_id: str) -> None:
                     stuck_at = time.monotonic() + _STUCK_SECONDS
                 elif time.monotonic() > stuck_at:
                     raise Failure(NOT_WELL, "move_stuck", problem)
-                show(problem or f"moving: {shown_move(found)}")
+                show(problem or f"moving: {format_move(found)}")
                 time.sleep(_POLL_SECONDS)
     except KeyboardInterrupt as error:
         raise Failure(NOT_WELL, "interrupted", _not_ended("interrupted"), _MOVE_GOES_ON) from error

@@ -22,7 +22,7 @@ from kvp2p.cli.session import print_json
 from kvp2p.core.errors import ArchiveError, ConfigError, MasterKeyError, ObjectTooNew
 from kvp2p.core.ids import version_ms
 from kvp2p.schema.status.lost_edges import notes_after_restore
-from kvp2p.schema.status.wording import counted, shown_time
+from kvp2p.schema.status.wording import counted, format_time
 from kvp2p.tools.failures import REFUSED, Failure, usage
 from kvp2p.tools.output import byte_progress, say
 
@@ -67,7 +67,7 @@ def restore_from_archive(
     at_ms = _time_to_restore(at)
     folder = reader.choose_epoch(epoch, at_ms)
     if at is not None and not as_json:
-        say(f"Restoring the state at {shown_time(at_ms)}.")
+        say(f"Restoring the state at {format_time(at_ms)}.")
     with byte_progress("restoring") as on_progress:
         place = key_place(key or "") if archives else None
         try:
@@ -100,7 +100,7 @@ def restore_from_archive(
         return
     say(
         f"Restored {directory.absolute()}: {counted(state.keys, 'key')}, with the writes up to "
-        f"{shown_time(last_ms)}. The node leads a new epoch, "
+        f"{format_time(last_ms)}. The node leads a new epoch, "
         + ("with its own folder in the archive." if archives else "and has no archive.")
     )
     say(f"Next: kvp2p serve --dir {shlex.quote(str(directory))}")
@@ -120,7 +120,7 @@ def read_archive(url: str, key: str | None, at: str | None, epoch: str | None) -
     with byte_progress("restoring") as on_progress:
         replica, state = open_archive(reader, folder, at_ms, on_progress)
     _say_detours(state)
-    say(f"The archive, with the writes up to {shown_time(version_ms(state.position))}")
+    say(f"The archive, with the writes up to {format_time(version_ms(state.position))}")
     return replica
 
 
@@ -186,6 +186,6 @@ def warn_of_removed_values(manifest: Manifest) -> None:
     if 0 < manifest.values_kept_until_ms < time.time() * 1_000:
         say(
             "Warning: the bucket had to keep the values of this backup only until "
-            f"{shown_time(manifest.values_kept_until_ms)}. Those that were replaced or deleted "
+            f"{format_time(manifest.values_kept_until_ms)}. Those that were replaced or deleted "
             "may be gone, and reads of them get 503. `kvp2p scrub --bucket` lists their keys."
         )

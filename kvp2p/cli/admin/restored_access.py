@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvp2p.schema.status.wording import shown_time
-from kvp2p.tools.output import confirm, say, shown
+from kvp2p.schema.status.wording import format_time
+from kvp2p.tools.output import confirm, escaped, say
 
 if TYPE_CHECKING:
     from kvp2p.server.offline.later_access import EndedAccess, LaterAccess
@@ -60,7 +60,7 @@ def say_later_access(access: LaterAccess, directory: Path, *, is_backup: bool) -
         say(f"Some revocations may be missing, so {_CHECK}:")
         _say_each(access.holes)
     elif access.known_until_ms:
-        say(f"The archive knows the revocations up to {shown_time(access.known_until_ms)}.")
+        say(f"The archive knows the revocations up to {format_time(access.known_until_ms)}.")
     else:
         say(
             "Without an archive, the tokens, trust rules and machines that you have removed since "
@@ -79,4 +79,4 @@ def _described(access: EndedAccess) -> str:
 
 def _say_each(lines: Iterable[str]) -> None:
     for line in lines:
-        say(f"  {shown(line)}")  # a thief may have chosen a name
+        say(f"  {escaped(line)}")  # a thief may have chosen a name

@@ -19,7 +19,7 @@ from kvp2p.core.data.edges import matches_title
 from kvp2p.core.data.sites import Rights
 from kvp2p.schema.admin_documents import NamespaceQuota, SiteSettings
 from kvp2p.tools.failures import Failure
-from kvp2p.tools.output import say, shown
+from kvp2p.tools.output import escaped, say
 
 _CHECKED_MAX: Final = 10  # sites, and namespaces; each of these costs a request. A guess
 
@@ -50,7 +50,7 @@ def warn_of_risks(
 def _warn_of_missing_quota(session: Session, namespace: Namespace) -> None:
     found = session.ask(NamespaceQuota, "GET", f"/namespaces/{namespace.id}/quota")
     if found.quota.get("bytes") is None:
-        title = shown(namespace.title)
+        title = escaped(namespace.title)
         say(
             f"Warning: {title} has no quota of bytes, so one edge can use up the space of all "
             f"namespaces. To set one: kvp2p namespace quota {shlex.quote(title)} --bytes 100MB"
@@ -66,7 +66,7 @@ def _warn_of_missing_prefix(name: str, namespace: Namespace, sites: Iterable[Sit
     site = writers.pop(name, None)
     if site is not None and writers and not _matches(site.write_prefixes, namespace):
         say(
-            f"Warning: in {shown(namespace.title)}, the site {name} can change the keys of other "
+            f"Warning: in {escaped(namespace.title)}, the site {name} can change the keys of other "
             f"sites, such as {min(writers)}. To prevent that, give each of them a write prefix: "
             "see `kvp2p site grant --help`."
         )

@@ -7,7 +7,7 @@ from typing import Final
 from kvp2p.cli.session import Session
 from kvp2p.schema.admin_documents import TokenInfo, TokenList
 from kvp2p.tools.failures import Failure
-from kvp2p.tools.output import columns_shown, print_table, say
+from kvp2p.tools.output import print_table, say, terminal_columns
 
 WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
 
@@ -34,22 +34,22 @@ def ask_for_tokens(session: Session, query: str, *, linearizable: bool = False) 
 
 def print_tokens(document: TokenList, *, shows_use: bool) -> None:
     """Print a table of tokens. A terminal gets a brief one."""
-    width, titles = columns_shown(), document.titles
+    width, titles = terminal_columns(), document.titles
     is_brief = width is not None
     is_wide = width is None or width >= WIDE_COLUMNS
     has_limits = not is_brief or any(
-        shown_limits(token, titles) != "none" for token in document.tokens
+        format_limits(token, titles) != "none" for token in document.tokens
     )
     rows = [
         (
             token.id,
             token.name,
             ",".join(token.permissions),
-            shown_scopes(token, titles, is_brief=is_brief),
+            format_scopes(token, titles, is_brief=is_brief),
             "never" if token.expires_at is None else _date(token.expires_at, is_brief=is_brief),
             *([_parent(token, is_brief=is_brief)] if is_wide else []),
             *([_last_use(token, is_brief=is_brief)] if shows_use else []),
-            *([shown_limits(token, titles)] if has_limits else []),
+            *([format_limits(token, titles)] if has_limits else []),
         )
         for token in document.tokens
     ]
@@ -78,13 +78,13 @@ def _what_is_counted(since_ms: int | None) -> str:
     return f"USED is the last day at a member, counted since {since}. Edges are not counted."
 
 
-def shown_scopes(token: TokenInfo, titles: Mapping[str, str], *, is_brief: bool) -> str:
+def format_scopes(token: TokenInfo, titles: Mapping[str, str], *, is_brief: bool) -> str:
     """Return the namespaces of a token, and the permissions that hold in only some of them.
 
     A namespace without a title in `titles`, such as a deleted one, is shown by its id.
     """
 
-    def shown_list(ids: list[str] | None) -> str:
+    def format_list(ids: list[str] | None) -> str:
         if ids is None:
             return "all"
         names = sorted(titles.get(each, each[:8] if is_brief else each) for each in ids)
@@ -92,15 +92,15 @@ def shown_scopes(token: TokenInfo, titles: Mapping[str, str], *, is_brief: bool)
             return f"{names[0]} +{len(names) - 1}"
         return ",".join(names) or "none"
 
-    narrowed = [f"{name} limited to {shown_list(ids)}" for name, ids in token.only_in.items()]
-    return "; ".join([shown_list(token.namespaces), *narrowed])
+    narrowed = [f"{name} limited to {format_list(ids)}" for name, ids in token.only_in.items()]
+    return "; ".join([format_list(token.namespaces), *narrowed])
 
 
 def _parent(token: TokenInfo, *, is_brief: bool) -> str:
     return token.ancestors[-1][: 8 if is_brief else None] if token.ancestors else "-"
 
 
-def shown_limits(token: TokenInfo, titles: Mapping[str, str]) -> str:
+def format_limits(token: TokenInfo, titles: Mapping[str, str]) -> str:
     """Return the limits, prefixes and address ranges of a token, or "none"."""
     rates = {"requests": token.requests_per_second, "bytes": token.bytes_per_second}
     texts = [f"{rate} {unit}/s" for unit, rate in rates.items() if rate]

@@ -33,7 +33,7 @@ from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX, ARCHIVE_RETENTION_S
 from kvp2p.schema.admin_documents import ArchiveStatus
 from kvp2p.schema.admin_requests import ArchiveRequest
 from kvp2p.schema.status.archive import archive_problem, describe_archive
-from kvp2p.schema.status.wording import counted, shown_duration, shown_size, shown_time
+from kvp2p.schema.status.wording import counted, format_duration, format_size, format_time
 from kvp2p.tools.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.tools.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.tools.standard_streams import exiting_on_signals
@@ -197,15 +197,15 @@ def verify(
             DAMAGED,
             "damaged",
             f"the archive leads to the state hash {state.data_hash} at "
-            f"{shown_time(version_ms(state.position))}, but the cluster had {found.data_hash} at "
-            f"{shown_time(found.latest_ms)}",
+            f"{format_time(version_ms(state.position))}, but the cluster had {found.data_hash} at "
+            f"{format_time(found.latest_ms)}",
             _RENEW,
         )
     if state.detours:
         message = f"{state.detours[0]}. Other objects lead to the right state"
         raise Failure(DAMAGED, "damaged", message, _RENEW)
     if problem := archive_problem(found):
-        message = f"the archive is right up to {shown_time(found.latest_ms)}, but not current"
+        message = f"the archive is right up to {format_time(found.latest_ms)}, but not current"
         raise Failure(NOT_WELL, "behind", message, problem)
     if epoch:
         say(f"{found.url} has several epochs. A restore of this one needs --epoch {epoch}.")
@@ -214,7 +214,7 @@ def verify(
     report(
         session,
         {"at_ms": found.latest_ms, "keys": state.keys, "state_hash": state.data_hash},
-        f"Restored {counted(state.keys, 'key')} as of {shown_time(found.latest_ms)}. The state "
+        f"Restored {counted(state.keys, 'key')} as of {format_time(found.latest_ms)}. The state "
         f"hash, {state.data_hash[:8]}, is the one that the cluster had.",
     )
 
@@ -234,13 +234,15 @@ def stop(session: Session, yes: Yes = False) -> None:
         time.sleep(0.2)
         found = _status(session)
     if found.age_ms:
-        say(f"The writes of the last {shown_duration(found.age_ms)} will not be uploaded.")
+        say(f"The writes of the last {format_duration(found.age_ms)} will not be uploaded.")
     if found.uses_bucket:
         say("Its values in the bucket stay only for the time that `kvp2p bucket status` shows.")
     if not yes:
         confirm(f"Stop uploading to {found.url}?", "the archive goes on")
     session.api("DELETE", "/archive")
-    text = f"Stopped. {found.url} keeps its {shown_size(found.stored_bytes)} until you delete them."
+    text = (
+        f"Stopped. {found.url} keeps its {format_size(found.stored_bytes)} until you delete them."
+    )
     report(session, {"url": found.url}, text)
 
 

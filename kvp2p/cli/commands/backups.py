@@ -41,9 +41,9 @@ from kvp2p.cli.options.local_node import (
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.schema.status.lost_edges import notes_after_restore
-from kvp2p.schema.status.wording import counted, listed, shown_size, shown_time
+from kvp2p.schema.status.wording import counted, format_size, format_time, listed
 from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, usage
-from kvp2p.tools.output import byte_progress, exit_code_kept, say, shown
+from kvp2p.tools.output import byte_progress, escaped, exit_code_kept, say
 
 if TYPE_CHECKING:
     from kvp2p.server.bucket.scrub import BucketSummary
@@ -129,7 +129,7 @@ def backup(
         else:
             made = make_backup(directory, file, overwrites=overwrite, on_progress=on_progress)
     if made.manifest.values_kept_until_ms:
-        until = shown_time(made.manifest.values_kept_until_ms)
+        until = format_time(made.manifest.values_kept_until_ms)
         say(
             "The backup lacks the values that are in the bucket. It can be restored with them "
             f"until {until}, unless you confirm a shorter `kvp2p bucket set --keep`."
@@ -139,7 +139,7 @@ def backup(
         return
     place = "to stdout" if file == DASH else made.file
     node = made.manifest
-    say(f"Wrote {place}: node {node.name} ({node.node_id}), {shown_size(made.file_bytes)}.")
+    say(f"Wrote {place}: node {node.name} ({node.node_id}), {format_size(made.file_bytes)}.")
     say("Keep it secret: it contains all data and the keys of the node.")
 
 
@@ -436,7 +436,7 @@ def _check_bucket(
 
 
 def _say_bucket_summary(summary: BucketSummary) -> None:
-    read = f"{counted(summary.objects, 'object')} ({shown_size(summary.bytes)}) in {summary.url}"
+    read = f"{counted(summary.objects, 'object')} ({format_size(summary.bytes)}) in {summary.url}"
     if summary.damaged:
         say(
             f"{read}: {summary.damaged} missing or damaged. Restore them in the object store, or "
@@ -445,7 +445,7 @@ def _say_bucket_summary(summary: BucketSummary) -> None:
     else:
         say(f"{read}: no damage found.")
     if summary.orphans:
-        orphans = f"{counted(summary.orphans, 'orphan')} ({shown_size(summary.orphan_bytes)})"
+        orphans = f"{counted(summary.orphans, 'orphan')} ({format_size(summary.orphan_bytes)})"
         say(f"{orphans}. Sweeps remove such objects when their time to keep is over.")
     if summary.other_folders:
         say(
@@ -556,8 +556,8 @@ def _scrubbed(arguments: list[str]) -> Iterator[dict[str, Any]]:
 
 
 def _print_damage(damage: dict[str, Any]) -> None:
-    place = [] if damage["namespace"] is None else [shown(damage["title"] or damage["namespace"])]
-    place += [] if damage["key"] is None else [shown(damage["key"])]
+    place = [] if damage["namespace"] is None else [escaped(damage["title"] or damage["namespace"])]
+    place += [] if damage["key"] is None else [escaped(damage["key"])]
     with exit_code_kept(DAMAGED, _LOST_DAMAGE):
         sys.stdout.write(f"{damage['what']}\t{'/'.join(place) or '-'}\t{damage['message']}\n")
 

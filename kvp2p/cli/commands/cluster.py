@@ -48,9 +48,9 @@ from kvp2p.schema.status.report import (
     row_of_edge,
     state_of,
 )
-from kvp2p.schema.status.wording import counted, fault, listed, shown_duration
+from kvp2p.schema.status.wording import counted, fault, format_duration, listed
 from kvp2p.tools.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
-from kvp2p.tools.output import columns_shown, confirm, exit_code_kept, print_table, say
+from kvp2p.tools.output import confirm, exit_code_kept, print_table, say, terminal_columns
 
 LEAVING_SECONDS_MAX: Final = 5.0
 _CHECK_ACCESS: Final = (
@@ -102,7 +102,7 @@ def status(session: Session) -> None:
                 {"cluster_id": session.health.cluster_id, "members": results, "edges": edges}
             )
         else:
-            width = columns_shown()
+            width = terminal_columns()
             is_wide = width is None or width >= WIDE_COLUMNS
             rows = [
                 (*row_of(report), report.data_url) if is_wide else row_of(report)
@@ -500,7 +500,7 @@ def idempotency(
     if keep_s is not None and not yes:
         before_s = session.ask(SettingsInfo, "GET", "/settings").idempotency_keep_s
         if before_s is not None and keep_s < before_s:
-            question = f"Forget idempotency keys sooner than {shown_duration(1_000 * before_s)}?"
+            question = f"Forget idempotency keys sooner than {format_duration(1_000 * before_s)}?"
             confirm(question, "nothing was changed")
     change = SettingsRequest(
         idempotency_keep_s=UNSET if keep_s is None else keep_s,
@@ -522,5 +522,5 @@ def idempotency(
         ("direct", IDEMPOTENCY_DIRECT_S, settings.idempotency_direct_max),
         ("queued", settings.idempotency_keep_s, settings.idempotency_queued_max),
     )
-    rows = [(kind, shown_duration(1_000 * keep_s), str(share)) for kind, keep_s, share in kinds]
+    rows = [(kind, format_duration(1_000 * keep_s), str(share)) for kind, keep_s, share in kinds]
     print_table(("WRITES", "KEPT FOR", "SHARE"), rows, folds="KEPT FOR")

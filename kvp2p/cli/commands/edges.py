@@ -18,7 +18,7 @@ from kvp2p.schema.status.edges import (
     some_of,
 )
 from kvp2p.schema.status.lost_edges import NO_RESEND_NOTE, RESEND_NOTE
-from kvp2p.schema.status.wording import counted, shown_duration
+from kvp2p.schema.status.wording import counted, format_duration
 from kvp2p.tools.failures import usage
 from kvp2p.tools.output import confirm, print_table, say
 
@@ -142,7 +142,7 @@ def change(
         elif any(known.name == edge.site and known.queue for known in client.sites()):
             fate = "never forgotten while that site may queue writes"
         else:
-            fate = f"forgotten after {shown_duration(1_000 * edge.forget_after_s)} of silence"
+            fate = f"forgotten after {format_duration(1_000 * edge.forget_after_s)} of silence"
     report(session, to_builtins(edge), f"{name} is in the site {edge.site}, and is {fate}.")
 
 

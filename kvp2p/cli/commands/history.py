@@ -21,7 +21,7 @@ from kvp2p.client import Found, PastVersion, RequestFailed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.schema.status.wording import listed
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, usage
-from kvp2p.tools.output import columns_shown, moment, print_table, say, shown, without_none
+from kvp2p.tools.output import escaped, moment, print_table, say, terminal_columns, without_none
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
@@ -58,7 +58,9 @@ def history(
     with session.reader() as client:
         versions = _versions(client, namespace, name, min(limit + 1, sys.maxsize))
     if not versions:
-        message = f"the key {shown(key)!r} does not exist, and this node has no old versions of it"
+        message = (
+            f"the key {escaped(key)!r} does not exist, and this node has no old versions of it"
+        )
         raise Failure(NOT_FOUND, "key_not_found", message, "")
     is_complete = len(versions) <= limit
     versions = versions[:limit]
@@ -108,7 +110,7 @@ def _author(past: PastVersion) -> str:
 
 def _print_versions(versions: list[PastVersion]) -> None:
     rows = [_row(past) for past in versions]
-    if columns_shown() is None:
+    if terminal_columns() is None:
         columns = ("VERSION", "TIME", "STATE", "SIZE", "BY", "EXPIRES", "METADATA")
         print_table(columns, rows, folds="METADATA")
         return
@@ -212,7 +214,7 @@ def restore_key(
     if session.as_json:
         print_json({"version": written, "restored": version, "replaced": present})
         return
-    sys.stdout.write(shown(written) + "\n")
+    sys.stdout.write(escaped(written) + "\n")
     if expires_at is not None:
         say(f"The key expires at {moment(expires_at)}, as the old version did.")
 
@@ -230,7 +232,7 @@ def _old_value(client: Client, namespace: str, key: str, version: str) -> Found:
         return found
     known = next((past for past in client.history(namespace, key) if past.version == version), None)
     if known is None:
-        message = f"this node does not know the version {version} of the key {shown(key)!r}"
+        message = f"this node does not know the version {version} of the key {escaped(key)!r}"
         raise Failure(
             NOT_FOUND, "version_not_found", message, "`kvp2p history` lists the versions."
         )

@@ -26,7 +26,7 @@ from kvp2p.schema.status.wording import counted, listed
 from kvp2p.tools.bulk.journal_export import COLUMNS, JournalExport, cells_of
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, not_written, usage
-from kvp2p.tools.output import confirm, count_progress, print_table, say, shown
+from kvp2p.tools.output import confirm, count_progress, escaped, print_table, say
 from kvp2p.tools.standard_streams import exiting_on_signals
 
 STEP_TIMEOUT_S: Final = 120.0  # a step may carry a value of 25 MiB, and some smaller ones
@@ -118,7 +118,7 @@ def _export(session: Session, journals: list[_Journal], directory: Path) -> None
     except OSError as error:
         raise not_written(directory, error) from error
     commands = [*export.commands, "# When you have all that you want:"]
-    names = (shlex.quote(shown(source.name)) for source in journals)
+    names = (shlex.quote(escaped(source.name)) for source in journals)
     commands += [f"# kvp2p leader journal {name} --discard" for name in names]
     if unread:
         say(

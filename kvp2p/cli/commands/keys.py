@@ -63,10 +63,10 @@ from kvp2p.tools.content_type import guessed_type
 from kvp2p.tools.failures import UNKNOWN, Failure, not_written, refused, usage
 from kvp2p.tools.output import (
     byte_progress,
+    escaped,
     moment,
     print_table,
     say,
-    shown,
     value_fields,
     without_none,
 )
@@ -132,7 +132,7 @@ def get(
             )
             if found is None:
                 # Raise before the sink closes, or it would replace the output file by an empty one.
-                raise refused("key_not_found", f"the key {shown(key)!r} does not exist")
+                raise refused("key_not_found", f"the key {escaped(key)!r} does not exist")
     except OSError as error:
         raise not_written(output, error) from error
     if session.as_json:
@@ -416,7 +416,7 @@ def list_keys(
 
 def _print_names(listed: list[KeyInfo]) -> None:
     for key in listed:
-        sys.stdout.write(shown(key.name) + "\n")
+        sys.stdout.write(escaped(key.name) + "\n")
 
 
 def _print_details(listed: list[KeyInfo]) -> None:
@@ -442,7 +442,7 @@ def _print_version(
 ) -> None:
     if isinstance(version, Queued):
         if not session.as_json:
-            sys.stdout.write(shown(version.id) + "\n")
+            sys.stdout.write(escaped(version.id) + "\n")
         text = f"Queued at {version.edge}. Reads show the write when the leader has applied it."
         report(session, {"id": version.id, "edge": version.edge}, text)
         return
@@ -450,7 +450,7 @@ def _print_version(
     if session.as_json:
         print_json(wait.after_write(version, document) if wait else document)
         return
-    sys.stdout.write(shown(version) + "\n")
+    sys.stdout.write(escaped(version) + "\n")
     if wait is not None:
         finish_output()
         wait.after_write(version, document)

@@ -36,15 +36,15 @@ from kvp2p.cli.session import Json, Yes, print_json
 from kvp2p.client import OutboxSummary
 from kvp2p.core.errors import JoinUnconfirmed
 from kvp2p.net.tls.names import advice_on_missing
-from kvp2p.schema.status.edges import SAVE_OUTBOX, shown_outbox
-from kvp2p.schema.status.wording import shown_size
+from kvp2p.schema.status.edges import SAVE_OUTBOX, format_outbox
+from kvp2p.schema.status.wording import format_size
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import (
     byte_progress,
     confirm,
+    escaped,
     print_table,
     say,
-    shown,
     undone_if_not_printed,
 )
 from kvp2p.tools.standard_streams import exiting_on_signals
@@ -86,7 +86,7 @@ def _create_after_question(
         say(SAVE_OUTBOX)
     else:
         left = created.replaced_outbox  # a member of 0.2 does not ask first
-        if left and (writes := shown_outbox(OutboxSummary(**structs.asdict(left)))):
+        if left and (writes := format_outbox(OutboxSummary(**structs.asdict(left)))):
             say(f"Warning: the old {name} has reported queued writes: {writes}. {SAVE_OUTBOX}")
         return created
     if not is_confirmed:
@@ -406,7 +406,7 @@ def compact(
     if as_json:
         print_json({"directory": str(directory.absolute()), **done._asdict()})
         return
-    before, after, history = map(shown_size, done)
+    before, after, history = map(format_size, done)
     say(f"Compacted {directory} from {before} to {after}.")
     if done.history_bytes >= 1 << 20:
         say(f"Replaced and deleted values take {history} of this. --drop-history removes them.")
@@ -433,4 +433,4 @@ def deploy(
     elif name in FILES:
         sys.stdout.write(path_of(name).read_text(encoding="utf-8"))
     else:
-        usage(f"unknown file '{shown(name[:80])}'; the files are {', '.join(FILES)}")
+        usage(f"unknown file '{escaped(name[:80])}'; the files are {', '.join(FILES)}")

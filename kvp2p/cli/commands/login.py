@@ -21,7 +21,7 @@ from kvp2p.client.tokens.logins import Login, login_path, save_login, stored_log
 from kvp2p.client.tokens.sources import FILE_BYTES_MAX, TokenSource
 from kvp2p.path_checks import is_file
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
-from kvp2p.tools.output import moment, say, shown
+from kvp2p.tools.output import escaped, moment, say
 
 # Guesses.
 ARRIVAL_S_MAX: Final = 15.0
@@ -91,7 +91,9 @@ def login(
     expires_at = int(token.expires_at)
     document = {"rule": rule, "subject": new.subject, "id": token.id, "expires_at": expires_at}
     renewal = ", unless a command renews it" if new.jwt_file else ""
-    text = f"Signed in as {shown(new.subject)}. The token expires at {moment(expires_at)}{renewal}."
+    text = (
+        f"Signed in as {escaped(new.subject)}. The token expires at {moment(expires_at)}{renewal}."
+    )
     report(session, document, text)
     for name in filter(os.environ.get, sign_in.VARIABLES):
         say(f"Warning: commands use {name} instead of this token. Run: unset {name}")

@@ -45,10 +45,10 @@ from kvp2p.schema.admin_requests import (
     TitleRequest,
 )
 from kvp2p.schema.documents import Namespace, SiteAccess
-from kvp2p.schema.status.bucket import shown_storage
+from kvp2p.schema.status.bucket import format_storage
 from kvp2p.schema.status.edges import some_of
 from kvp2p.schema.status.quotas import used_of_quota
-from kvp2p.schema.status.wording import counted, shown_duration, shown_size, shown_time
+from kvp2p.schema.status.wording import counted, format_duration, format_size, format_time
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.tools.output import confirm, print_table, say
 
@@ -117,7 +117,7 @@ def _require_storage(
         known = client.namespaces(linearizable=True)
     present = _choose(namespace.id, known, "namespace").bucket_threshold
     if bool(present) != (storage == "bucket") or threshold_bytes not in (None, present):
-        message = f"{namespace.title!r} exists, and its storage is {shown_storage(present)}"
+        message = f"{namespace.title!r} exists, and its storage is {format_storage(present)}"
         advice = "Nothing was changed. To move its values: kvp2p namespace set-storage --help"
         raise Failure(REFUSED, "title_taken", message, advice)
 
@@ -167,7 +167,7 @@ def set_storage(
         with session.client() as client:
             namespace = _choose(namespace, client.namespaces(linearizable=True), "namespace").id
     found = _change_storage(session, namespace, storage, threshold_bytes)
-    text = f"The storage of {found.title!r} is {shown_storage(found.threshold_bytes)}."
+    text = f"The storage of {found.title!r} is {format_storage(found.threshold_bytes)}."
     if found.is_moving:
         if not session.as_json:
             say(f"{text} Each key whose value moves gets a new version.")
@@ -253,7 +253,9 @@ def _parse_threshold(storage: _Storage | None, text: str | None) -> int | None:
     size = _amount(match) if (match := _AMOUNT.fullmatch(text)) else 0
     least, most = BUCKET_THRESHOLD_BYTES_MIN, BUCKET_THRESHOLD_BYTES_MAX
     if not least <= size <= most:
-        usage(f"invalid --threshold {text!r}: it must be {shown_size(least)} to {shown_size(most)}")
+        usage(
+            f"invalid --threshold {text!r}: it must be {format_size(least)} to {format_size(most)}"
+        )
     return size
 
 
@@ -291,18 +293,20 @@ def list_namespaces(
             (
                 namespace.id,
                 namespace.title,
-                shown_storage(namespace.bucket_threshold) + ", flags" * namespace.has_flags,
-                _shown_history(namespace.history_since_ms),
+                format_storage(namespace.bucket_threshold) + ", flags" * namespace.has_flags,
+                _format_history(namespace.history_since_ms),
             )
             for namespace in found
         ]
         print_table(("ID", "TITLE", "STORAGE", "HISTORY SINCE"), rows, folds="TITLE")
 
 
-def _shown_history(since_ms: int | None) -> str:
+def _format_history(since_ms: int | None) -> str:
     if since_ms is None:
         return "-"  # an edge has answered
-    return shown_time(-(-since_ms // 1_000) * 1_000).replace(".000", "") if since_ms else "creation"
+    return (
+        format_time(-(-since_ms // 1_000) * 1_000).replace(".000", "") if since_ms else "creation"
+    )
 
 
 def _list_deleted(session: Session) -> None:
@@ -315,7 +319,7 @@ def _list_deleted(session: Session) -> None:
             namespace.id,
             namespace.title,
             str(namespace.keys),
-            shown_size(namespace.bytes),
+            format_size(namespace.bytes),
             _minute(namespace.kept_until),
         )
         for namespace in found
@@ -492,12 +496,12 @@ def keep_deleted(
     keep_s = None if duration is None else parse_duration_s(duration)
     if keep_s is not None and keep_s > KEEP_DELETED_S_MAX:
         usage(
-            f"{duration!r} is too long; the limit is {shown_duration(1_000 * KEEP_DELETED_S_MAX)}"
+            f"{duration!r} is too long; the limit is {format_duration(1_000 * KEEP_DELETED_S_MAX)}"
         )
     if keep_s is not None and not yes:
         before_s = session.ask(SettingsInfo, "GET", "/settings").keep_deleted_s
         if keep_s < before_s:
-            question = f"Keep deleted namespaces for less than {shown_duration(1_000 * before_s)}?"
+            question = f"Keep deleted namespaces for less than {format_duration(1_000 * before_s)}?"
             confirm(question, "nothing was changed")
     change = None if keep_s is None else SettingsRequest(keep_deleted_s=keep_s)
     settings = session.ask(SettingsInfo, "PUT" if change else "GET", "/settings", change)
@@ -505,7 +509,7 @@ def keep_deleted(
         print_json(settings)
     else:
         seconds = settings.keep_deleted_s
-        sys.stdout.write(f"{shown_duration(1_000 * seconds) if seconds else 0}\n")
+        sys.stdout.write(f"{format_duration(1_000 * seconds) if seconds else 0}\n")
 
 
 def _deleted(session: Session, *, linearizable: bool = False) -> list[DeletedNamespace]:

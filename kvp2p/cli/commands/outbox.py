@@ -18,11 +18,11 @@ from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.client import OutboxPage, QueuedWrite
 from kvp2p.extras import require_extra
 from kvp2p.schema.outbox_documents import OutboxExport, export_of
-from kvp2p.schema.status.edges import shown_outbox
-from kvp2p.schema.status.wording import counted, shown_time
+from kvp2p.schema.status.edges import format_outbox
+from kvp2p.schema.status.wording import counted, format_time
 from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, not_written, refused, usage
-from kvp2p.tools.output import confirm, count_progress, print_table, say, shown
+from kvp2p.tools.output import confirm, count_progress, escaped, print_table, say
 from kvp2p.tools.standard_streams import utf8_text
 
 _RETRY_S: Final = 2  # guess. With it, a command also waits for the rate of its token
@@ -69,7 +69,7 @@ def list_writes(
     columns = ("ID", "STATE", "QUEUED", "NAMESPACE", "WRITE", "REASON")
     print_table(columns, map(_row, found.writes), folds="REASON")
     rest = "no write waits or has failed" if found.writes else "empty"
-    say(f"The outbox of {found.edge}: {shown_outbox(found.summary) or rest}.")
+    say(f"The outbox of {found.edge}: {format_outbox(found.summary) or rest}.")
 
 
 @with_session
@@ -160,7 +160,7 @@ def retry(
             done.append({"id": write_id, "new_id": new_ids[-1]})
             advance()
     if not session.as_json:
-        sys.stdout.write("".join(f"{shown(new_id)}\n" for new_id in new_ids))
+        sys.stdout.write("".join(f"{escaped(new_id)}\n" for new_id in new_ids))
     report(session, {"retried": done}, f"Queued {counted(len(done), 'write')} again.")
 
 
@@ -252,7 +252,7 @@ def _row(write: QueuedWrite) -> tuple[str, ...]:
     return (
         write.id,
         write.state,
-        shown_time(write.queued_at_ms) if write.queued_at_ms else "-",
+        format_time(write.queued_at_ms) if write.queued_at_ms else "-",
         write.namespace or "-",
         f"{first} and {more} more" if more else first or "-",
         f"{write.code}: {write.message}" if write.code else "-",

@@ -29,7 +29,7 @@ from kvp2p.schema.outbox_documents import (
 from kvp2p.schema.status.lost_edges import KEEP_EXPORT_NOTE
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.tools.output import count_progress, print_table, say, shown
+from kvp2p.tools.output import count_progress, escaped, print_table, say
 
 _RESULTS: Final = {
     "applied": "applied now",
@@ -167,7 +167,7 @@ def _require_sound(checks: list[OutboxImportResult], missing: int, *, force: boo
             "After a restore, this also counts the writes that were retried or dropped",
         )
     for problem in problems[:_PROBLEMS_MAX]:
-        say(f"Warning: {shown(problem)}.")
+        say(f"Warning: {escaped(problem)}.")
     if problems and not force:
         raise Failure(
             REFUSED,

@@ -28,12 +28,12 @@ from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
-from kvp2p.schema.status.wording import shown_duration
+from kvp2p.schema.status.wording import format_duration
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.bulk.writes import RETRY_S
 from kvp2p.tools.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
-from kvp2p.tools.output import say, shown, text_progress
+from kvp2p.tools.output import escaped, say, text_progress
 from kvp2p.tools.reserved_keys import IMPORT_PREFIX
 from kvp2p.tools.rollout.heartbeat import beating
 from kvp2p.tools.rollout.records import (
@@ -260,7 +260,7 @@ def _show_status(
     if session.as_json:
         print_json(status)
     else:
-        sys.stdout.writelines(f"{shown(line)}\n" for line in describe_status(status))
+        sys.stdout.writelines(f"{escaped(line)}\n" for line in describe_status(status))
 
 
 @contextmanager
@@ -332,7 +332,7 @@ def _require_free(client: Client, stages: Sequence[Stage]) -> None:
             advice = "Roll a flag out with a rule, such as `fractional`."
             raise Failure(REFUSED, "bad_namespace", message, advice)
         if other := stage.read():
-            age = shown_duration(max(0, time.time_ns() // 1_000_000 - other.started_ms))
+            age = format_duration(max(0, time.time_ns() // 1_000_000 - other.started_ms))
             message = (
                 f"another rollout has held {stage.title} for {age}; its phase is {other.phase}"
             )

@@ -25,7 +25,7 @@ from kvp2p.cli.parameters import PROGRAM, Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.client import RequestFailed
 from kvp2p.tools.failures import NOT_STARTED, NOT_WELL, REFUSED, Failure, usage
-from kvp2p.tools.output import say, shown
+from kvp2p.tools.output import escaped, say
 from kvp2p.tools.standard_streams import exiting_on_signals
 from kvp2p.tools.sync.followed_keys import (
     QUIET_MS_DEFAULT,
@@ -156,7 +156,9 @@ class _Environment:
             advice = "" if self._saved else "With --state-file, it starts with its last variables."
             message = f"gave up after {timeout_s} s: {why}"
             raise Failure(REFUSED, "keys_unavailable", message, advice)
-        say(f"kvp2p: the variables are the last whole state, and may be out of date: {shown(why)}")
+        say(
+            f"kvp2p: the variables are the last whole state, and may be out of date: {escaped(why)}"
+        )
 
     def _load(self) -> dict[str, str] | None:
         if self._saved is None:
@@ -166,7 +168,7 @@ class _Environment:
                 require_variables(variables, self._allowed)
                 _require_values(variables)
         except StateRefused as error:
-            say(f"kvp2p: {self._saved.path} is not used: {shown(str(error))}")
+            say(f"kvp2p: {self._saved.path} is not used: {escaped(str(error))}")
             return None
         self._keys.start_from(self._saved.positions)
         return variables if variables or self._allows_empty else None
@@ -216,7 +218,7 @@ class _Environment:
 
     def _note_waiting(self, reason: str) -> None:
         if reason and not self._waiting:
-            say(f"kvp2p: waiting: {shown(reason)}")
+            say(f"kvp2p: waiting: {escaped(reason)}")
         self._waiting = reason
 
 

@@ -26,7 +26,7 @@ from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import API_BODY_BYTES_MAX, SITES_MAX, SITES_PER_WRITE_MAX
 from kvp2p.schema.admin_documents import EdgeList, SiteSettings
 from kvp2p.schema.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
-from kvp2p.schema.status.edges import patterns_by_right, removal_warnings, shown_rights, some_of
+from kvp2p.schema.status.edges import format_rights, patterns_by_right, removal_warnings, some_of
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.writes import batches_of
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
@@ -173,7 +173,7 @@ def change(
         )
     _print_site(session, site, _unmatched(namespaces, [rights]), withdrawn)
     if not session.as_json and before not in (NO_RIGHTS, rights):
-        say(f"Before, it had {shown_rights(before)}.")
+        say(f"Before, it had {format_rights(before)}.")
     warn_of_risks(session, {name: rights}, namespaces)
 
 
@@ -203,7 +203,7 @@ def _print_site(
     if session.as_json:
         print_json({**msgspec.to_builtins(site), "unmatched": unmatched, "withdrawn": withdrawn})
         return
-    say(f"The site {site.name} has the rights {shown_rights(rights_by_name([site])[site.name])}.")
+    say(f"The site {site.name} has the rights {format_rights(rights_by_name([site])[site.name])}.")
     _warn_of_unmatched(unmatched)
     if not site.edges:
         say(f"To add edges: kvp2p join-token create --site {site.name}")

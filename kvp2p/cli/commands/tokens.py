@@ -26,7 +26,7 @@ from kvp2p.cli.admin.grants import (
     describe_left,
     grants_left_by,
 )
-from kvp2p.cli.admin.token_lists import ask_for_tokens, print_tokens, shown_limits, shown_scopes
+from kvp2p.cli.admin.token_lists import ask_for_tokens, format_limits, format_scopes, print_tokens
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.local_node import Directory, require_socket_version
@@ -38,7 +38,7 @@ from kvp2p.schema.admin_documents import Grant, TokenInfo, TrustList
 from kvp2p.schema.admin_requests import RightsRequest, TokenRequest
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
-from kvp2p.tools.output import moment, say, shown, undone_if_not_printed
+from kvp2p.tools.output import escaped, moment, say, undone_if_not_printed
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome
@@ -214,10 +214,10 @@ def grant(
         titles = {found.id: found.title for found in client.namespaces()}
     text = (
         f"The token {token.name} has the permissions {', '.join(token.permissions)}. Its "
-        f"namespaces: {shown_scopes(token, titles, is_brief=True)}. Its limits: "
-        f"{shown_limits(token, titles)}."
+        f"namespaces: {format_scopes(token, titles, is_brief=True)}. Its limits: "
+        f"{format_limits(token, titles)}."
     )
-    report(session, token, shown(text))
+    report(session, token, escaped(text))
 
 
 @with_session
@@ -343,7 +343,7 @@ def _require_no_children(session: Session, token_id: str, listed: list[TokenInfo
     raise Failure(
         USAGE,
         "has_children",
-        shown(f"nothing was revoked, because the token has {_named(children)}").removesuffix("."),
+        escaped(f"nothing was revoked, because the token has {_named(children)}").removesuffix("."),
         f"If it was stolen, revoke them too: {command} --with-children\n"
         f"If you only replace it, keep them: {command} --keep-children",
     )
@@ -359,8 +359,8 @@ def _other_sign_ins(token_id: str, tokens: list[TokenInfo]) -> list[str]:
     if not (subject and others):
         return []
     return [
-        shown(f"{subject} still has {counted(others, 'other token')}."),
-        shown(f"To revoke all: kvp2p trust sign-out {shlex.quote(subject)}"),
+        escaped(f"{subject} still has {counted(others, 'other token')}."),
+        escaped(f"To revoke all: kvp2p trust sign-out {shlex.quote(subject)}"),
     ]
 
 

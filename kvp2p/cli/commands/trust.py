@@ -20,10 +20,10 @@ from kvp2p.core import limits
 from kvp2p.schema.admin_documents import SignedOut, TrustInfo, TrustList
 from kvp2p.schema.admin_requests import SignOutRequest, TrustKeysRequest, TrustRequest
 from kvp2p.schema.status.edges import some_of
-from kvp2p.schema.status.trust import shown_claims, shown_rule_rights
-from kvp2p.schema.status.wording import counted, listed, shown_duration
+from kvp2p.schema.status.trust import format_claims, format_rule_rights
+from kvp2p.schema.status.wording import counted, format_duration, listed
 from kvp2p.tools.failures import Failure, usage
-from kvp2p.tools.output import confirm, moment, print_table, say, shown
+from kvp2p.tools.output import confirm, escaped, moment, print_table, say
 
 _Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]
 
@@ -122,8 +122,8 @@ def add(
     if session.as_json:
         print_json(rule)
         return
-    life = shown_duration(1_000 * rule.lifetime_s)
-    say(f"Added the rule {name}. Its tokens live for {life}, with {shown_rule_rights(rule)}.")
+    life = format_duration(1_000 * rule.lifetime_s)
+    say(f"Added the rule {name}. Its tokens live for {life}, with {format_rule_rights(rule)}.")
     if rule.expires_at is not None:
         say(f"Warning: the rule expires with your own token, at {moment(rule.expires_at)}.")
     if client_id:
@@ -179,7 +179,7 @@ def list_rules(session: Session) -> None:
             rule.name + ", expired" * (0 < (rule.expires_at or 0) <= time.time()),
             str(rule.live_tokens),
             rule.issuer,
-            f"{shown_claims(rule)} -> {shown_rule_rights(rule)}",
+            f"{format_claims(rule)} -> {format_rule_rights(rule)}",
         )
         for rule in document.rules
     ]
@@ -235,7 +235,7 @@ def sign_out(
         return
     subjects = sorted({token.subject for token in result.revoked}) or [subject]
     owners = some_of(subjects, len(subjects))
-    say(shown(f"Revoked {counted(len(result.revoked), 'token')} of {owners}."))
+    say(escaped(f"Revoked {counted(len(result.revoked), 'token')} of {owners}."))
     if result.rules:
         say(f"These trust rules have ended with them: {listed(result.rules)}.")
     for token in result.revoked:
@@ -261,6 +261,6 @@ def remove(session: Session, name: _Name, yes: Yes = False) -> None:
     if session.as_json:
         print_json({"removed": name, "access_left": grants})
         return
-    say(shown(f"Removed the rule {name}, with its tokens."))
+    say(escaped(f"Removed the rule {name}, with its tokens."))
     for line in describe_left(grants, rule_id or ""):
         say(line)

@@ -24,7 +24,7 @@ from kvp2p.client import Change, RequestFailed, Unavailable
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 from kvp2p.tools.bulk.spool import SpooledValue, open_spool
 from kvp2p.tools.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
-from kvp2p.tools.output import say, shown, value_fields, without_none
+from kvp2p.tools.output import escaped, say, value_fields, without_none
 from kvp2p.tools.sync.hooks import describe_exit, reap_orphans
 
 if TYPE_CHECKING:
@@ -150,13 +150,15 @@ def _run_for_each(
 ) -> None:
     for change in _with_whole_states(events, begins_with_state=after is None):
         if "\0" in change.key:
-            say(f"Skipped the key '{shown(change.key)}': a variable cannot contain NUL.")
+            say(f"Skipped the key '{escaped(change.key)}': a variable cannot contain NUL.")
         elif (value := _value_of(client, namespace, change)) is None:
-            say(f"Skipped the version {change.version} of '{shown(change.key)}': it was replaced.")
+            say(
+                f"Skipped the version {change.version} of '{escaped(change.key)}': it was replaced."
+            )
         elif change.event not in ("ready", "caught_up"):
             problem = _run(command, namespace, change, value)
             if problem:
-                where = f" of '{shown(change.key)}'" if change.key else ""
+                where = f" of '{escaped(change.key)}'" if change.key else ""
                 raise Failure(
                     EXEC_FAILED,
                     "exec_failed",
@@ -217,7 +219,7 @@ def _value_of(client: Client, namespace: str, change: Change) -> bytes | None:
             found = client.find(namespace, change.key, version=version, min_version=version)
             return None if found is None else found.value
         except Unavailable as failure:
-            say(f"The value of '{shown(change.key)}' cannot be read yet: {failure}")
+            say(f"The value of '{escaped(change.key)}' cannot be read yet: {failure}")
             time.sleep(RETRY_PAUSE_S)
         except RequestFailed as failure:
             if failure.code == "version_lost":

@@ -8,7 +8,7 @@ from urllib.parse import unquote_to_bytes
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.core.limits import EXPIRES_IN_MAX, TTL_SECONDS_MIN
 from kvp2p.tools.failures import usage
-from kvp2p.tools.output import shown
+from kvp2p.tools.output import escaped
 
 _BAD_ENCODING: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 Namespace = Annotated[str, Argument(help="Title or id of the namespace.")]
@@ -28,8 +28,8 @@ IfVersion = Annotated[
 def key_of(key: str, *, encoded: bool) -> str:
     """Return the key in the argument KEY. Raises Failure if it is invalid."""
     if encoded and _BAD_ENCODING.search(key):
-        usage(f"invalid encoding in {shown(key)!r}: each % needs two hex digits; write % as %25")
+        usage(f"invalid encoding in {escaped(key)!r}: each % needs two hex digits; write % as %25")
     try:
         return (unquote_to_bytes(os.fsencode(key)) if encoded else os.fsencode(key)).decode()
     except UnicodeDecodeError:
-        usage(f"the key {shown(key)!r} is not valid UTF-8")
+        usage(f"the key {escaped(key)!r} is not valid UTF-8")

@@ -2,7 +2,7 @@
 
 Decides: a time without a zone is accepted only if this machine's zone and UTC agree about it. The
 user may have read it from a clock on the wall, or from a log in UTC.
-Keeps true: `parse_time` accepts what `shown_time` returns, and loses no millisecond.
+Keeps true: `parse_time` accepts what `format_time` returns, and loses no millisecond.
 In and out: text in, unix milliseconds out.
 """
 
@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
 
-from kvp2p.schema.status.wording import shown_duration, shown_time
+from kvp2p.schema.status.wording import format_duration, format_time
 from kvp2p.tools.failures import usage
 
 _START: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -44,7 +44,7 @@ def parse_time(text: str, now_ms: int) -> int:
     if time_ms is None:
         usage(
             f"invalid time {text!r}; write it like '10 minutes ago', '2 hours ago' or "
-            f"{shown_time(now_ms // 1_000 * 1_000).replace('.000', '')}"
+            f"{format_time(now_ms // 1_000 * 1_000).replace('.000', '')}"
         )
     if time_ms < 0:
         usage(f"the time {text!r} is before 1970; use a later one")
@@ -59,7 +59,7 @@ def parse_past_time(text: str) -> int:
     time_ms = parse_time(text, now_ms)
     if time_ms > now_ms:
         usage(
-            f"{shown_time(time_ms)} is in the future; it is {shown_time(now_ms)} now. "
+            f"{format_time(time_ms)} is in the future; it is {format_time(now_ms)} now. "
             "Use an earlier time"
         )
     return time_ms
@@ -79,7 +79,7 @@ def parse_bounded_duration_s(
     """Return the duration of an option, or None if it is not given. Raises Failure."""
     seconds = None if text is None else parse_duration_s(text)
     if seconds is not None and not least_s <= seconds <= greatest_s:
-        longest = shown_duration(1_000 * greatest_s)
+        longest = format_duration(1_000 * greatest_s)
         usage(f"invalid {option} {text!r}: it must be {least_s} s to {longest}")
     return seconds
 

@@ -45,8 +45,9 @@ def change_bucket(
     bucket = _keeping_for(archive, bucket)
     if present and present.is_used and bucket.keep_s < present.keep_s and not may_shorten:
         raise shortening(
-            f"unused objects would stay for {_shown(bucket.keep_s)} instead of "
-            f"{_shown(present.keep_s)}. Backups and archives may then lose their values before the "
+            f"unused objects would stay for {_format_seconds(bucket.keep_s)} instead of "
+            f"{_format_seconds(present.keep_s)}. Backups and archives may then lose their "
+            "values before the "
             "dates that were promised"
         )
     return _write_both(txn, bucket, archive)
@@ -61,13 +62,13 @@ def change_archive(
     if present and present.is_append_only and not archive.is_append_only and not may_shorten:
         raise shortening(
             "the archive would no longer be append-only. States that are older than "
-            f"{_shown(archive.retention_s)} are then removed for good"
+            f"{_format_seconds(archive.retention_s)} are then removed for good"
         )
     if present and archive.retention_s < present.retention_s and not may_shorten:
         fate = "no longer checked" if archive.is_append_only else "removed for good"
         raise shortening(
-            f"the archive would reach back {_shown(archive.retention_s)} instead of "
-            f"{_shown(present.retention_s)}. Older states are then {fate}"
+            f"the archive would reach back {_format_seconds(archive.retention_s)} instead of "
+            f"{_format_seconds(present.retention_s)}. Older states are then {fate}"
         )
     return _write_both(txn, bucket and _keeping_for(archive, bucket), archive)
 
@@ -100,5 +101,5 @@ def _stays_absent(key: bytes) -> Delete:
     return Delete(SYSTEM_NAMESPACE, key, Condition.ABSENT)
 
 
-def _shown(seconds: int) -> str:
+def _format_seconds(seconds: int) -> str:
     return f"{seconds / _DAY_SECONDS:g} days" if seconds > _DAY_SECONDS else f"{seconds} s"

@@ -39,8 +39,8 @@ from kvp2p.core.data.system_rows import (
     StoredNamespace,
     decode_value,
     encode_value,
+    format_prefixes,
     namespace_of_key,
-    shown_prefixes,
     shows_namespace,
 )
 from kvp2p.core.data.unknown_fields import Record
@@ -221,9 +221,8 @@ def outside_prefixes(keys: Iterable[bytes], prefixes: tuple[bytes, ...]) -> str:
     """Return why a site with these write prefixes may not write the keys, or "" if it may."""
     if not prefixes or all(may_write(prefixes, key) for key in keys):
         return ""
-    return (
-        f"the site of this edge may here write only keys that begin with {shown_prefixes(prefixes)}"
-    )
+    allowed = format_prefixes(prefixes)
+    return f"the site of this edge may here write only keys that begin with {allowed}"
 
 
 class SiteRow(Record, frozen=True, omit_defaults=True):

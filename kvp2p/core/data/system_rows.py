@@ -392,7 +392,7 @@ def common_prefix[T: (str, bytes)](keys: Sequence[T]) -> T:
     return first[:length]
 
 
-def shown_prefixes(prefixes: Iterable[bytes]) -> str:
+def format_prefixes(prefixes: Iterable[bytes]) -> str:
     """Return prefixes for an error message, such as "'a/' or 'b/'"."""
     return " or ".join(repr(prefix.decode("utf-8", "replace")) for prefix in prefixes)[:400]
 

@@ -425,7 +425,7 @@ class _Judge:
         for operation in operations:
             if isinstance(operation, MAY_BE_BY_TITLE) and operation.by_title:
                 key = system_rows.namespace_key(operation.namespace)
-                if _shown_title(key, self._row(SYSTEM_NAMESPACE, key)) != operation.by_title:
+                if _format_title(key, self._row(SYSTEM_NAMESPACE, key)) != operation.by_title:
                     return title_changed(operation.by_title)
         return None
 
@@ -949,7 +949,7 @@ def _is_matched(patterns: frozenset[str], key: bytes, row: bytes, first: Account
 
 
 @lru_cache(ACCESS_CACHED_MAX)
-def _shown_title(key: bytes, row: bytes | None) -> str:
+def _format_title(key: bytes, row: bytes | None) -> str:
     """Return the title in the system row of a namespace, or "" if clients find it deleted."""
     namespace = _decode_if_valid(key, row) if system_rows.shows_namespace(row) else None
     return "" if namespace is None else namespace.title

@@ -182,7 +182,7 @@ class AuditLog:
             "rule": "" if token is None else token.rule,
             "operation": operation.name,
             "namespace": shorten(namespace),
-            "key": "" if key is None else _shown_key(key),
+            "key": "" if key is None else _format_key(key),
             "version": "" if version is None else version.hex(),
             "subject": shorten(subject, _SUBJECT_CHARS_MAX),
             "outcome": outcome,
@@ -405,7 +405,7 @@ def shorten(text: str, chars_max: int = _NAME_CHARS_MAX) -> str:
     return shown if len(shown) <= chars_max else shown[:chars_max] + "..."
 
 
-def _shown_key(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     """Return a key without secrets, cut after KEY_BYTES_MAX bytes."""
     return hide_secrets_in_bytes(key)[:KEY_BYTES_MAX].decode("utf-8", "backslashreplace")
 

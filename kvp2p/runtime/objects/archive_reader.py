@@ -55,7 +55,7 @@ from kvp2p.runtime.objects.object_store import (
     repeated,
     unseal,
 )
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.store.tables.layout import META
 from kvp2p.store.write_transaction import StoreWriteTransaction
 
@@ -182,7 +182,7 @@ class ArchiveReader:
         is_one_cluster = len({cluster for cluster, _ in found.values()}) == 1
         lines = "".join(
             f"\n  --epoch {found[folder][1] if is_one_cluster else folder.rstrip('/')}  from "
-            f"{shown_time(begun[folder])} to {shown_time(self.newest_ms(folder))}"
+            f"{format_time(begun[folder])} to {format_time(self.newest_ms(folder))}"
             for folder in ordered
         )
         lines += "".join(
@@ -227,8 +227,9 @@ class ArchiveReader:
             end = max(archived.position for archived in (plan.snapshot, *plan.segments))
             if at_ms < self._present_ms < version_ms(end):
                 raise ArchiveError(
-                    f"{self.bucket.url} cannot give the state at {shown_time(at_ms)}: the next "
-                    f"writes have the time {shown_time(version_ms(end))}, because a leader's clock "
+                    f"{self.bucket.url} cannot give the state at {format_time(at_ms)}: the next "
+                    f"writes have the time {format_time(version_ms(end))}, "
+                    "because a leader's clock "
                     "was ahead, or this one is behind. Leave out --at, or name a time by that "
                     "clock, as `kvp2p history` shows them"
                 )
@@ -247,7 +248,7 @@ class ArchiveReader:
             return state._replace(detours=tuple(damaged.values()))
 
     def _missing(self, missing: MissingTimes, at_ms: int, damage: list[str]) -> ArchiveError:
-        wanted = "its last state" if at_ms == NEWEST_MS else f"the state at {shown_time(at_ms)}"
+        wanted = "its last state" if at_ms == NEWEST_MS else f"the state at {format_time(at_ms)}"
         if damage:
             is_gone = damage[0].endswith("is missing")
             cause = damage[0] + (". Retention may have removed it just now" if is_gone else "")
@@ -255,17 +256,17 @@ class ArchiveReader:
             cause = "this time is in the future"
         elif missing.before_ms and not missing.after_ms and at_ms != NEWEST_MS:
             cause = (
-                f"it ends at {shown_time(missing.before_ms)}, and cannot show whether the cluster "
+                f"it ends at {format_time(missing.before_ms)}, and cannot show whether the cluster "
                 "has written since"
             )
         elif missing.before_ms:
             cause = (
-                f"the log breaks off at {shown_time(missing.before_ms)}. The archive has a gap "
+                f"the log breaks off at {format_time(missing.before_ms)}. The archive has a gap "
                 "there, or objects were removed"
             )
         else:
             cause = "the archive begins later"
-        times = " or ".join(f"--at {shown_time(time_ms)}" for time_ms in missing if time_ms)
+        times = " or ".join(f"--at {format_time(time_ms)}" for time_ms in missing if time_ms)
         advice = f"The nearest times are: {times}" if times else "Use a copy of the bucket"
         return ArchiveError(f"{self.bucket.url} cannot give {wanted}: {cause}. {advice}")
 
@@ -384,9 +385,9 @@ class ArchiveReader:
             reached = max(reached, position)
         if not holes:
             return SystemRows(rows, start.epoch, end)
-        times = f"from {shown_time(holes[0][0])} to" if holes[0][0] else "up to"
+        times = f"from {format_time(holes[0][0])} to" if holes[0][0] else "up to"
         cause = problem or "the log has a gap there"
-        hole = f"some writes {times} {shown_time(holes[-1][1])} in {folder}: {cause}"
+        hole = f"some writes {times} {format_time(holes[-1][1])} in {folder}: {cause}"
         return SystemRows(rows, start.epoch, end, (hole,))
 
     def _system_rows_of(

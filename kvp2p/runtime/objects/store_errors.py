@@ -101,7 +101,7 @@ def explained(verb: str, url: str, text: str) -> BucketError:
 def _cause(head: str, text: str) -> str:
     """Return what has happened. `head` is the text without the dump of obstore's error."""
     if name := re.search(r'^InvalidPath \{.*?path: "([^\n]*)",$', text, re.DOTALL | re.MULTILINE):
-        return f'kvp2p cannot read the name "{_shown(name[1])}", which another program has stored'
+        return f'kvp2p cannot read the name "{_quoted(name[1])}", which another program has stored'
     if answer := re.search(r"status code: (\d+ [\w ]*):?(.*)", head):
         status, body = answer.groups()
         code = re.search(r"<Code>(\w{1,64})</Code>", body)
@@ -116,18 +116,18 @@ def _cause(head: str, text: str) -> str:
     if "latest/api/token" in head:
         return "no credentials were found"
     if lookup := re.search(r'failed to lookup address information: ([^"\n]+)', text):
-        return f"DNS has failed ({_shown(lookup[1])})"
+        return f"DNS has failed ({_quoted(lookup[1])})"
     if "kind: Timeout" in text:
         return _NOT_CONNECTED if re.search(r"\(\s*Connect,", text) else "the request has timed out"
     system = re.search(r'\bmessage: "([^"\n]+)"', text)
-    return _shown(system[1] if system else head)
+    return _quoted(system[1] if system else head)
 
 
 def _answer(kind: str, words: str) -> str:
     return f"the answer is {kind}" + (
-        f': "{shown}"' if (shown := _shown(words).rstrip(".")) else ""
+        f': "{shown}"' if (shown := _quoted(words).rstrip(".")) else ""
     )
 
 
-def _shown(words: str) -> str:
+def _quoted(words: str) -> str:
     return "".join(filter(str.isprintable, " ".join(words.split())))[:_WORDS_CHARS_MAX]

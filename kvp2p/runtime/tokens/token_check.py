@@ -38,8 +38,8 @@ from kvp2p.core.data.system_rows import (
     account_key,
     decode_quota,
     decode_token,
+    format_prefixes,
     hash_token,
-    shown_prefixes,
     token_key,
 )
 from kvp2p.core.data.unknown_fields import require_supported
@@ -469,7 +469,7 @@ def require_keys(
         limit = "is only for" if missed == token.prefixes else "may here write only"
         raise RequestError(
             "forbidden",
-            f"this token {limit} keys that begin with {shown_prefixes(missed)}; "
+            f"this token {limit} keys that begin with {format_prefixes(missed)}; "
             "name such a key or prefix, or use another token",
         )
 

@@ -8,9 +8,9 @@ from kvp2p.schema.status.wording import (
     Remark,
     fact,
     fault,
-    shown_duration,
-    shown_size,
-    shown_time,
+    format_duration,
+    format_size,
+    format_time,
     warning,
 )
 
@@ -20,7 +20,7 @@ AGE_FAULT_MS: Final = 60_000  # as in the alert Kvp2pArchiveBehind
 
 def archive_problem(archive: ArchiveStatus) -> str:
     """Return the sentences about an archive that fails or is behind, or "" if it works."""
-    age = shown_duration(archive.age_ms)
+    age = format_duration(archive.age_ms)
     if archive.problem:
         behind = f", and is {age} behind" if archive.age_ms else ""
         return f"The archive fails{behind}. Reported by {archive.problem}."
@@ -40,22 +40,22 @@ def archive_remark(archive: ArchiveStatus) -> Remark:
     if problem := archive_problem(archive):
         is_fault = archive.problem or archive.age_ms > AGE_FAULT_MS
         return fault(problem) if is_fault else warning(problem)
-    age = f"is {shown_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
+    age = f"is {format_duration(archive.age_ms)} behind" if archive.age_ms else "is current"
     return fact(f"The archive in {archive.url} {age}.")
 
 
 def describe_archive(archive: ArchiveStatus) -> Iterator[tuple[str, str]]:
     """Yield the lines of `kvp2p archive status`: a name and a text."""
     yield "archive", f"{archive.url}, epoch {archive.epoch}"
-    retention = f"(retention: {shown_duration(1_000 * archive.retention_s)})"
-    yield "from", f"{shown_time(archive.earliest_ms) if archive.earliest_ms else '-'}  {retention}"
+    retention = f"(retention: {format_duration(1_000 * archive.retention_s)})"
+    yield "from", f"{format_time(archive.earliest_ms) if archive.earliest_ms else '-'}  {retention}"
     state = "it fails" if archive.problem else "it has all writes"
-    age = f"{shown_duration(archive.age_ms)} behind" if archive.age_ms else state
-    yield "to", f"{shown_time(archive.latest_ms)}  ({age})" if archive.latest_ms else "-"
+    age = f"{format_duration(archive.age_ms)} behind" if archive.age_ms else state
+    yield "to", f"{format_time(archive.latest_ms)}  ({age})" if archive.latest_ms else "-"
     for before_ms, after_ms in archive.gaps:
-        yield "gap", f"between {shown_time(before_ms)} and {shown_time(after_ms)}"
+        yield "gap", f"between {format_time(before_ms)} and {format_time(after_ms)}"
     grows = "  (append-only: nothing is deleted)" if archive.is_append_only else ""
-    yield "size", f"about {shown_size(archive.stored_bytes)}{grows}"
+    yield "size", f"about {format_size(archive.stored_bytes)}{grows}"
     if archive.uses_bucket:
         yield "lacks", "the values that are in the bucket; see `kvp2p bucket status`"
     yield "uploader", archive.uploader or "-"

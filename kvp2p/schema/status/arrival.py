@@ -4,7 +4,7 @@ from typing import Final
 
 from kvp2p.schema.admin_documents import Transfer
 from kvp2p.schema.documents import Arrival, MissingNode
-from kvp2p.schema.status.wording import counted, shown_duration, shown_size
+from kvp2p.schema.status.wording import counted, format_duration, format_size
 
 # By the codes of `core/edges/arrival.py`.
 REASONS: Final = {
@@ -34,7 +34,7 @@ def describe_transfer(transfer: Transfer) -> str:
     if not transfer.values:
         return f"it copies its data: {transfer.done} of {counted(transfer.total, 'row')}"
     values = counted(transfer.values, "large value")
-    return f"it fetches {values}: {shown_size(transfer.done)} of {shown_size(transfer.total)}"
+    return f"it fetches {values}: {format_size(transfer.done)} of {format_size(transfer.total)}"
 
 
 def describe_arrival(arrival: Arrival) -> str:
@@ -50,7 +50,7 @@ def describe_arrival(arrival: Arrival) -> str:
 
 def describe_missing(node: MissingNode) -> str:
     """Return a line about a node: where it is, why it is missing, and its last contact."""
-    contact = "none" if node.silent_ms is None else f"{shown_duration(node.silent_ms)} ago"
+    contact = "none" if node.silent_ms is None else f"{format_duration(node.silent_ms)} ago"
     place = f"site {node.site}" if node.site else node.role
     why = "it was shut down" if node.is_shut_down else node.message
     return f"{node.name} ({place}): {why}. Last contact: {contact}."

@@ -12,7 +12,7 @@ from typing import Final
 from kvp2p.core.data.sites import Rights
 from kvp2p.schema.admin_documents import EdgeInfo, EdgeTotals
 from kvp2p.schema.outbox_documents import OutboxSummary
-from kvp2p.schema.status.wording import counted, listed, shown_duration
+from kvp2p.schema.status.wording import counted, format_duration, listed
 
 LIST_COLUMNS: Final = (
     *("EDGE", "SITE", "STATE", "UPSTREAM", "LAG", "LAST CONTACT", "RELEASE"),
@@ -44,8 +44,8 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
         edge.site,
         edge.state,
         edge.upstream or "-",
-        "?" if edge.lag_ms is None else shown_duration(edge.lag_ms),
-        "-" if edge.silent_ms is None else f"{shown_duration(edge.silent_ms)} ago",
+        "?" if edge.lag_ms is None else format_duration(edge.lag_ms),
+        "-" if edge.silent_ms is None else f"{format_duration(edge.silent_ms)} ago",
         edge.release or "-",
         _outbox_cell(edge),
         _arrival(edge) or ("?" if edge.may_queue else "-"),
@@ -54,7 +54,7 @@ def edge_row(edge: EdgeInfo) -> tuple[str, ...]:
 
 
 def _outbox_cell(edge: EdgeInfo) -> str:
-    writes = shown_outbox(edge.outbox)
+    writes = format_outbox(edge.outbox)
     if edge.is_outbox_unknown:
         return f"unknown; was {writes}" if writes else "unknown"
     return "?" if edge.outbox is None else writes or "-"
@@ -66,11 +66,11 @@ def _arrival(edge: EdgeInfo) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(edge.arrived_until_ms // 1_000))
 
 
-def shown_outbox(outbox: OutboxSummary | None) -> str:
+def format_outbox(outbox: OutboxSummary | None) -> str:
     """Return a text such as "3 waiting for 5 min, 1 failed", or "" for an empty outbox."""
     if outbox is None:
         return ""
-    waiting = f"{outbox.waiting} waiting for {shown_duration(outbox.age_ms)}"
+    waiting = f"{outbox.waiting} waiting for {format_duration(outbox.age_ms)}"
     parts = ((outbox.waiting, waiting), (outbox.failed, f"{outbox.failed} failed"))
     return ", ".join(text for count, text in parts if count)
 
@@ -86,14 +86,16 @@ def outbox_warning(edge: EdgeInfo) -> str:
 
     Even a recent report proves nothing about the seconds after it.
     """
-    if writes := shown_outbox(edge.outbox):
+    if writes := format_outbox(edge.outbox):
         more = " It may have more by now." if edge.is_outbox_unknown else ""
         return f"{edge.name} has reported queued writes: {writes}.{more}"
     if not edge.may_queue:
         return ""
     if edge.silent_ms is None:
         return f"the outbox of {edge.name} is unknown: no member has a report of it."
-    since = f"it may have queued writes since its last report, {shown_duration(edge.silent_ms)} ago"
+    since = (
+        f"it may have queued writes since its last report, {format_duration(edge.silent_ms)} ago"
+    )
     state = "is unknown:" if edge.is_outbox_unknown else "was empty, but"
     return f"the outbox of {edge.name} {state} {since}."
 
@@ -109,7 +111,7 @@ def patterns_by_right(rights: Rights) -> dict[str, tuple[str, ...]]:
     }
 
 
-def shown_rights(rights: Rights) -> str:
+def format_rights(rights: Rights) -> str:
     """Return the rights of a site, such as "read: common, prices; write: shop-berlin"."""
     lists = patterns_by_right(rights)
     return "; ".join(f"{right}: {', '.join(named)}" for right, named in lists.items() if named)
@@ -174,7 +176,7 @@ def describe_edges(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
 
 
 def _describe_outboxes(summary: EdgeTotals) -> Iterator[tuple[str, bool]]:
-    if writes := shown_outbox(summary.outbox):
+    if writes := format_outbox(summary.outbox):
         yield f"Their queued writes: {writes}. `kvp2p outbox list` at an edge shows them.", False
     if names := summary.failed_names:
         first = some_of(names[:_NAMED_MAX], len(names[:_NAMED_MAX]))

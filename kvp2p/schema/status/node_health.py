@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
 from kvp2p.net.addresses import is_loopback
 from kvp2p.schema.admin_documents import NodeStatus
-from kvp2p.schema.status.wording import Remark, counted, fault, listed, shown_day, warning
+from kvp2p.schema.status.wording import Remark, counted, fault, format_day, listed, warning
 
 # A node renews its certificate when 7 days are left. With fewer days, something is wrong.
 EXPIRY_WARNING_SECONDS: Final = 5 * 86_400
@@ -141,6 +141,6 @@ def _traffic_encryption(name: str, status: NodeStatus) -> Iterator[str]:
     expires_at = status.certificate_expires_at
     if expires_at and expires_at - time.time() < EXPIRY_WARNING_SECONDS:
         yield (
-            f"A certificate of {name} expires on {shown_day(expires_at)}. If you have set "
+            f"A certificate of {name} expires on {format_day(expires_at)}. If you have set "
             "certificate_file, replace that file. Otherwise see the log of the node."
         )

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvp2p.schema.admin_documents import AccountInfo, NamespaceQuota
-from kvp2p.schema.status.wording import counted, shown_size
+from kvp2p.schema.status.wording import counted, format_size
 
 NEARLY_FULL: Final = 0.9  # the share of a quota from which an account needs attention
 NAMED_MAX: Final = 5  # accounts that `status` names
@@ -18,7 +18,7 @@ _Owner = AccountInfo | NamespaceQuota
 def used_of_quota(owner: _Owner, field: str) -> str:
     """Return one field of a quota, such as "12 of 500", or "12" without a limit."""
     numbers = (owner.usage.get(field, 0), owner.quota.get(field))
-    show = shown_size if field == "bytes" else str
+    show = format_size if field == "bytes" else str
     return " of ".join(show(number) for number in numbers if number is not None)
 
 

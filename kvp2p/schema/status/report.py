@@ -16,7 +16,7 @@ from kvp2p.schema.admin_documents import EdgeTotals, MemberReport, NodeStatus
 from kvp2p.schema.status import leadership
 from kvp2p.schema.status.archive import archive_remark
 from kvp2p.schema.status.bucket import bucket_remarks
-from kvp2p.schema.status.edges import describe_edges, shown_outbox
+from kvp2p.schema.status.edges import describe_edges, format_outbox
 from kvp2p.schema.status.leadership import are_writes_possible, epochs_of, has_moved
 from kvp2p.schema.status.lost_edges import describe_unseen
 from kvp2p.schema.status.members import (
@@ -39,8 +39,8 @@ from kvp2p.schema.status.wording import (
     counted,
     fact,
     fault,
+    format_day,
     listed,
-    shown_day,
     warning,
 )
 
@@ -170,7 +170,7 @@ def _next_expiry(answered: Sequence[Answer]) -> Iterator[str]:
     expires_at, name = min((end for end in ends if end[0]), default=(0, ""))
     if expires_at:
         yield (
-            f"The certificate of {name} expires first, on {shown_day(expires_at)}. Certificates "
+            f"The certificate of {name} expires first, on {format_day(expires_at)}. Certificates "
             "of the cluster renew themselves; `status` warns if one is late."
         )
 
@@ -300,7 +300,7 @@ def _facts_about_edge(edge: NodeStatus) -> Iterator[str]:
         yield f"It may queue writes to those that match {listed(edge.queue_patterns)}."
     for pattern, prefixes in edge.write_prefixes.items():
         yield f"In {pattern}, it may write only the keys below {listed(prefixes)}."
-    if writes := shown_outbox(edge.outbox):
+    if writes := format_outbox(edge.outbox):
         yield f"Its queued writes: {writes}. See `kvp2p outbox list`."
     elif edge.queue_patterns:
         yield "Its outbox is empty."

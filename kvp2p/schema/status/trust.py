@@ -7,12 +7,12 @@ from kvp2p.schema.status.tokens import NAMED_MAX
 from kvp2p.schema.status.wording import Remark, fault, listed, warning
 
 
-def shown_claims(rule: TrustInfo) -> str:
+def format_claims(rule: TrustInfo) -> str:
     """Return the claims that must match, such as "groups=ops, email=ana@example.com"."""
     return ", ".join(f"{name}={value}" for name, value in rule.claims.items())
 
 
-def shown_rule_rights(rule: TrustInfo) -> str:
+def format_rule_rights(rule: TrustInfo) -> str:
     """Return the rights of a rule's tokens, such as "read: config-*; write: config-*"."""
     parts = [
         f"{name}: {', '.join(rule.only_in.get(name) or rule.namespaces or ['all namespaces'])}"

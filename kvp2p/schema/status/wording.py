@@ -45,24 +45,24 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def shown_size(count: int) -> str:
+def format_size(count: int) -> str:
     """Return a number of bytes with its unit, such as "12 bytes" or "1.5 MiB"."""
     power = min(max(count.bit_length() - 1, 0) // 10, len(_UNITS) - 1)
     return f"{count / 1024**power:.1f}".removesuffix(".0") + f" {_UNITS[power]}"
 
 
-def shown_time(time_ms: int) -> str:
+def format_time(time_ms: int) -> str:
     """Return unix milliseconds as text in UTC, such as 2026-03-01T12:30:05.250Z."""
     moment = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def shown_day(seconds: int) -> str:
+def format_day(seconds: int) -> str:
     """Return unix seconds as a day in UTC, such as 2026-03-01."""
-    return shown_time(1_000 * seconds).partition("T")[0]
+    return format_time(1_000 * seconds).partition("T")[0]
 
 
-def shown_duration(milliseconds: int) -> str:
+def format_duration(milliseconds: int) -> str:
     """Return a time in whole units, rounded down, such as "0 ms", "90 s" or "3 days"."""
     for unit, length in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)):
         if milliseconds >= 2 * length:

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvp2p.core.limits import STUCK_MS
 from kvp2p.runtime.heartbeat import RESTART_SECONDS, SUPERVISOR, ProcessHeartbeat
-from kvp2p.schema.status.wording import listed, shown_size
+from kvp2p.schema.status.wording import format_size, listed
 from kvp2p.server.supervisor.process_group import process_name, processor_seconds
 from kvp2p.store.full_disk import open_readers
 from kvp2p.store.lmdb_store import LmdbStore
@@ -154,7 +154,7 @@ class StuckParts:
         return (
             f"process {read.process_id} ({process_name(read.process_id)}) has been in one read of"
             f" the store for {monotonic() - read.began_at:.0f} s. Meanwhile the file cannot reuse"
-            f" its pages, and has grown by {shown_size(self._growth(read))}"
+            f" its pages, and has grown by {format_size(self._growth(read))}"
         )
 
 

@@ -58,7 +58,7 @@ from kvp2p.store.reads.replica import Replica
 from kvp2p.store.upgrade import upgrade_store
 
 
-class _Workplace:
+class _StagingDirectory:
     """The directory with the stores of a restore. It keeps only the store of the latest attempt."""
 
     def __init__(self, directory: Path, at_ms: int, master: MasterKey | None = None) -> None:
@@ -123,9 +123,9 @@ def restore_archive(
     data_directory.require_unused(directory)
     master = None if config.master_key is None else read_master_key(config.master_key, directory)
     place = directory.with_name(f".{directory.name}.restoring")
-    with _unfinished(place, at_ms, master) as workplace:
-        state = reader.restore(folder, at_ms, workplace.open, on_progress, upto)
-        with LmdbStore.open(workplace.store_path, readonly=True) as store, store.read() as before:
+    with _unfinished(place, at_ms, master) as staging:
+        state = reader.restore(folder, at_ms, staging.open, on_progress, upto)
+        with LmdbStore.open(staging.store_path, readonly=True) as store, store.read() as before:
             old = archive_of(before)
             if keeps_encryption and master is None and old is not None and old.is_encrypted:
                 raise ArchiveError(
@@ -139,7 +139,7 @@ def restore_archive(
             config = with_address(replace(config, directory=new))
             data_directory.write_settings(new / CONFIG_FILE, name, given)
             with (
-                LmdbStore.open(workplace.store_path, map_bytes=config.store.map_bytes) as store,
+                LmdbStore.open(staging.store_path, map_bytes=config.store.map_bytes) as store,
                 store.write(may_use_reserve=True) as txn,
             ):
                 retention_s = ARCHIVE_RETENTION_SECONDS_DEFAULT if old is None else old.retention_s
@@ -160,21 +160,21 @@ def restore_archive(
                 authority = found_restored_cluster(txn, old_key, config.names, archive_row)
                 end_access(txn, access, time.time_ns() // 1_000_000)
                 (new / CA_FILE).write_text(authority, encoding="ascii")
-            workplace.store_path.rename(new / STORE_DIRECTORY)
+            staging.store_path.rename(new / STORE_DIRECTORY)
     return state, access
 
 
 @contextmanager
-def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_Workplace]:
+def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_StagingDirectory]:
     """Yield the locked directory of a restore. Remove it unless the restore can be continued."""
     advice = f"The same command continues the restore; or remove {place}"
     has_earlier_work = exists(place)
     try:
         with private_folder(place) as private, (private / "lock").open("w") as lock:
-            workplace = _Workplace(private, at_ms, master)
+            staging = _StagingDirectory(private, at_ms, master)
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             try:
-                yield workplace
+                yield staging
             except BucketError as error:
                 raise BucketError(f"{error}. {advice}") from error
             except StoreFull as error:
@@ -185,7 +185,7 @@ def _unfinished(place: Path, at_ms: int, master: MasterKey | None) -> Iterator[_
                 raise
             except ArchiveError, StoreError:
                 # A wrong key or time fails before a store is opened, and keeps the earlier work.
-                if workplace.store_path != private or not any(map(is_dir, place.iterdir())):
+                if staging.store_path != private or not any(map(is_dir, place.iterdir())):
                     shutil.rmtree(place)
                 raise
             shutil.rmtree(place)
@@ -221,10 +221,10 @@ def open_archive(
     that have expired since.
     """
     with _temporary_directory() as place:
-        workplace = _Workplace(place, at_ms)
-        state = reader.restore(folder, at_ms, workplace.open, on_progress)
+        staging = _StagingDirectory(place, at_ms)
+        state = reader.restore(folder, at_ms, staging.open, on_progress)
         now_s = min(at_ms / 1_000, time.time())
-        return Replica(workplace.store_path, now=lambda: now_s, readahead=True), state
+        return Replica(staging.store_path, now=lambda: now_s, readahead=True), state
 
 
 @contextmanager

@@ -88,7 +88,7 @@ def read_master_key(setting: str, directory: Path, *, author: int | None = None)
         text = _run_command(rest, directory, author)
     if not _KEY_FORM.fullmatch(text.strip()):
         raise MasterKeyError(
-            f"the master key from {shown(setting)} is invalid ({len(text.strip())} characters);"
+            f"the master key from {redacted(setting)} is invalid ({len(text.strip())} characters);"
             " it must have 64 hex digits, as `openssl rand -hex 32` prints"
         )
     key = bytes.fromhex(text.strip())
@@ -167,7 +167,8 @@ def _read_fitting(fingerprints: Collection[str], directory: Path) -> MasterKey:
         )
     if found.fingerprint not in fingerprints:
         raise MasterKeyError(
-            f"the master key from {shown(setting)} is not the key of the store in {directory}: its"
+            f"the master key from {redacted(setting)} is not the key of the store in "
+            f"{directory}: its"
             f" fingerprint is {found.fingerprint}, but the store needs {' or '.join(fingerprints)}."
             " Put the right key back. Only `kvp2p encrypt --master-key` can change it"
         )
@@ -196,7 +197,7 @@ def setting_of(directory: Path) -> str | None:
     return setting
 
 
-def shown(setting: str) -> str:
+def redacted(setting: str) -> str:
     """Return a setting for error texts. A command is not shown, because it may have a password."""
     return "the command in kvp2p.toml" if setting.startswith("command:") else setting
 

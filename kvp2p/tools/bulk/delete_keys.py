@@ -24,7 +24,7 @@ from kvp2p.tools.bulk.writes import (
     write_all,
 )
 from kvp2p.tools.failures import REFUSED, Failure
-from kvp2p.tools.output import confirm, count_progress, say, shown
+from kvp2p.tools.output import confirm, count_progress, escaped, say
 from kvp2p.tools.reserved_keys import RESERVED_PREFIX, ROLLOUT_KEY, is_reserved, marks_incomplete
 
 
@@ -60,7 +60,7 @@ def delete_prefix(
                 old_bytes += history_bytes(key.name, key) if is_data else 0
                 advance()
         keys = counted(len(deletes), "key")
-        which = f" with the prefix {shown(prefix)!r}" if prefix else ""
+        which = f" with the prefix {escaped(prefix)!r}" if prefix else ""
         say(f"Found {keys}{which}{':' if deletes else '.'}")
         say_first_keys(deletes.names(), len(deletes))
         require_way_back(found, old_bytes, old_values_file, is_dry_run=is_dry_run)

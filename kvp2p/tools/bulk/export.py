@@ -32,7 +32,7 @@ from kvp2p.tools.bulk.reads import find_large
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.bulk.writes import RETRY_S, expires_too_soon
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, not_written
-from kvp2p.tools.output import byte_progress, count_progress, say, shown
+from kvp2p.tools.output import byte_progress, count_progress, escaped, say
 from kvp2p.tools.standard_streams import utf8_text
 
 if TYPE_CHECKING:
@@ -137,12 +137,12 @@ def _download(
         if row is None or not needs_cache(view.transaction, row):
             return None
     if replica.is_edge:
-        message = f"this backup is from an edge, which only caches the value of {shown(key)}"
+        message = f"this backup is from an edge, which only caches the value of {escaped(key)}"
         raise Failure(REFUSED, "value_unavailable", message, "Use the backup of a member.")
     try:
         value = b"".join(objects.checked_chunks(row))
     except ObjectDamaged as error:
-        message = f"the value of {shown(key)} is in the bucket, but its object {error}"
+        message = f"the value of {escaped(key)} is in the bucket, but its object {error}"
         advice = f"{_IF_MOVED} Otherwise use a newer state, or export the other keys with --prefix."
         raise Failure(REFUSED, "value_unavailable", message, advice) from error
     except BucketError as error:
@@ -166,7 +166,7 @@ def _find_namespace(replica: Replica, namespace: str, source: str) -> NamespaceI
         return replica.resolve(namespace)
     except RequestError as error:
         known = sorted(
-            f"{shown(namespace.title)} ({namespace.namespace.hex()})"
+            f"{escaped(namespace.title)} ({namespace.namespace.hex()})"
             for namespace in replica.namespaces()
         )
         advice = "It has no namespaces."

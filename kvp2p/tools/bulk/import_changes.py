@@ -43,7 +43,7 @@ from kvp2p.tools.bulk.reads import name_groups, pages_ahead, unless_forbidden
 from kvp2p.tools.bulk.spool import Spool, SpooledList
 from kvp2p.tools.bulk.writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList, expires_too_soon
 from kvp2p.tools.failures import REFUSED, Failure
-from kvp2p.tools.output import count_progress, described_value, print_table, say, shown
+from kvp2p.tools.output import count_progress, described_value, escaped, print_table, say
 from kvp2p.tools.reserved_keys import is_reserved
 
 if TYPE_CHECKING:
@@ -337,7 +337,7 @@ def print_diff(session: Session, namespace: str, changes: ImportChanges) -> None
     """Print all changes as a unified diff. Values that are large or no text are only described."""
     with session.client(RETRY_S) as client:
         for write, kind in changes:
-            name = shown(write.key)
+            name = escaped(write.key)
             old = None
             if kind in ("overwrite", "delete"):
                 found = client.get_many(namespace, [write.key], large_values=False)
@@ -352,7 +352,7 @@ def print_diff(session: Session, namespace: str, changes: ImportChanges) -> None
                 lines += [f"-({_described_key(old)})"] if old else []
                 lines += [f"+({_described_write(write)})"] if write.value else []
             for line in lines:
-                print("\t".join(map(shown, line.split("\t"))))
+                print("\t".join(map(escaped, line.split("\t"))))
 
 
 def _hunks(before: bytes, after: bytes) -> list[str]:

@@ -24,7 +24,7 @@ from kvp2p.cli.session import Session
 from kvp2p.client import ConditionFailed, KeyAt, KeyPut, OutcomeUnknown
 from kvp2p.core.data.change_marks import HASH_CHARS, SCOPE_BYTES_MAX, SCOPED_MARKS
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.tools.bulk.reads import pages_ahead, unless_forbidden
 from kvp2p.tools.bulk.writes import RETRY_S, KeyWrite, Tally, operation_of
 from kvp2p.tools.failures import REFUSED, Failure
@@ -254,7 +254,7 @@ def _require_whole(
             pairs = zip_longest(changed_since(point), changed_since(later[-1].version))
             if all(first == second for first, second in pairs):
                 return
-        before = shown_time(version_ms(Version(bytes.fromhex(then.version))) - 1)
+        before = format_time(version_ms(Version(bytes.fromhex(then.version))) - 1)
         raise Failure(
             REFUSED,
             "incomplete",

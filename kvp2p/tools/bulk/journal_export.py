@@ -36,7 +36,7 @@ from kvp2p.schema.status.wording import counted
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.spool import Spool, SpooledValue
-from kvp2p.tools.output import say, shown
+from kvp2p.tools.output import escaped, say
 from kvp2p.tools.standard_streams import utf8_text
 
 COLUMNS: Final = ("TIME", "NAMESPACE", "KEY", "WRITE", "NOTE")
@@ -227,7 +227,7 @@ class JournalExport:
         target = _plain_name(about.namespace_id or "")
         stem = f"{title}-{target}"
         if about.other_account:
-            self.commands.append(f"# With a token of the account {shown(about.other_account)}:")
+            self.commands.append(f"# With a token of the account {escaped(about.other_account)}:")
         is_certain = bool(plain) and not about.other_account
         if about.can_undelete:
             # A new namespace would lack the older keys, and take the title that they need.
@@ -279,10 +279,10 @@ class JournalExport:
             for row in self._by_hand:
                 row.conflict = self._is_conflict(row)
             for cells in (COLUMNS, *map(cells_of, self._by_hand)):
-                stream.write("\t".join(map(shown, cells)) + "\n")
+                stream.write("\t".join(map(escaped, cells)) + "\n")
         count = counted(len(self._by_hand), "change")
         path = self._directory / _BY_HAND_FILE
-        self.commands.append(f"# Check, and repeat by hand: {count} in {shown(str(path))}")
+        self.commands.append(f"# Check, and repeat by hand: {count} in {escaped(str(path))}")
         if missing := sum(row.kind == "key" for row in self._by_hand):
             say(f"Warning: {counted(missing, 'value')} could not be read; see {_BY_HAND_FILE}.")
 

@@ -19,7 +19,7 @@ from typing import Final
 from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, Namespace, ValueInfo
 from kvp2p.core.limits import HISTORY_KEY_BYTES
-from kvp2p.schema.status.wording import shown_size
+from kvp2p.schema.status.wording import format_size
 from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.reads import find_large, name_groups
@@ -60,8 +60,8 @@ def require_way_back(
         return
     why = "an edge or an older node cannot say whether the history holds that much"
     if namespace.history_room_bytes is not None:
-        why = f"the history is sure to hold only {shown_size(namespace.history_room_bytes // 2)}"
-    message = f"the old values take {shown_size(old_bytes)}, and {why}"
+        why = f"the history is sure to hold only {format_size(namespace.history_room_bytes // 2)}"
+    message = f"the old values take {format_size(old_bytes)}, and {why}"
     advice = f"Add --save-old FILE. To lose them for good, add --save-old {os.devnull}."
     if not is_dry_run:
         advice = f"Nothing was changed, because `kvp2p undo` might not bring them back. {advice}"

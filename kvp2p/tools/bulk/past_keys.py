@@ -16,7 +16,7 @@ from kvp2p.cli.options.times import parse_past_time
 from kvp2p.cli.session import Session, is_version
 from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.schema.status.wording import counted, shown_time
+from kvp2p.schema.status.wording import counted, format_time
 from kvp2p.tools.bulk.reads import find_large, pages_ahead
 from kvp2p.tools.bulk.spool import Spool, SpooledValue
 from kvp2p.tools.bulk.writes import RETRY_S, expires_too_soon
@@ -80,7 +80,7 @@ def keys_at(
         )
 
     with (
-        advising(namespace, point, prefix),
+        with_advice_for_short_history(namespace, point, prefix),
         session.client(RETRY_S) as client,
         count_progress("comparing", None) as advance,
     ):
@@ -138,7 +138,7 @@ def find_versions(
 
 
 @contextmanager
-def advising(namespace: str, point: Point, prefix: str) -> Iterator[None]:
+def with_advice_for_short_history(namespace: str, point: Point, prefix: str) -> Iterator[None]:
     """Add the other ways to the failure of a history that is too short."""
     try:
         yield
@@ -154,7 +154,7 @@ def _other_ways(namespace: str, point: Point, prefix: str) -> str:
     keys = key_arguments(namespace, prefix)
     return (
         "Nothing was changed. Another member may have more history (--url). Or use the archive:\n"
-        f"  kvp2p export {keys} --at {shown_time(point)} --from-archive URL "
+        f"  kvp2p export {keys} --at {format_time(point)} --from-archive URL "
         "--key file:archive.key > before.json\n"
         f"  kvp2p import {keys} before.json --replace"
     )

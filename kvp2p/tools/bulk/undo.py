@@ -25,18 +25,18 @@ from typing import TYPE_CHECKING
 from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
 from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
-from kvp2p.schema.status.wording import counted, shown_time
+from kvp2p.schema.status.wording import counted, format_time
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.import_mark import UndoneMarks
 from kvp2p.tools.bulk.old_values import history_bytes, history_holds, saving
 from kvp2p.tools.bulk.past_keys import (
     PastKeys,
     Point,
-    advising,
     find_earlier,
     find_versions,
     key_arguments,
     keys_at,
+    with_advice_for_short_history,
 )
 from kvp2p.tools.bulk.spool import Spool, open_spool
 from kvp2p.tools.bulk.whole_change import write_change
@@ -59,7 +59,7 @@ def undo_to(
     session: Session, namespace: str, point: Point, prefix: str, *, is_dry_run: bool, yes: bool
 ) -> None:
     """Show what has changed since a point, ask, and write the earlier state. Raises Failure."""
-    with advising(namespace, point, prefix):
+    with with_advice_for_short_history(namespace, point, prefix):
         marks = UndoneMarks(session, namespace, point, prefix)
     with open_spool() as spool:
         past = keys_at(
@@ -81,7 +81,7 @@ def _undo(
     keys, version = past.keys, past.version
     counts = Counter(map(_since, keys))
     document: dict[str, object] = {
-        "to": _shown(point),
+        "to": _format_point(point),
         **{since: counts[since] for since in ("changed", "deleted", "created")},
         "first": [{"key": key.name, "since": _since(key)} for key in keys[:KEYS_SHOWN_MAX]],
         "version_before": version,
@@ -89,10 +89,14 @@ def _undo(
     if not keys and not marks:
         marks.end(Tally(0))
         which = f"the keys that begin with {prefix!r}" if prefix else "the keys"
-        report(session, document, f"Nothing to undo: {which} are as they were at {_shown(point)}.")
+        report(
+            session,
+            document,
+            f"Nothing to undo: {which} are as they were at {_format_point(point)}.",
+        )
         return
     say(
-        f"Since {_shown(point)}: {counted(counts['changed'], 'key')} changed, "
+        f"Since {_format_point(point)}: {counted(counts['changed'], 'key')} changed, "
         f"{counts['deleted']} deleted, {counts['created']} created."
     )
     if marks:
@@ -127,7 +131,7 @@ def _undo(
         say(f"The history may lose the values that this undo replaces or deletes. {way_back}")
     tally = write_change(session, found, marks, writes, spool).tally
     command = f"kvp2p undo {key_arguments(namespace, prefix)} --to"
-    advice = f"To complete it: {command} {_shown(point)}"
+    advice = f"To complete it: {command} {_format_point(point)}"
     has_written = tally.acked or tally.unknown
     if has_written and _history_reaches(session, namespace, version, prefix):
         say(f"To undo this undo: {command} {version}")
@@ -158,8 +162,8 @@ def _history_reaches(session: Session, namespace: str, version: str, prefix: str
     return False
 
 
-def _shown(point: Point) -> str:
-    return point if isinstance(point, str) else shown_time(point)
+def _format_point(point: Point) -> str:
+    return point if isinstance(point, str) else format_time(point)
 
 
 def _since(key: KeyAt) -> str:

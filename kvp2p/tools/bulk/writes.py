@@ -51,7 +51,7 @@ from kvp2p.core.limits import (
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.spool import Spool, SpooledList, SpooledValue, sorted_on_disk
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
-from kvp2p.tools.output import count_progress, say, shown
+from kvp2p.tools.output import count_progress, escaped, say
 
 if TYPE_CHECKING:
     from kvp2p.cli.options.wait import PlannedWait
@@ -456,7 +456,7 @@ class _KeySender:
             what = f"unknown, {error.reason}"
         # The keys of an atomic write all have the error that `cut_short` reports.
         if len(self._tally.failures) < KEYS_SHOWN_MAX and not self._is_atomic:
-            self._tally.failures.append(f"{shown(key)}: {what}")
+            self._tally.failures.append(f"{escaped(key)}: {what}")
 
     def _why_stop(self, error: RequestFailed | OutcomeUnknown) -> Failure | None:
         """Return a failure if the next requests would probably fail like a whole earlier one."""
@@ -533,7 +533,7 @@ def report_tally(
         else "There was nothing to write."
     )
     for key in sorted(tally.left_alone):
-        say(f"  {shown(key)}: changed meanwhile, and left alone")
+        say(f"  {escaped(key)}: changed meanwhile, and left alone")
     if cut_short is None and not tally.failed:
         if tally.left_alone:
             message = f"the {what} has left {counted(len(tally.left_alone), 'key')} alone"
@@ -545,7 +545,7 @@ def report_tally(
             print_json(document)
         return
     if tally.last_key is not None:
-        say(f"The last key that was sent: {shown(tally.last_key)}")
+        say(f"The last key that was sent: {escaped(tally.last_key)}")
     for failure in tally.failures:
         say(f"  {failure}")
     status = REFUSED
@@ -564,7 +564,7 @@ def report_tally(
 def say_first_keys(names: Iterable[str], count: int) -> None:
     """Print the first of the `count` keys that a command is about to delete."""
     for name in islice(names, KEYS_SHOWN_MAX):
-        say(f"  {shown(name)}")
+        say(f"  {escaped(name)}")
     if count > KEYS_SHOWN_MAX:
         say(f"  and {count - KEYS_SHOWN_MAX} more")
 

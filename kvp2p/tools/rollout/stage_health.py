@@ -28,7 +28,7 @@ from kvp2p.client import Arrival, MissingNode, NotArrived, RequestFailed
 from kvp2p.core.limits import WAIT_LISTED_MAX
 from kvp2p.schema.status.arrival import describe_missing
 from kvp2p.schema.status.wording import counted
-from kvp2p.tools.output import shown
+from kvp2p.tools.output import escaped
 from kvp2p.tools.rollout.records import RollCall, tolerated_of
 from kvp2p.tools.rollout.report_scope import ReportScope, scope_of, sites_of
 from kvp2p.tools.rollout.stage import Stage
@@ -403,7 +403,9 @@ class StageHealth:
             if edge.name not in watched.closed_edges
         }
         for name in restarted:
-            watched.closed_lines[name] = shown(f"{name}: it has started again without a clean end")
+            watched.closed_lines[name] = escaped(
+                f"{name}: it has started again without a clean end"
+            )
         closed |= restarted | (watched.closed_machines - answers)
         machines = watched.machines | watched.closed_machines
         if watched.closed_lines and (excess := self._excess(stage, machines, closed, edges)):
@@ -416,7 +418,7 @@ class StageHealth:
         are_open = watched.machines - watched.closed_lines.keys()
         has_baked = any(self._running_since.get(name, math.inf) <= began_at for name in are_open)
         if (watched.machines or self._needs_machine(stage)) and not has_baked:
-            lines = [shown(f"{name}: it was off for a part of the bake") for name in are_open]
+            lines = [escaped(f"{name}: it was off for a part of the bake") for name in are_open]
             lines += self.closed_lines(stage)
             raise StageFailed(stage, "no machine has finished the bake", lines)
 
@@ -463,8 +465,8 @@ class StageHealth:
             why = "its report has expired"
         else:
             why = report.waiting or "it does not answer"
-        return shown(f"{name}: {why}")[:MESSAGE_CHARS_MAX]
+        return escaped(f"{name}: {why}")[:MESSAGE_CHARS_MAX]
 
 
 def _describe_refusal(name: str, report: SyncReport) -> str:
-    return shown(f"{name}: {report.refused}")[:MESSAGE_CHARS_MAX]
+    return escaped(f"{name}: {report.refused}")[:MESSAGE_CHARS_MAX]

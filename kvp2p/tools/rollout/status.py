@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from kvp2p.client import KeyPage, Namespace, RequestFailed, Unavailable
 from kvp2p.schema.status.edges import some_of
-from kvp2p.schema.status.wording import counted, shown_duration
+from kvp2p.schema.status.wording import counted, format_duration
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.rollout.heartbeat import command_state
 from kvp2p.tools.rollout.records import (
@@ -311,7 +311,7 @@ def describe_status(status: RolloutStatus) -> Iterator[str]:
     if not status.rollouts:
         yield "There is no unfinished rollout."
     for rollout in status.rollouts:
-        age = shown_duration(max(0, _now_ms() - rollout.started_ms))
+        age = format_duration(max(0, _now_ms() - rollout.started_ms))
         yield f"A rollout began {age} ago, and is unfinished: {' > '.join(rollout.stages)}"
         yield _COMMAND_STATES[rollout.command_state]
     for stage in status.stages:
@@ -372,9 +372,8 @@ def _describe_bake(bake: BakeStatus | None) -> str:
     if bake.warm_up_left_s:
         return f"; the warm-up ends in {bake.warm_up_left_s} s, before {bake.duration_s} s of bake"
     if (over_s := bake.elapsed_s - bake.duration_s) > 0:
-        return (
-            f"; the bake of {bake.duration_s} s was due to end {shown_duration(1_000 * over_s)} ago"
-        )
+        overdue = format_duration(1_000 * over_s)
+        return f"; the bake of {bake.duration_s} s was due to end {overdue} ago"
     return f" for {bake.elapsed_s} of {bake.duration_s} s"
 
 

@@ -28,7 +28,7 @@ from kvp2p.tools.bulk.formats.directory import SkippedKeys
 from kvp2p.tools.bulk.spool import SpooledValue
 from kvp2p.tools.bulk.writes import KeyWrite
 from kvp2p.tools.failures import NOT_FOUND, Failure
-from kvp2p.tools.output import say, shown
+from kvp2p.tools.output import escaped, say
 from kvp2p.tools.rollout.records import (
     BakeTimes,
     KeyContent,
@@ -162,7 +162,7 @@ class Rollout:
                     self._check_before(stage)
                 self._health.call_roll(stage)
         for number, stage in enumerate(self._stages, start=1):
-            say(f"Stage {number} of {len(self._stages)}: {shown(stage.title)}")
+            say(f"Stage {number} of {len(self._stages)}: {escaped(stage.title)}")
             self._advance(stage, files)
 
     def _advance(self, stage: Stage, files: RolloutFiles) -> None:
@@ -273,7 +273,7 @@ class Rollout:
         result.failed_checks += bool(problem)
         if stage in self._failing_before:
             if problem and not result.check_still_fails:
-                say(f"  in {shown(stage.title)}, the check still {problem}")
+                say(f"  in {escaped(stage.title)}, the check still {problem}")
             result.check_still_fails = bool(problem)
             return True
         if not problem:
@@ -283,7 +283,7 @@ class Rollout:
         checks = max(1, math.ceil(self._options.bake_s / CHECK_INTERVAL_S))
         if count <= (count_max := tolerated_of(stage.rules.failed_checks_max, checks)):
             tolerated = f"tolerated ({count} of {count_max})"
-            say(f"  {tolerated}: in {shown(stage.title)}, the check {problem}")
+            say(f"  {tolerated}: in {escaped(stage.title)}, the check {problem}")
             return False
         if stage.own_record.phase is StagePhase.WAITING:
             raise CheckFailedBefore(stage, f"before the change, the check {problem}")
@@ -337,14 +337,14 @@ class Rollout:
             result = self.results[stage]
             result.state = "undone"
             result.left_alone = stage.left_alone
-            say(f"{shown(stage.title)} has its old keys again")
+            say(f"{escaped(stage.title)} has its old keys again")
             say_lines(f"{key}: changed meanwhile, and left alone" for key in stage.left_alone)
         if errors:
             raise errors[0]
         for stage in undone:
             self.results[stage].unconfirmed = lines = self._health.confirm_undo(stage)
             outcome = "is not confirmed by:" if lines else "has arrived"
-            say(f"The undo of {shown(stage.title)} {outcome}")
+            say(f"The undo of {escaped(stage.title)} {outcome}")
             say_lines(lines)
         self._release()
         count = sum(len(result.unconfirmed) for result in self.results.values())
@@ -363,7 +363,7 @@ def say_lines(lines: Iterable[str]) -> None:
     """Print the first of some details, indented."""
     ordered = sorted(lines)
     for line in ordered[:LINES_SHOWN_MAX]:
-        say(f"  {shown(line)}")
+        say(f"  {escaped(line)}")
     if len(ordered) > LINES_SHOWN_MAX:
         say(f"  and {len(ordered) - LINES_SHOWN_MAX} more")
 

@@ -26,7 +26,7 @@ from msgspec import UNSET, UnsetType
 from kvp2p.client import RequestFailed
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.reads import VersionGone
-from kvp2p.tools.output import count_progress, say, shown
+from kvp2p.tools.output import count_progress, escaped, say
 from kvp2p.tools.sync.directory.records import StateManifest
 from kvp2p.tools.sync.directory.synced_directory import NewState, SyncedDirectory
 from kvp2p.tools.sync.followed_keys import FollowedKeys, KeyState, StateRefused, no_keys
@@ -271,14 +271,14 @@ class Syncer:
                 self._running = manifest.versions if manifest else {}
         except (StateRefused, OSError) as error:
             cause = "the files cannot be written: " if isinstance(error, OSError) else ""
-            self._refused = shown(f"{cause}{error}")[:MESSAGE_CHARS_MAX]
+            self._refused = escaped(f"{cause}{error}")[:MESSAGE_CHARS_MAX]
             say(f"Refused: {self._refused}")
         else:
             self._refused = ""
 
     def _note_waiting(self, reason: str) -> None:
         if reason and not self._waiting:
-            say(f"Waiting, and the files stay: {shown(reason)}")
+            say(f"Waiting, and the files stay: {escaped(reason)}")
         elif self._waiting and not reason:
             say("Changes arrive again.")
-        self._waiting = shown(reason)[:MESSAGE_CHARS_MAX]
+        self._waiting = escaped(reason)[:MESSAGE_CHARS_MAX]

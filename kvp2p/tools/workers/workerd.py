@@ -27,7 +27,7 @@ from kvp2p.net.addresses import LOOPBACK
 from kvp2p.net.linux import ending_with_parent
 from kvp2p.path_checks import is_file
 from kvp2p.tools.failures import REFUSED, Failure
-from kvp2p.tools.output import shown_lines
+from kvp2p.tools.output import escaped_lines
 from kvp2p.tools.sync.followed_keys import StateRefused
 from kvp2p.tools.sync.hooks import describe_exit
 from kvp2p.tools.workers.workerd_config import CONTROL_SOCKET, PUBLIC_SOCKET, flags_config
@@ -197,7 +197,7 @@ class WorkerdProcess:
             while line := output.readline(_LINE_BYTES_MAX).decode(errors="replace"):
                 if not _NOISE.match(line):
                     self._last_lines.append(line)
-                    sys.stderr.write(shown_lines(line))
+                    sys.stderr.write(escaped_lines(line))
 
     def wait_until_ready(self) -> None:
         """Wait until the process serves. Otherwise kill it, and raise StateRefused."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 from typing import Any, Final
 
-from scripts.programs.bench.bench_report import shown
+from scripts.programs.bench.bench_report import format_number
 
 WIDTH, LABEL_WIDTH, BAR_WIDTH = 800, 320, 360  # the numbers stand to the right of the bars
 LINE = 24
@@ -67,4 +67,4 @@ def _case_lines(
             f'{LABEL_WIDTH + greatest:.1f}"/>'
         )
         number_x = LABEL_WIDTH + greatest + 8
-        yield f'<text x="{number_x:.1f}" y="{y + 12}">{shown(spread["median"])}</text>'
+        yield f'<text x="{number_x:.1f}" y="{y + 12}">{format_number(spread["median"])}</text>'

@@ -26,7 +26,7 @@ def text_of(document: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def shown(number: float) -> str:
+def format_number(number: float) -> str:
     """Return a number with about three significant digits."""
     size = abs(number)
     return f"{number:,.0f}" if size >= 100 else f"{number:.1f}" if size >= 10 else f"{number:.2f}"
@@ -90,4 +90,5 @@ def _aligned(table: Sequence[Sequence[str]]) -> Iterator[str]:
 def _cell(spread: Mapping[str, float] | None) -> str:
     if spread is None:
         return ""
-    return f"{shown(spread['median'])} ({shown(spread['least'])}–{shown(spread['greatest'])})"
+    least, greatest = format_number(spread["least"]), format_number(spread["greatest"])
+    return f"{format_number(spread['median'])} ({least}–{greatest})"

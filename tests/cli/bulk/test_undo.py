@@ -18,7 +18,7 @@ import pytest
 from kvp2p import Client
 from kvp2p.client import BatchIncomplete, KeyPut, OutcomeUnknown, RequestFailed
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.store.tables.history_shares import size_after_drop
 from kvp2p.tools.bulk import delete_keys, import_run, undo
 from kvp2p.tools.reserved_keys import is_reserved
@@ -63,7 +63,7 @@ def space(kv: Client) -> str:
 
 
 def time_of(version: str) -> str:
-    return shown_time(version_ms(Version(bytes.fromhex(version))))
+    return format_time(version_ms(Version(bytes.fromhex(version))))
 
 
 def as_file(**values: str) -> bytes:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from kvp2p.cli.options.times import parse_time
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from kvp2p.tools.failures import USAGE, Failure
 
 NOON_MS = 1_772_366_400_000  # 2026-03-01T12:00:00Z
@@ -83,5 +83,5 @@ def test_time_needs_a_zone_only_while_the_machine_differs_from_utc(
 
 
 def test_printed_time_is_parsed_to_the_same_millisecond() -> None:
-    assert shown_time(NOON_MS + 1) == "2026-03-01T12:00:00.001Z"
-    assert parse_time(shown_time(NOON_MS + 1), 0) == NOON_MS + 1
+    assert format_time(NOON_MS + 1) == "2026-03-01T12:00:00.001Z"
+    assert parse_time(format_time(NOON_MS + 1), 0) == NOON_MS + 1

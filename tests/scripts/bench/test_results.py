@@ -9,7 +9,7 @@ import trio
 
 from kvp2p.client import Unavailable
 from scripts.programs.bench.arrival_time import time_in_log
-from scripts.programs.bench.bench_report import shown, text_of
+from scripts.programs.bench.bench_report import format_number, text_of
 from scripts.programs.bench.main import FIGURES, parse
 from scripts.programs.bench.results import (
     CannotMeasure,
@@ -88,7 +88,8 @@ def test_text_has_everything_that_the_document_has() -> None:
 
 def test_numbers_are_shown_with_about_three_digits() -> None:
     assert [
-        shown(number) for number in (1_234_567.8, 100.4, 99.96, 12.345, 1.0, 0.054, -12.0, 0.0)
+        format_number(number)
+        for number in (1_234_567.8, 100.4, 99.96, 12.345, 1.0, 0.054, -12.0, 0.0)
     ] == ["1,234,568", "100", "100.0", "12.3", "1.00", "0.05", "-12.0", "0.00"]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvp2p import Client
 from kvp2p.core.ids import Version, version_ms
-from kvp2p.schema.status.wording import shown_time
+from kvp2p.schema.status.wording import format_time
 from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import kvp2p_at, running_cluster
@@ -35,7 +35,7 @@ def write_sessions(client: Client) -> None:
 
 
 def assert_undo_works(node: Node, client: Client, good_ms: int) -> None:
-    kvp2p_at(node, "undo", "prices", "--to", shown_time(good_ms), "--yes")
+    kvp2p_at(node, "undo", "prices", "--to", format_time(good_ms), "--yes")
     assert client.get("prices", "tea") == b"420"
 
 
@@ -49,7 +49,7 @@ def test_quiet_namespace_can_be_undone_after_another_has_filled_the_history() ->
         for _ in range(4):
             client.put("sessions", "video", os.urandom(400_000))
         assert_undo_works(node, client, good_ms)
-        to = ("--to", shown_time(good_ms), "--yes")
+        to = ("--to", format_time(good_ms), "--yes")
         assert "reaches back only" in kvp2p_at(node, "undo", "sessions", *to, status=3).stderr
 
         prices, sessions = map(client.find_namespace, ids)

@@ -34,8 +34,8 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import all_rules
 from kvp2p.runtime.tokens.token_index import token_index, whole_token
 from kvp2p.schema.admin_documents import AccessList, Grant
-from kvp2p.schema.status.edges import shown_rights
-from kvp2p.schema.status.trust import shown_claims, shown_rule_rights
+from kvp2p.schema.status.edges import format_rights
+from kvp2p.schema.status.trust import format_claims, format_rule_rights
 from kvp2p.store.reads.replica import Replica, View
 
 _EVERYTHING: Final = "all data, and the keys of the cluster"
@@ -169,12 +169,12 @@ def _trust_rules(txn: ReadTransaction) -> Iterator[Grant]:
             info = trust_info(rule, anchor, 0)
             is_own = anchor.account == txn.identity.account
             account = "" if is_own else f"; account {info.account}"
-            callers = f"{shown_claims(info)} at {rule.issuer}"
+            callers = f"{format_claims(info)} at {rule.issuer}"
             yield Grant(
                 kind="trust-rule",
                 id=info.id,
                 name=name,
-                scope=f"{shown_rule_rights(info)}{account}; for {callers}",
+                scope=f"{format_rule_rights(info)}{account}; for {callers}",
                 expires_at=info.expires_at,
                 created_by=anchor.lineage[:-1],
                 changed_by=rule.provenance.changed_by,
@@ -203,7 +203,7 @@ def _sites(txn: ReadTransaction) -> Iterator[Grant]:
             yield Grant(
                 kind="site",
                 id=name,
-                scope=shown_rights(site.rights),
+                scope=format_rights(site.rights),
                 created_by=site.provenance.created_by,
                 changed_by=site.provenance.changed_by,
                 end_command=f"kvp2p site remove {shlex.quote(name)} --with-edges",

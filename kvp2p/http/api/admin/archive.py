@@ -40,7 +40,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
 from kvp2p.schema.admin_documents import ArchiveStatus
 from kvp2p.schema.admin_requests import ArchiveRequest
-from kvp2p.schema.status.wording import shown_duration
+from kvp2p.schema.status.wording import format_duration
 from kvp2p.store.reads.replica import Replica
 
 _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
@@ -108,7 +108,7 @@ class AdminArchive:
                 raise shortening(
                     f"{url} has an earlier archive of this cluster. Its states are removed for "
                     "good when they are older than the new retention, "
-                    f"{shown_duration(1_000 * retention_s)}"
+                    f"{format_duration(1_000 * retention_s)}"
                 )
             await write_rows(request, self._permissions.replica, self._node, changed)
         except ArchiveError as error:

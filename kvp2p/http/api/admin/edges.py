@@ -75,7 +75,7 @@ from kvp2p.runtime.audit.audit_log import FORGET_EDGE, OUTCOMES, AuditLog
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
 from kvp2p.schema.admin_requests import EdgeChangeRequest, EpochRequest
-from kvp2p.schema.status.wording import shown_duration
+from kvp2p.schema.status.wording import format_duration
 
 _LOG: Final = structlog.get_logger("kvp2p.api")
 STATES: Final = ("current", "unconfirmed", "behind", "silent", "unknown")
@@ -303,7 +303,7 @@ def _describe(
     if report is not None:
         add_claims(edge, report, facts)
     elif edge.state == "silent":
-        since = shown_duration(listened_ms)
+        since = format_duration(listened_ms)
         edge.problems.append(f"never seen, or not since a member started {since} ago")
     add_outbox(edge, report, facts)
     return edge

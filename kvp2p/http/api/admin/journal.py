@@ -65,7 +65,7 @@ from kvp2p.runtime.ipc.messages import LocalForgetJournal
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import JournalRow, JournalStep, JournalValue
 from kvp2p.schema.admin_requests import DiscardRequest
-from kvp2p.schema.status.bucket import shown_storage
+from kvp2p.schema.status.bucket import format_storage
 from kvp2p.store.reads.replica import stored_value
 
 if TYPE_CHECKING:
@@ -230,7 +230,7 @@ def _describe(txn: ReadTransaction, keyed_row: KeyedRow, now_s: float) -> Journa
         _add_namespace(described, txn, changed, lost)
         if lost is not None:
             flags = "on" if lost.has_flags else "off"
-            described.note = f"storage {shown_storage(lost.bucket_threshold)}, flags {flags}"
+            described.note = f"storage {format_storage(lost.bucket_threshold)}, flags {flags}"
     else:
         described.kind = "system"
         if key.startswith(system_rows.TOKEN_PREFIX):

@@ -26,7 +26,7 @@ from kvp2p.http.api.sign_in.jwt_check import (
     subject_in,
     verified_claims,
 )
-from kvp2p.http.api.sign_in.key_sets import key_set_in, shown
+from kvp2p.http.api.sign_in.key_sets import key_set_in, quoted
 from kvp2p.runtime.tokens.fair_shares import stranger_at
 
 _LOG = structlog.get_logger("kvp2p.api")
@@ -64,7 +64,7 @@ async def claims_of_code(
             # Never `issuer_unavailable`: a client would retry, and the code is spent.
             if reason := rule.why_no_match(claims):
                 _refuse_if_left_out(rule, claims)
-                failure = f"UserInfo has failed for the sub {shown(claims['sub'])}: {why}"
+                failure = f"UserInfo has failed for the sub {quoted(claims['sub'])}: {why}"
                 raise refused(f"{reason}, and {failure}") from error
     claims = _merged(claims, more)
     _refuse_if_left_out(rule, claims)
@@ -93,7 +93,7 @@ async def _user_info(issuers: Issuers, rule: TrustRule, access_token: str, subje
         key_id = precheck_user_info(more, rule)
         more = await _verified(issuers, rule, more, key_id, is_from_issuer=True)
     if subject_in(more) != subject:
-        raise refused(f"its claim sub is {shown(more.get('sub'))}")
+        raise refused(f"its claim sub is {quoted(more.get('sub'))}")
     return more
 
 
@@ -120,7 +120,8 @@ def _refuse_if_left_out(rule: TrustRule, claims: Claims) -> None:
     for name in rule.claims:
         if claim_path(name)[0] in elsewhere and claim_in(claims, name) is None:
             raise refused(
-                f"its claim {name} is missing: for the sub {shown(claims['sub'])}, the issuer only "
+                f"its claim {name} is missing: for the sub {quoted(claims['sub'])}, "
+                "the issuer only "
                 "refers to another source, as Entra ID does for over 200 groups; let it send "
                 "fewer, or use a rule for roles"
             )

@@ -35,7 +35,7 @@ from kvp2p.http.api.sign_in.issuer_requests import (
     text_in,
 )
 from kvp2p.http.api.sign_in.jwt_check import Claims
-from kvp2p.http.api.sign_in.key_sets import KeySet, key_set_in, shown
+from kvp2p.http.api.sign_in.key_sets import KeySet, key_set_in, quoted
 from kvp2p.http.api.sign_in.waiting_line import WaitingLine
 from kvp2p.net.tls.contexts import verifying_context
 from kvp2p.runtime.tokens.fair_shares import Holder
@@ -129,7 +129,7 @@ class Issuer:
         found = (await self._current()).configuration
         for name in ("authorization_endpoint", "token_endpoint"):
             if not is_https(url := getattr(found, name)):
-                value = shown(url) if url else "missing"
+                value = quoted(url) if url else "missing"
                 raise self._unavailable(f"its {name} is {value}; a browser needs an HTTPS address")
         return found
 
@@ -159,10 +159,10 @@ class Issuer:
                 url = f"{self._url.rstrip('/')}/.well-known/openid-configuration"
                 found = (await ask_issuer(self._tls, url)).require_success().document()
                 if found.get("issuer") != self._url:
-                    name = shown(found.get("issuer"))
+                    name = quoted(found.get("issuer"))
                     raise ValueError(f"it calls itself {name}; a rule needs exactly that issuer")
                 if not is_https(url := text_in(found, "jwks_uri")):
-                    value = shown(found.get("jwks_uri"))
+                    value = quoted(found.get("jwks_uri"))
                     raise ValueError(f"its jwks_uri is {value}, which is not an HTTPS address")
                 answer = (await ask_issuer(self._tls, url)).require_success()
                 keys = key_set_in(answer.text, self._url)

@@ -20,7 +20,7 @@ import jwt
 from kvp2p.core.data.trust import TrustRule, claim_path
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import JWT_BYTES_MAX, JWT_LEEWAY_SECONDS
-from kvp2p.http.api.sign_in.key_sets import ALGORITHMS, INVALID, KeySet, shown
+from kvp2p.http.api.sign_in.key_sets import ALGORITHMS, INVALID, KeySet, quoted
 
 Claims = dict[str, Any]
 REFUSED: Final = "the JWT is refused, because "
@@ -43,7 +43,7 @@ def precheck(text: str, rule: TrustRule) -> str | None:
     if "sub" not in claims:
         raise refused("its claim sub is missing")
     if not subject_in(claims):
-        raise refused(f"its claim sub is {shown(claims['sub'])}; it must be a text or an integer")
+        raise refused(f"its claim sub is {quoted(claims['sub'])}; it must be a text or an integer")
     return key_id
 
 
@@ -66,24 +66,24 @@ def _parse(text: str) -> tuple[str | None, Claims]:
     try:
         parts = jwt.decode_complete(text, options={"verify_signature": False})
     except jwt.PyJWTError as error:
-        raise refused(f"it is malformed: {shown(str(error))}") from error
+        raise refused(f"it is malformed: {quoted(str(error))}") from error
     except INVALID as error:
         raise refused("it is malformed") from error
     if (algorithm := parts["header"].get("alg")) not in ALGORITHMS:
-        raise refused(f"its algorithm is {shown(algorithm)}; use one of {', '.join(ALGORITHMS)}")
+        raise refused(f"its algorithm is {quoted(algorithm)}; use one of {', '.join(ALGORITHMS)}")
     return parts["header"].get("kid"), parts["payload"]
 
 
 def _check_parties(claims: Claims, rule: TrustRule, wanted: str) -> None:
     if claims.get("iss") not in (rule.issuer, _OTHER_NAMES.get(rule.issuer, rule.issuer)):
-        raise refused(f"its issuer is {shown(claims.get('iss'))}, and not {rule.issuer}")
+        raise refused(f"its issuer is {quoted(claims.get('iss'))}, and not {rule.issuer}")
     audience = claims.get("aud")
     if wanted not in (audience if isinstance(audience, list) else [audience]):
-        raise refused(f"its audience is {shown(audience)}, and not {wanted}")
+        raise refused(f"its audience is {quoted(audience)}, and not {wanted}")
     # Another client of the issuer may get JWTs that also list ours as an audience.
     is_foreign = wanted == rule.client_id and claims.get("azp") not in (None, "", wanted)
     if is_foreign and ["azp"] not in map(claim_path, rule.claims):
-        raise refused(f"its claim azp is {shown(claims['azp'])}, and not the client {wanted}")
+        raise refused(f"its claim azp is {quoted(claims['azp'])}, and not the client {wanted}")
 
 
 def _check_times(claims: Claims) -> None:
@@ -96,8 +96,8 @@ def _check_times(claims: Claims) -> None:
         try:
             ahead_s = int(value) - now
         except (TypeError, ValueError, OverflowError) as error:
-            raise refused(f"its claim {name} is {shown(value)}, which is not a time") from error
-        times = f"{name} is {shown(value)}, and the time here is {now}"
+            raise refused(f"its claim {name} is {quoted(value)}, which is not a time") from error
+        times = f"{name} is {quoted(value)}, and the time here is {now}"
         if name == "exp" and ahead_s <= -JWT_LEEWAY_SECONDS:
             raise refused(f"it has expired ({times}); get a new one, and check the clocks")
         if name != "exp" and ahead_s > JWT_LEEWAY_SECONDS:
@@ -121,12 +121,12 @@ def verified_claims(text: str, key_id: str | None, keys: KeySet) -> Claims:
     if named := keys.named(key_id):
         algorithm = jwt.get_unverified_header(text)["alg"]
         raise refused(
-            f"its signature with {algorithm} is invalid for the key {shown(key_id)}, whose "
+            f"its signature with {algorithm} is invalid for the key {quoted(key_id)}, whose "
             f"algorithm is {named[0].algorithm_name}"
         )
-    if why := keys.skipped.get(shown(key_id)):
-        raise refused(f"its key {shown(key_id)} {why}")
-    raise refused(f"the issuer has no key with the id {shown(key_id)}")
+    if why := keys.skipped.get(quoted(key_id)):
+        raise refused(f"its key {quoted(key_id)} {why}")
+    raise refused(f"the issuer has no key with the id {quoted(key_id)}")
 
 
 def _signed_claims(text: str, key_id: str | None, keys: KeySet) -> Claims | None:

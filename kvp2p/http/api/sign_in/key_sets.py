@@ -63,7 +63,7 @@ def key_set_in(text: str, issuer: str | None = None) -> KeySet:
         try:
             keys.append(_parse_key(entry, issuer))
         except ValueError as error:
-            skipped[shown(entry.get("kid"))] = str(error)
+            skipped[quoted(entry.get("kid"))] = str(error)
     if not keys:
         reasons = [f"; the key with the id {name} {why}" for name, why in skipped.items()]
         raise ValueError(f"it has no key for signatures{''.join(reasons[:3])}")
@@ -73,24 +73,24 @@ def key_set_in(text: str, issuer: str | None = None) -> KeySet:
 def _parse_key(entry: dict[str, Any], issuer: str | None) -> jwt.PyJWK:
     """Raises ValueError, whose message continues "the key"."""
     if entry.get("use", "sig") not in _USES:
-        raise ValueError(f"has the use {shown(entry['use'])}, and not {' or '.join(_USES)}")
+        raise ValueError(f"has the use {quoted(entry['use'])}, and not {' or '.join(_USES)}")
     # Entra ID lists keys that may sign only for another tenant, such as that of personal accounts.
     tenant = _ENTRA_TENANT.search(str(entry.get("issuer")))
     if tenant and issuer is not None and tenant[0] not in issuer:
-        raise ValueError(f"is only for the issuer {shown(entry['issuer'])}")
+        raise ValueError(f"is only for the issuer {quoted(entry['issuer'])}")
     try:
         key = jwt.PyJWK(entry)
     except INVALID as error:
         kind = {name: entry[name] for name in ("kty", "crv", "alg") if name in entry}
-        raise ValueError(f"is incomplete, or of an unknown kind: {shown(kind)}") from error
+        raise ValueError(f"is incomplete, or of an unknown kind: {quoted(kind)}") from error
     if key.algorithm_name not in ALGORITHMS:
-        raise ValueError(f"has the alg {shown(key.algorithm_name)}, which is not supported")
+        raise ValueError(f"has the alg {quoted(key.algorithm_name)}, which is not supported")
     if isinstance(key.key, RSAPublicKey) and key.key.key_size < _RSA_BITS_MIN:
         raise ValueError(f"has {key.key.key_size} bits; RSA needs {_RSA_BITS_MIN} or more")
     return key
 
 
-def shown(value: object) -> str:
+def quoted(value: object) -> str:
     """Return the value of a field, for a message."""
     try:
         return json.dumps(value)[:100]

@@ -31,7 +31,7 @@ from kvp2p.tools.bulk.writes import KeyWrite
 from kvp2p.tools.content_type import guessed_type
 from kvp2p.tools.failures import REFUSED, Failure, usage
 from kvp2p.tools.ignore_patterns import IgnorePatterns, pattern_of
-from kvp2p.tools.output import count_progress, say, shown
+from kvp2p.tools.output import count_progress, escaped, say
 from kvp2p.tools.reserved_keys import is_reserved
 from kvp2p.tools.sync.safe_names import CURRENT_FOLDER, DATA_LINK
 
@@ -170,7 +170,7 @@ def _refuse_lost_links(root: Path, skipped: SkippedKeys, prefix: str) -> None:
 def _listed(paths: list[str]) -> tuple[str, str]:
     """Return the first paths as the lines of a message, and as the options that exclude them."""
     named = paths[:_NAMED_MAX]
-    lines = "".join(f"\n  {shown(path)}" for path in named)
+    lines = "".join(f"\n  {escaped(path)}" for path in named)
     lines += f"\n  and {len(paths) - len(named)} more" if paths != named else ""
     return lines, " ".join(f"--exclude {shlex.quote(pattern_of(path))}" for path in named)
 
@@ -230,13 +230,13 @@ def _paths(
         if not why and skipped.excluded.lines and _is_excluded(path, end, folders[0], skipped):
             why = "it leads through a link to a path that is excluded"
         if why:
-            say(f"Skipped {shown(key)}: {why}.")
+            say(f"Skipped {escaped(key)}: {why}.")
             skipped.paths.add(key)
             continue
         try:
             require_key(os.fsencode(key))
         except RequestError as error:
-            usage(f"the path {shown(key)} cannot be a key: {error.message}. Rename it")
+            usage(f"the path {escaped(key)} cannot be a key: {error.message}. Rename it")
         yield key, path
         if is_dir(path):
             yield from _paths([*folders, path], f"{key}/", skipped, targets)
@@ -273,7 +273,9 @@ def _why_skipped(entry: Path, path: Path, folders: list[Path]) -> str:
 
 def _read_file(key: str, path: Path, spool: Spool) -> KeyWrite:
     if (size := path.stat().st_size) > VALUE_BYTES_MAX:
-        usage(f"{shown(key)} has {size} bytes; the limit is {VALUE_BYTES_MAX}. Split or remove it")
+        usage(
+            f"{escaped(key)} has {size} bytes; the limit is {VALUE_BYTES_MAX}. Split or remove it"
+        )
     value = path.read_bytes()
     # The slash keeps a name such as `data:x` from being read as a URL.
     media_type = guessed_type(Path("/", key), BytesIO(value), is_compressed=False)

@@ -41,7 +41,7 @@ from kvp2p.tools.bulk.formats.large_json import JsonFraction, read_large_json, r
 from kvp2p.tools.bulk.spool import Spool, SpooledList, open_spool, sorted_on_disk
 from kvp2p.tools.bulk.writes import KeyWrite, sorted_writes
 from kvp2p.tools.failures import usage
-from kvp2p.tools.output import say, shown
+from kvp2p.tools.output import escaped, say
 from kvp2p.tools.reserved_keys import RESERVED_PREFIX, is_reserved
 from kvp2p.version import __version__
 
@@ -288,7 +288,7 @@ def _from_etcd(
         leased += _has_lease(entry)
     if (count := str(document.get("count", 0))) != str(total):
         usage(
-            f"the dump has only {total} of {shown(count[:20])} keys;"
+            f"the dump has only {total} of {escaped(count[:20])} keys;"
             " make it again without --limit and --count-only"
         )
     if total and not with_value:
@@ -332,7 +332,7 @@ def _parse_item(where: str, entry: Entry, spool: Spool) -> KeyWrite:
         value = ""
     if not isinstance(key, str) or not key or not isinstance(value, str):
         usage(f"{where} must have a key and a value; both are strings, and the key is not empty")
-    where = f"{where}, key {shown(key[:80])!r}"
+    where = f"{where}, key {escaped(key[:80])!r}"
     try:
         require_key(key.encode())
         value.encode()  # `value_of` would replace an unpaired surrogate

@@ -17,7 +17,7 @@ from kvp2p.core.data.flags import parse_flag
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_LEVELS_MAX
 from kvp2p.tools.failures import usage
-from kvp2p.tools.output import shown
+from kvp2p.tools.output import escaped
 
 
 class _File(msgspec.Struct, forbid_unknown_fields=True):
@@ -32,13 +32,13 @@ def flags_of(document: object) -> Iterator[tuple[str, str]]:
     try:
         file = msgspec.convert(document, _File)
     except ValueError as error:
-        usage(f'a file of flagd is {{"flags": {{"KEY": {{...}}}}}}: {shown(str(error)[:200])}')
+        usage(f'a file of flagd is {{"flags": {{"KEY": {{...}}}}}}: {escaped(str(error)[:200])}')
     for key, flag in file.flags.items():
         try:
             yield key, _text_of(flag, file)
         except (RequestError, ValueError) as error:
             why = error.message if isinstance(error, RequestError) else str(error)
-            usage(f"the flag {key[:80]!r} is invalid: {shown(why)}")
+            usage(f"the flag {key[:80]!r} is invalid: {escaped(why)}")
 
 
 def _text_of(flag: dict[str, Any], file: _File) -> str:

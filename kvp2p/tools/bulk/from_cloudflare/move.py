@@ -31,7 +31,7 @@ from kvp2p.cli.options.wait import PlannedWait
 from kvp2p.cli.session import Session, failure_for
 from kvp2p.client import KeyInfo, OutcomeUnknown, RequestFailed
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX
-from kvp2p.schema.status.wording import counted, shown_duration, shown_time
+from kvp2p.schema.status.wording import counted, format_duration, format_time
 from kvp2p.tools.bulk.from_cloudflare.pass_record import PassRecord, PassState
 from kvp2p.tools.bulk.from_cloudflare.source import (
     CloudflareSource,
@@ -53,7 +53,7 @@ from kvp2p.tools.bulk.writes import (
     write_all,
 )
 from kvp2p.tools.failures import REFUSED, Failure, interrupted
-from kvp2p.tools.output import confirm, say, shown
+from kvp2p.tools.output import confirm, escaped, say
 from kvp2p.tools.reserved_keys import is_reserved
 
 if TYPE_CHECKING:
@@ -329,7 +329,7 @@ class _MoveRun:
                     if write.value is not None:
                         yield write, kind_of(write, exists=False)
                 elif not (self._options.overwrites or self._record.is_copy(key)):
-                    raise _in_use(f"another program has just written the key {shown(name)}")
+                    raise _in_use(f"another program has just written the key {escaped(name)}")
                 elif is_stored([self._client], self._namespace, write, key):
                     self._unchanged += 1
                 else:
@@ -360,7 +360,7 @@ class _MoveRun:
         if self._is_well() and not self._options.replaces:
             say(
                 "For the cut-over, stop the writes at Cloudflare, and run this command with "
-                f"--replace. That reads all keys again, and removes {shown(self._record.key)}."
+                f"--replace. That reads all keys again, and removes {escaped(self._record.key)}."
             )
         counts: dict[str, object] = {
             **{kind: kinds[kind] for kind in ("create", "overwrite", "delete")},
@@ -387,7 +387,7 @@ def _name_of(key: ListedKey | KeyInfo) -> str:
 
 def _age_of(state: PassState) -> str:
     age_ms = max(time.time_ns() // 1_000_000 - state.began_ms, 0)
-    return f"{shown_time(state.began_ms)} ({shown_duration(age_ms)} ago)"
+    return f"{format_time(state.began_ms)} ({format_duration(age_ms)} ago)"
 
 
 def _in_use(message: str) -> Failure:

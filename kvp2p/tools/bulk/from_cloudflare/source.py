@@ -23,7 +23,7 @@ from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
 from kvp2p.core.limits import BULK_GET_KEYS_MAX
-from kvp2p.schema.status.wording import counted, shown_duration
+from kvp2p.schema.status.wording import counted, format_duration
 from kvp2p.tools.bulk.from_cloudflare.api import (
     KEY_NOT_FOUND,
     CloudflareApi,
@@ -35,7 +35,7 @@ from kvp2p.tools.bulk.from_cloudflare.api import (
 from kvp2p.tools.bulk.spool import Spool, SpooledList, sorted_on_disk
 from kvp2p.tools.bulk.writes import KeyWrite, expires_too_soon
 from kvp2p.tools.failures import REFUSED, Failure
-from kvp2p.tools.output import count_progress, say, shown, text_progress
+from kvp2p.tools.output import count_progress, escaped, say, text_progress
 from kvp2p.tools.reserved_keys import RESERVED_PREFIX, is_reserved
 
 ListedKey = tuple[str, Any, int | None]  # its name, metadata and expiry
@@ -110,7 +110,7 @@ class CloudflareSource:
                 left_s = round((now - began_at) / done * (len(keys) - done))
                 line = f"{done} of {len(keys)} keys read"
                 if left_s > 1:
-                    line += f", about {shown_duration(1_000 * left_s)} left"
+                    line += f", about {format_duration(1_000 * left_s)} left"
                 show(line)
                 if now - said_at >= _REMARK_INTERVAL_S and not sys.stderr.isatty():
                     say(line)
@@ -218,7 +218,7 @@ def unreadable(names: SpooledList[str]) -> Failure:
     count = len(names)
     say("Cloudflare lists these keys, but answers their reads with 404 or 403:")
     for name in names:
-        say(f"  {shown(name)}")
+        say(f"  {escaped(name)}")
     return Failure(
         REFUSED,
         "cloudflare_unreadable",
