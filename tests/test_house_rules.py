@@ -43,7 +43,9 @@ PACKAGES = (
 TOP_MODULES = (
     "__init__.py",
     "__main__.py",
+    "atomic_file.py",
     "extras.py",
+    "linux.py",
     "path_checks.py",
     "replica.py",
     "version.py",
@@ -225,12 +227,12 @@ def script_that_imports_tests(path: str, text: str) -> Iterator[str]:
 
 def name_that_some_builds_lack(path: str, text: str) -> Iterator[str]:
     """Find uses of NOT_IN_EVERY_BUILD outside the module that replaces these names."""
-    if path == "kvp2p/net/linux.py":
+    if path == "kvp2p/linux.py":
         return
     used = "\n".join([text, *(name for _, name in imported_modules(path, text))])
     for module, names in NOT_IN_EVERY_BUILD.items():
         for found in re.finditer(rf"{module}\.({names})\w*", used):
-            yield f"{path}: some builds of CPython lack {found.group()}; use kvp2p/net/linux.py"
+            yield f"{path}: some builds of CPython lack {found.group()}; use kvp2p/linux.py"
 
 
 def loop_variable_without_a_name(path: str, text: str) -> Iterator[str]:
@@ -577,11 +579,11 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_of_a_command, A_COMMAND, "def f():\n    from . import keys\n", 1),
     (import_of_a_command, A_COMMAND, "if TYPE_CHECKING:\n    from .wait import Site\n", 1),
     (import_of_a_command, A_COMMAND, "from kvp2p.tools.bulk import undo\n", 0),
-    (import_of_a_command, "kvp2p/tools/bulk/a.py", "from kvp2p.cli import commands\n", 1),
+    (import_of_a_command, "kvp2p/cli/admin/a.py", "from kvp2p.cli import commands\n", 1),
     (script_that_imports_tests, "scripts/a.py", "from tests import simulator\n", 1),
     (script_that_imports_tests, "tests/a.py", "import tests.chaos, scripts.programs\n", 0),
     (name_that_some_builds_lack, "a.py", "from os import P_PIDFD\nos.mem" + "fd_create('')\n", 2),
-    (name_that_some_builds_lack, "a.py", "from kvp2p.net.linux import TCP_NOTSENT_LOWAT\n", 0),
+    (name_that_some_builds_lack, "a.py", "from kvp2p.linux import TCP_NOTSENT_LOWAT\n", 0),
     (loop_variable_without_a_name, "a.py", "for one in [one for _, one in a]: pass\n", 2),
     (loop_variable_without_a_name, "a.py", "for row in rows: pass  # for one in ten\n", 0),
     (offset_outside_its_module, "kvp2p/store/a.py", "row[12:32], row[ROW_VERSION]\n", 1),

@@ -18,7 +18,8 @@ from typing import Final
 
 import msgspec
 
-from kvp2p.client.steps import ConnectionLost, Pause, Plan, Response, SendRequest
+from kvp2p.client.steps import ConnectionLost, Pause, Plan, SendRequest
+from kvp2p.schema.response import Response
 
 # Guesses.
 KNOWN_S: Final = (

@@ -23,7 +23,7 @@ from kvp2p.client.errors import NotArrived, RequestFailed, Unavailable, failure_
 from kvp2p.client.failover import PAUSE_S_MAX, Nodes, target_of
 from kvp2p.client.idempotency import KeyedWrite
 from kvp2p.client.many_writes import ManyWrites
-from kvp2p.client.steps import FileBody, Headers, OnProgress, Plan, Response, Series
+from kvp2p.client.steps import FileBody, Plan, Series
 from kvp2p.client.watching import ValueFetcher, watch_events
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.core.ids import LOOKS_LIKE_ID
@@ -61,6 +61,7 @@ from kvp2p.schema.documents import (
     past_version_of,
 )
 from kvp2p.schema.outbox_documents import OutboxPage, Queued, QueuedWrite
+from kvp2p.schema.response import Headers, OnProgress, Response
 
 Acknowledge = Literal["majority", "all"]
 _GET_MANY_ATTEMPTS = 5  # guess: large values seldom change

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, get_args
 from kvp2p.client import steps
 from kvp2p.client.calls import Acknowledge, Calls
 from kvp2p.client.failover import Nodes
-from kvp2p.client.steps import FileBody, Headers, Plan, Series
+from kvp2p.client.steps import FileBody, Plan, Series
 from kvp2p.client.tokens.sign_in import SignedInTokens, default_source, login_by_jwt
 from kvp2p.client.tokens.sources import TokenFile, TokenSource
 from kvp2p.client.transport.blocking import BlockingStream, BlockingTransport
@@ -37,6 +37,7 @@ from kvp2p.client.transport.connections import Trust, client_headers, endpoint_o
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import KEY_BYTES_MAX
 from kvp2p.net.addresses import URL_DEFAULT
+from kvp2p.schema.response import Headers
 
 if TYPE_CHECKING:
     from kvp2p.client.mirror import Mirror, MirrorSource, ThreadMirror

@@ -17,7 +17,7 @@ A missing key is not an error.
 import json
 from typing import ClassVar, Final
 
-from kvp2p.client.steps import ConnectionLost, NotSent, Response
+from kvp2p.client.steps import ConnectionLost, NotSent
 from kvp2p.core.errors import Blame, KvError
 from kvp2p.core.limits import (
     EDGE_WRITE_BYTES_PER_SECOND,
@@ -26,6 +26,7 @@ from kvp2p.core.limits import (
     WRITE_LARGE_MS_PER_MIB,
 )
 from kvp2p.schema.documents import Arrival
+from kvp2p.schema.response import Response
 
 OTHER_NAMESPACE: Final = "other_namespace"
 _NO_IDEMPOTENCY: Final = "does not know the header 'kv-idempotency-key'"  # says a node before 0.3.0

@@ -28,10 +28,11 @@ from kvp2p.client.errors import OutcomeUnknown, RequestFailed, Unavailable, fail
 from kvp2p.client.idempotency import SHARE_FULL, WITHOUT_KEY_S, KeyedWrite
 from kvp2p.client.own_writes import NAMES_MAX, OwnWrites
 from kvp2p.client.plain_http import PlainAddresses
-from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Plan, Response
+from kvp2p.client.steps import ConnectionLost, FileBody, Plan
 from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.schema.documents import Namespace
+from kvp2p.schema.response import Headers, Response
 
 # Guesses. A new leader takes over within a second or a few.
 PAUSE_S_MIN: Final = 0.1

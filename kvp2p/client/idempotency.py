@@ -18,8 +18,8 @@ import time
 from typing import Final
 
 from kvp2p.client.errors import OTHER_NAMESPACE, OutcomeUnknown, RequestFailed
-from kvp2p.client.steps import Headers
 from kvp2p.core.ids import LOOKS_LIKE_ID
+from kvp2p.schema.response import Headers
 
 # Half the life of the record of a direct write. The other half is for the way of the last attempt.
 REPEAT_S_MAX: Final = 300.0

@@ -24,9 +24,10 @@ from kvp2p.client.errors import (
     failure_of,
 )
 from kvp2p.client.failover import Nodes, Rounds, target_of
-from kvp2p.client.steps import Headers, Plan, Response
+from kvp2p.client.steps import Plan
 from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, BATCH_OPERATIONS_MAX, INLINE_VALUE_BYTES_MAX
 from kvp2p.schema.documents import KeyDelete, KeyPut, WrittenVersion, operation_document
+from kvp2p.schema.response import Headers, Response
 
 # About one write of the leader. So several batches fit into the share of a token.
 BATCH_BYTES: Final = BATCH_BODY_BYTES_MAX // 2

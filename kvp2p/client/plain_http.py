@@ -13,8 +13,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvp2p.client.errors import RequestFailed, failure_of, is_foreign
-from kvp2p.client.steps import ConnectionLost, NotSent, Plan, Response, SendRequest
+from kvp2p.client.steps import ConnectionLost, NotSent, Plan, SendRequest
 from kvp2p.net.addresses import is_loopback
+from kvp2p.schema.response import Response
 
 ALLOWED_S: Final = 5.0  # as long as an idle connection is kept, so a busy client asks only once
 _HEALTH: Final = "/healthz"

@@ -26,17 +26,16 @@ from kvp2p.client.failover import PAUSE_S_MAX, Nodes, Rounds, target_of
 from kvp2p.client.steps import (
     ConnectionLost,
     Deliver,
-    Headers,
     Pause,
     Plan,
     Receive,
-    Response,
     SendRequest,
     Series,
     Step,
 )
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 from kvp2p.schema.documents import Change, EventKind, change_of
+from kvp2p.schema.response import Headers, Response
 
 SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]

@@ -21,8 +21,8 @@ import trio
 
 from kvp2p.core.errors import TlsFailed
 from kvp2p.core.limits import NOT_SENT_BYTES_MAX
+from kvp2p.linux import IP_FREEBIND, TCP_NOTSENT_LOWAT
 from kvp2p.net.addresses import tls_problem
-from kvp2p.net.linux import IP_FREEBIND, TCP_NOTSENT_LOWAT
 from kvp2p.net.name_lookups import RESOLVER_SECONDS, SLOW_SECONDS, await_look_up
 from kvp2p.net.tls.contexts import public_key_in
 from kvp2p.net.tls.tls_socket import TlsSocket, open_tls

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin, get_type_hints
 
+from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import (
     BACKLOG_BYTES_DEFAULT,
@@ -46,7 +47,6 @@ from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tls.names import LOOPBACK_NAMES, is_covered, spelled
 from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.tokens.token_limits import EXCLUDED, parse_range
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.store.encryption.master_key import check_setting as check_master_key
 
 # The files in a data directory. This directory is the working directory of all processes of a node.

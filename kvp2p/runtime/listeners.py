@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvp2p.core.limits import API_BACKLOG_MAX
+from kvp2p.linux import IP_FREEBIND
 from kvp2p.net.addresses import LOOPBACK, is_loopback
-from kvp2p.net.linux import IP_FREEBIND
 from kvp2p.runtime.config import NodeConfig
 from kvp2p.runtime.own_address import listen_address
 from kvp2p.store.reads.cached_values import CACHE_SOCKET_FILE

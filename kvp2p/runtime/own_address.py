@@ -20,13 +20,13 @@ from typing import Final
 
 import trio
 
+from kvp2p.atomic_file import replace_atomically
 from kvp2p.core.errors import LinkClosed
 from kvp2p.net.addresses import LOOPBACK, is_host_name, is_loopback, parse_mesh_url
 from kvp2p.net.edges.proxy import proxy_for
 from kvp2p.net.name_lookups import RESOLVER_SECONDS
 from kvp2p.runtime.child_process import EXIT_MOVED, ChildProcess, Drain
 from kvp2p.runtime.config import AUTO, NodeConfig
-from kvp2p.store.atomic_file import replace_atomically
 
 ADDRESSES_FILE: Final = "addresses.json"
 LOOK_UP_SECONDS: Final = 2.0  # guess

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from msgspec import Struct, convert
 
-from kvp2p.client.steps import Response
+from kvp2p.schema.response import Response
 
 EventKind = Literal["put", "delete", "expired", "skipped", "ready", "reset", "caught_up"]
 

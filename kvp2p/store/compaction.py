@@ -22,10 +22,10 @@ from typing import Final, NamedTuple
 
 import lmdb
 
+from kvp2p.atomic_file import sync_directory
 from kvp2p.core.errors import StoreCorrupt, StoreError, StoreFull, StoreLocked
 from kvp2p.core.ids import Stamp
 from kvp2p.core.limits import COMPACTION_SLICE_BYTES
-from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.file_locks import DATA_FILE, try_lock_out_others
 from kvp2p.store.lmdb_environment import COMPACTED_FILE, LIB_VERSION, TABLES_MAX, bytes_of
 from kvp2p.store.lmdb_store import LmdbStore

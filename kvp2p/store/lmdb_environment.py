@@ -31,6 +31,7 @@ from typing import Any, Final
 
 import lmdb
 
+from kvp2p.atomic_file import sync_directory
 from kvp2p.core.errors import (
     StoreAccessError,
     StoreError,
@@ -39,7 +40,6 @@ from kvp2p.core.errors import (
     StoreVersionError,
 )
 from kvp2p.core.limits import SPARE_TRANSACTIONS_MAX, STORE_READERS_MAX
-from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.file_locks import (
     DATA_FILE,
     READERS_FILE,

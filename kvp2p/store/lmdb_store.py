@@ -25,6 +25,7 @@ from typing import Any, Self, cast
 
 import lmdb
 
+from kvp2p.atomic_file import sync_directory
 from kvp2p.core.errors import StoreBeyondRepair, StoreCorrupt, StoreError, StoreFormatError
 from kvp2p.core.limits import (
     BACKLOG_BYTES_DEFAULT,
@@ -33,7 +34,6 @@ from kvp2p.core.limits import (
     STORE_RESERVE_BYTES,
 )
 from kvp2p.core.state.store_port import Identity
-from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.data_keys import ENCRYPTED_START, RING_NAME, DataKeys, decode_ring
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, EncryptedTables
 from kvp2p.store.file_locks import DATA_FILE, access_error

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 import trio
 
-from kvp2p.net.linux import TCP_NOTSENT_LOWAT
+from kvp2p.linux import TCP_NOTSENT_LOWAT
 
 # The most bytes that the proxy holds for one direction of a connection, on a link without a delay.
 # The limit is small, so that a sender is soon blocked when the link is cut.

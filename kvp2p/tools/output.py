@@ -19,7 +19,7 @@ from itertools import zip_longest
 from typing import Any, Final
 from unicodedata import category, east_asian_width
 
-from kvp2p.client.steps import OnProgress
+from kvp2p.schema.response import OnProgress
 from kvp2p.schema.status.wording import format_size
 from kvp2p.tools.failures import REFUSED, Failure, interrupted, usage
 from kvp2p.tools.standard_streams import NotPrinted, finish_output, parts_of

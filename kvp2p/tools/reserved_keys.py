@@ -8,12 +8,12 @@
 
 Keeps true: `import`, `rollout` and `undo` never treat these keys as data. While one of them has the
 metadata {"incomplete": true}, `sync`, `run` and `export` wait, if it concerns their keys.
-`core/data/change_marks.py` decides that.
+`core/change_marks.py` decides that.
 """
 
 from typing import Final
 
-from kvp2p.core.data.change_marks import BULK_MARKS, ROLLOUT_MARK, concerns
+from kvp2p.core.change_marks import BULK_MARKS, ROLLOUT_MARK, concerns
 
 RESERVED_PREFIX: Final = ".kvp2p/"
 CLOUDFLARE_PREFIX: Final = f"{RESERVED_PREFIX}cloudflare/"

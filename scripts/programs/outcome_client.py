@@ -21,8 +21,9 @@ from kvp2p.client.calls import put_headers
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import LINEARIZABLE
 from kvp2p.client.many_writes import key_ends
-from kvp2p.client.steps import ConnectionLost, Headers, NotSent, Response
+from kvp2p.client.steps import ConnectionLost, NotSent
 from kvp2p.schema.documents import key_page
+from kvp2p.schema.response import Headers, Response
 from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 
 _NODE = "the node"

@@ -30,20 +30,13 @@ from urllib.parse import urlsplit
 import httptools
 import trio
 
-from kvp2p.client.steps import (
-    ConnectionLost,
-    Headers,
-    NotSent,
-    Response,
-    Unanswered,
-    check_headers,
-    large_s,
-)
+from kvp2p.client.steps import ConnectionLost, NotSent, Unanswered, check_headers, large_s
 from kvp2p.core.errors import TlsFailed
 from kvp2p.net.addresses import connection_failure, parse_data_url
 from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.net.tls.tls_socket import TlsSocket
+from kvp2p.schema.response import Headers, Response
 
 # The size of the receive buffer of each connection. It is a guess: about 150 small responses fit,
 # and 1 000 connections need 64 MiB.

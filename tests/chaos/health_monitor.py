@@ -17,8 +17,8 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from kvp2p.client.steps import Response
 from kvp2p.schema.admin_documents import MemberReport
+from kvp2p.schema.response import Response
 from kvp2p.schema.status.members import Answer
 from scripts.programs.cluster.node import Node
 from tests.chaos.clients.client_sessions import Probes

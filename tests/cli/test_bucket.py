@@ -20,7 +20,6 @@ import pytest
 from kvp2p.cli.admin import object_stores, restore_sources
 from kvp2p.cli.commands import namespaces
 from kvp2p.client import RequestFailed
-from kvp2p.client.steps import OnProgress
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import (
     Kind,
@@ -36,6 +35,7 @@ from kvp2p.core.ids import EpochId, NamespaceId, first_stamp_at, make_version
 from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.runtime.objects.bucket_values import BucketObjects
 from kvp2p.schema.admin_documents import BucketStatus, NamespaceStorage
+from kvp2p.schema.response import OnProgress
 from kvp2p.schema.status.wording import format_time
 from kvp2p.server.bucket.scrub import BucketScrub, BucketSummary
 from kvp2p.store.checks.scrub import Finding

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.store.atomic_file import replace_atomically
+from kvp2p.atomic_file import replace_atomically
 from tests.system.edges.rig import edge_cluster
 
 

@@ -11,7 +11,8 @@ from kvp2p.client.addresses import ALTERNATIVES_S, KNOWN_S, PROBE_TIMEOUT_S, SIL
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import Nodes
 from kvp2p.client.idempotency import KeyedWrite
-from kvp2p.client.steps import Pause, Plan, Response, SendRequest, Unanswered
+from kvp2p.client.steps import Pause, Plan, SendRequest, Unanswered
+from kvp2p.schema.response import Response
 
 REFUSAL = b'{"error": {"code": "no_leader", "applied": "no"}}'
 TIMEOUT_S = 15

@@ -11,9 +11,9 @@ import pytest
 from kvp2p import Client
 from kvp2p.client import KeyPut, RequestFailed, Unavailable
 from kvp2p.client.errors import failure_of
-from kvp2p.client.steps import Response
 from kvp2p.client.watching import EventStream
 from kvp2p.schema.documents import MissingNode
+from kvp2p.schema.response import Response
 from tests.client.later_node import extended, later_node
 from tests.client.rig import NOWHERE, changes, until_ready
 

@@ -10,7 +10,8 @@ from kvp2p import Client
 from kvp2p.client import BatchIncomplete, ConditionFailed, KeyDelete, KeyPut, RequestFailed
 from kvp2p.client.calls import Calls
 from kvp2p.client.failover import Nodes
-from kvp2p.client.steps import NotSent, Pause, Response, SendRequest, Unanswered
+from kvp2p.client.steps import NotSent, Pause, SendRequest, Unanswered
+from kvp2p.schema.response import Response
 from tests.client.conftest import Connect
 
 ID = "a" * 32

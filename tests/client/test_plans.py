@@ -8,9 +8,10 @@ import pytest
 from kvp2p.client import OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.errors import failure_of
 from kvp2p.client.failover import Nodes
-from kvp2p.client.steps import Deliver, Pause, Receive, Response, SendRequest
+from kvp2p.client.steps import Deliver, Pause, Receive, SendRequest
 from kvp2p.client.watching import EVENT_BYTES_MAX, EventStream, ValueFetcher, watch_events
 from kvp2p.schema.documents import Change
+from kvp2p.schema.response import Response
 
 STORED = Response(200, [], b"")
 

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from playwright.sync_api import Browser, Page
 
-from kvp2p.core.data.flags import parse_flag
+from kvp2p.core.flags import parse_flag
 from kvp2p.http.gateway.flags.evaluation import Flag
 from kvp2p.http.gateway.flags.rule_values import value_of
 from scripts.programs.cluster.cluster import Cluster

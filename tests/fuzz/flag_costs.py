@@ -14,7 +14,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from kvp2p.core.data.flags import ARGUMENT_COUNTS, why_not_a_flag
+from kvp2p.core.flags import ARGUMENT_COUNTS, why_not_a_flag
 from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_CONTEXT_BYTES_MAX, FLAG_STEPS_MAX
 from kvp2p.http.gateway.flags.evaluation import Flag
 from kvp2p.http.gateway.flags.rule_values import RuleFailed, RuleRun, parse_value

@@ -27,17 +27,17 @@ from kvp2p.core.data.operations import CreateNamespace, Operation, Put
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import HTTP_FORWARDED_MAX
-from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.gateway.connection.connection import Connection
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.server import Gateway
-from kvp2p.http.json_text import strict_json
 from kvp2p.http.port_certificate import PortCertificate
 from kvp2p.net.tls.contexts import client_port_context
 from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.config import HttpSettings, NodeConfig
 from kvp2p.runtime.tokens.token_limits import SharedRates
+from kvp2p.schema.bulk_items import value_of
+from kvp2p.schema.json_text import strict_json
 from kvp2p.store.reads.replica import Replica
 from tests.fuzz.fake_node import FakeNode
 from tests.http.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Writer, make_store

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.net.linux import create_memory_file
+from kvp2p.linux import create_memory_file
 
 
 @pytest.fixture(autouse=True)

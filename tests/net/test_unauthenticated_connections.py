@@ -17,8 +17,8 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX, NOT_SENT_BYTES_MAX, UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.wire.mesh_codec import encode_message, pack
 from kvp2p.core.wire.mesh_format import Pong
+from kvp2p.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.link_security import EdgeHandover, secure_outgoing
-from kvp2p.net.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.members.handshake import Handshake, HandshakePhase, LocalIdentity
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.rate_limited_log import NOTICE_SECONDS, RateLimitedLog

@@ -10,7 +10,7 @@ import pycountry
 import trio
 
 from kvp2p.client import Found
-from kvp2p.client.steps import Response
+from kvp2p.schema.response import Response
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.demo.catalogues import read_catalogue, read_catalogues
 from scripts.programs.demo.steps import Demo, contains_any

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from kvp2p.client.steps import NotSent, Response, Unanswered, large_s
+from kvp2p.client.steps import NotSent, Unanswered, large_s
 from kvp2p.core.limits import (
     HTTP_BUFFER_WAIT_SECONDS,
     HTTP_LARGE_WRITE_WAIT_SECONDS,
@@ -14,6 +14,7 @@ from kvp2p.core.limits import (
     VALUE_BYTES_MAX,
     WRITE_LARGE_MS_PER_MIB,
 )
+from kvp2p.schema.response import Response
 from scripts.programs.pipelining import (
     PipelineConfig,
     PipelinedConnection,

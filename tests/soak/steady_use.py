@@ -19,7 +19,7 @@ import trio
 
 from kvp2p import AsyncClient
 from kvp2p.client import Namespace, RequestFailed
-from kvp2p.client.steps import Response
+from kvp2p.schema.response import Response
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.cluster_clients import config_for, create_namespace, open_clients

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from kvp2p.atomic_file import replace_atomically
 from kvp2p.core.errors import StoreAccessError, StoreError
 from kvp2p.core.limits import STORE_READERS_MAX
-from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.store.batches import IDENTITY
 from tests.store.test_lmdb_store import READER, line_of, start_process

@@ -274,7 +274,7 @@ def _create_key_file(key: str) -> Path | None:
     kind, _, path = key.partition(":")
     if kind != "file" or path in ("", "-") or os.path.lexists(path):
         return None
-    from kvp2p.store.atomic_file import replace_atomically, sync_directory
+    from kvp2p.atomic_file import replace_atomically, sync_directory
 
     try:
         with replace_atomically(Path(path), is_secret=True) as file:

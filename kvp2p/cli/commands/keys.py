@@ -22,6 +22,7 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Annotated, Any, Final
 
+from kvp2p.atomic_file import replace_atomically
 from kvp2p.cli.options.files import DASH, Output, SaveOld, file_or_dash, open_file
 from kvp2p.cli.options.keys import (
     KEY_HELP,
@@ -54,11 +55,10 @@ from kvp2p.client import (
     WrittenVersion,
 )
 from kvp2p.client.idempotency import check_key
-from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, EXPIRES_AT_MAX, LIST_KEYS_MAX, VALUE_BYTES_MAX
-from kvp2p.http.value_headers import encode_headers
-from kvp2p.store.atomic_file import replace_atomically
+from kvp2p.schema.response import OnProgress
+from kvp2p.schema.value_headers import encode_headers
 from kvp2p.tools.content_type import guessed_type
 from kvp2p.tools.failures import UNKNOWN, Failure, not_written, refused, usage
 from kvp2p.tools.output import (

@@ -28,13 +28,13 @@ from urllib.parse import urlsplit
 
 import httpcore2
 
+from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.core.errors import ConfigError, KvError
 from kvp2p.net.addresses import connection_failure
 from kvp2p.net.tls.contexts import joining_context, verifying_context
 from kvp2p.path_checks import exists
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, build_config
 from kvp2p.server.offline.data_directory import create_cluster, create_member, settings_text
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 
 _REQUEST_ERRORS: Final = (
     httpcore2.NetworkError,

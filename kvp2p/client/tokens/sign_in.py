@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from kvp2p.client.errors import RequestFailed
 from kvp2p.client.failover import fork_safe_lock
-from kvp2p.client.steps import Headers, Pause, Plan, Response
+from kvp2p.client.steps import Pause, Plan
 from kvp2p.client.tokens.logins import (
     Login,
     digest_of,
@@ -46,6 +46,7 @@ from kvp2p.client.tokens.sources import (
 from kvp2p.core.errors import ConfigError
 from kvp2p.path_checks import exists
 from kvp2p.schema.admin_documents import Health, SignedIn, SignInTerms
+from kvp2p.schema.response import Headers, Response
 
 VARIABLES: Final = ("KVP2P_TOKEN", "KVP2P_TOKEN_FILE", "KVP2P_JWT_FILE")  # the first one counts
 

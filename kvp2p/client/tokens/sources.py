@@ -20,9 +20,10 @@ from typing import ClassVar, Final, Protocol, cast
 from msgspec import Struct
 
 from kvp2p.client.errors import RequestFailed, Unavailable, failure_of
-from kvp2p.client.steps import ConnectionLost, Headers, Pause, Plan, Response, SendRequest
+from kvp2p.client.steps import ConnectionLost, Pause, Plan, SendRequest
 from kvp2p.core.errors import ConfigError
 from kvp2p.path_checks import exists, is_file
+from kvp2p.schema.response import Headers, Response
 
 ARRIVAL_S: Final = 10.0  # a node that lacks a write for longer reports a lag
 LOOK_EVERY_S: Final = 1.0  # at a file, and whether a node knows the newest token now; guess

@@ -16,9 +16,10 @@ import anyio
 import httpcore2
 
 from kvp2p.client.failover import LINEARIZABLE
-from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
+from kvp2p.client.steps import ConnectionLost, FileBody, SendRequest
 from kvp2p.client.transport import async_socket, connections
 from kvp2p.client.transport.connections import ConnectionPool, Trust, endpoint_of
+from kvp2p.schema.response import Headers, Response
 
 # The most reads in flight at one node. The same limit applies to writes and linearizable reads
 # together. Guess: aiohttp and httpx have the same default.

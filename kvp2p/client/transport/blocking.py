@@ -18,10 +18,11 @@ from itertools import chain
 from typing import IO, Any, Final, cast
 
 from kvp2p.client import steps
-from kvp2p.client.steps import ConnectionLost, FileBody, Headers, Response, SendRequest
+from kvp2p.client.steps import ConnectionLost, FileBody, SendRequest
 from kvp2p.client.transport import connections
 from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, Trust, endpoint_of
 from kvp2p.net import name_lookups
+from kvp2p.schema.response import Headers, Response
 
 _HEAD_LINES_MAX: Final = 100  # about as in `http.client`
 _INTERIM: Final = re.compile(rb"\S+\s+1\d\d\s")

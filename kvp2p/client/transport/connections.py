@@ -18,11 +18,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final, Protocol
 
-from kvp2p.client.steps import ConnectionLost, FileBody, Headers, NotSent, SendRequest, Unanswered
+from kvp2p.client.steps import ConnectionLost, FileBody, NotSent, SendRequest, Unanswered
 from kvp2p.core.errors import ConfigError
 from kvp2p.net import name_lookups
 from kvp2p.net.addresses import connection_failure, parse_data_url
 from kvp2p.net.tls.contexts import client_context, file_stamp
+from kvp2p.schema.response import Headers
 from kvp2p.version import __version__
 
 CONNECT_TIMEOUT_S: Final = 3.0  # long enough to repeat a lost SYN, which takes 1 s

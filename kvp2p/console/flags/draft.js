@@ -9,7 +9,7 @@ import { inPlace, readRules, writeRules } from "./rules.js";
 
 export const NEW_FLAG =
   '{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"}';
-const OF_DEFINITION = ["variants", "defaultVariant", "targeting"]; // as in core/data/flags.py
+const OF_DEFINITION = ["variants", "defaultVariant", "targeting"]; // as in core/flags.py
 
 // Throws if the text is neither a plain value nor a definition that the form can hold.
 export function readFlag(text) {

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec import field, structs
 
-from kvp2p.core.data.change_marks import may_write
+from kvp2p.core.change_marks import may_write
 from kvp2p.core.data.edges import (
     REVOKED_PREFIX,
     Patterns,

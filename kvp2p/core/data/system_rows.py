@@ -29,7 +29,7 @@ from typing import Annotated, ClassVar, Final, TypeGuard
 
 from msgspec import Meta, field, structs
 
-from kvp2p.core.data.change_marks import may_read, may_write
+from kvp2p.core.change_marks import may_read, may_write
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
 from kvp2p.core.data.provenance import NO_PROVENANCE, Provenance
 from kvp2p.core.data.row import is_value, row_expires_at

@@ -28,7 +28,6 @@ from kvp2p.core.data.admission import ADMITTED_PREFIX, admitted_node
 from kvp2p.core.data.archive_row import ARCHIVE_KEY
 from kvp2p.core.data.bucket_row import BUCKET_KEY, decode_bucket_row
 from kvp2p.core.data.edges import EDGE_PREFIX, matches
-from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.log_entry import ROW_OVERHEAD_BYTES, KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.operations import (
     MAY_BE_BY_TITLE,
@@ -71,6 +70,7 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.errors import RemoteProtocolError
+from kvp2p.core.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.ids import (
     IDEMPOTENCY_NAMESPACE,
     RESERVED_NAMESPACES,

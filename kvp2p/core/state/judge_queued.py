@@ -26,7 +26,6 @@ from kvp2p.core.data.edges import (
     removed_sessions_key,
     sessions_key,
 )
-from kvp2p.core.data.flags import checked_bytes
 from kvp2p.core.data.operations import (
     Delete,
     Ending,
@@ -60,6 +59,7 @@ from kvp2p.core.data.system_rows import (
     namespace_key,
 )
 from kvp2p.core.data.unknown_fields import needs_upgrade
+from kvp2p.core.flags import checked_bytes
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, EpochId, NamespaceId
 from kvp2p.core.limits import ACCESS_CACHED_MAX, GROUP_FLAG_BYTES_MAX, OUTBOX_REMOVED_S
 from kvp2p.core.state.judge_idempotent import AtomicWrite, RecordJudge, RecordMaker, Ruling

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvp2p.core.errors import ConfigError
-from kvp2p.net.linux import create_memory_file
+from kvp2p.linux import create_memory_file
 from kvp2p.net.tls.isolated_socket import isolate_sockets
 
 # The first byte of a TLS connection (RFC 8446, section 5.1: a handshake record). No HTTP request

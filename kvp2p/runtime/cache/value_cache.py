@@ -41,7 +41,7 @@ from kvp2p.core.limits import (
     CACHE_READ_SECONDS_MAX,
     CACHE_READERS_MAX,
 )
-from kvp2p.net.linux import create_memory_file
+from kvp2p.linux import create_memory_file
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime.cache.byte_budget import ByteBudget
 from kvp2p.runtime.cache.fetch import Fetch, FilePlace, ValueSource

@@ -16,7 +16,6 @@ from functools import partial
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
-from kvp2p.client.steps import OnProgress
 from kvp2p.core.archive.objects import (
     LOG,
     SNAPSHOTS,
@@ -55,6 +54,7 @@ from kvp2p.runtime.objects.object_store import (
     repeated,
     unseal,
 )
+from kvp2p.schema.response import OnProgress
 from kvp2p.schema.status.wording import format_time
 from kvp2p.store.tables.layout import META
 from kvp2p.store.write_transaction import StoreWriteTransaction

@@ -35,6 +35,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from obstore.exceptions import BaseError
 from obstore.store import LocalStore, from_url
 
+from kvp2p.atomic_file import sync_directory
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.data.archive_row import ArchiveRow
 from kvp2p.core.data.cluster_version import FIRST_CLUSTER_VERSION
@@ -43,7 +44,6 @@ from kvp2p.core.limits import VALUE_BYTES_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.runtime.objects.bucket_urls import checked_url, directory_of
 from kvp2p.runtime.objects.folder_listing import list_directory, list_server
 from kvp2p.runtime.objects.store_errors import DELETE, explained
-from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.tables.store_format import too_new
 from kvp2p.version import CLUSTER_VERSIONS
 

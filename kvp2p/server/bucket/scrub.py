@@ -22,7 +22,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from kvp2p.client.steps import OnProgress
 from kvp2p.core.archive.objects import epoch_folders
 from kvp2p.core.data.bucket_row import epoch_folder, object_names
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
@@ -40,6 +39,7 @@ from kvp2p.core.limits import SCRUB_DAMAGE_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from kvp2p.runtime.objects.bucket_values import cipher_of_object, decrypted_chunks
 from kvp2p.runtime.objects.object_store import ObjectStoreBucket, repeated
+from kvp2p.schema.response import OnProgress
 from kvp2p.store.checks.consistency import Damage
 from kvp2p.store.checks.scrub import Finding, title_of
 from kvp2p.store.lmdb_store import LmdbStore

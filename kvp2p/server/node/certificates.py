@@ -21,6 +21,7 @@ import structlog
 import trio
 from msgspec import structs
 
+from kvp2p.atomic_file import replace_atomically
 from kvp2p.core.data.admission import (
     ADMITTED_PREFIX,
     AUTHORITY_KEY,
@@ -69,7 +70,6 @@ from kvp2p.runtime.config import CA_FILE, NodeConfig
 from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.server.node.admissions import Admissions
 from kvp2p.server.node.member_driver import MS, MemberDriver
-from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.store.lmdb_store import LmdbStore
 
 # How often the node looks whether it must renew its certificate, or ask for its admission.

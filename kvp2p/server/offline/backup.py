@@ -35,15 +35,15 @@ from typing import IO, Annotated, Any, Final
 import msgspec
 from msgspec import Meta, field
 
-from kvp2p.client.steps import OnProgress
+from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.errors import ConfigError, StoreError, StoreFormatError, StoreVersionError
 from kvp2p.core.formats import INT64_MAX, Count, MapStruct, between
 from kvp2p.core.state.whole_state import why_store_is_not_whole
 from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.runtime.config import CONFIG_FILE, STORE_DIRECTORY, load_config
+from kvp2p.schema.response import OnProgress
 from kvp2p.server.offline.data_directory import NAME_FORM
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.store.encryption.whole_store import encryption_state
 from kvp2p.store.file_copy import FileCopy, open_file_copy
 from kvp2p.store.lmdb_store import LmdbStore

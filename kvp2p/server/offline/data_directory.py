@@ -27,6 +27,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from kvp2p.atomic_file import sync_directory
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import (
     AUTHORITY_KEY,
@@ -71,7 +72,6 @@ from kvp2p.runtime.config import (
     toml_value,
 )
 from kvp2p.runtime.own_address import with_address
-from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import read_master_key
 from kvp2p.store.encryption.whole_store import encrypt_new_store
 from kvp2p.store.lmdb_store import LmdbStore

@@ -23,7 +23,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvp2p.client.steps import OnProgress
 from kvp2p.core.errors import ConfigError, MasterKeyError, StoreFull, StoreLocked
 from kvp2p.runtime.cache.files import CacheFiles
 from kvp2p.runtime.config import (
@@ -34,6 +33,7 @@ from kvp2p.runtime.config import (
     edit_settings,
     load_config,
 )
+from kvp2p.schema.response import OnProgress
 from kvp2p.store.encryption.master_key import SETTING, MasterKey, read_master_key
 from kvp2p.store.encryption.whole_store import (
     DONE,

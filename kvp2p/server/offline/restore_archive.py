@@ -22,7 +22,6 @@ from pathlib import Path
 
 from msgspec import structs
 
-from kvp2p.client.steps import OnProgress
 from kvp2p.core.archive.objects import StoreOrigin
 from kvp2p.core.archive.replay import NEWEST_MS
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
@@ -46,6 +45,7 @@ from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
 from kvp2p.runtime.objects.archive_reader import ArchiveReader, RestoredState
 from kvp2p.runtime.objects.object_store import sealed_archive_key
 from kvp2p.runtime.own_address import with_address
+from kvp2p.schema.response import OnProgress
 from kvp2p.server.offline import data_directory
 from kvp2p.server.offline.later_access import LaterAccess, end_access, find_later_access
 from kvp2p.server.offline.restored_cluster import found_restored_cluster, queuing_edges

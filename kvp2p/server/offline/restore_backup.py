@@ -32,7 +32,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO
 
-from kvp2p.client.steps import OnProgress
+from kvp2p.atomic_file import sync_directory
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.errors import (
     ArchiveError,
@@ -53,12 +53,12 @@ from kvp2p.runtime.objects.object_store import (
     ObjectStoreBucket,
     archive_key_of,
 )
+from kvp2p.schema.response import OnProgress
 from kvp2p.server.offline import backup
 from kvp2p.server.offline.backup import MANIFEST_FILE, STORE_FILE, Manifest, StoredFile
 from kvp2p.server.offline.data_directory import new_directory
 from kvp2p.server.offline.later_access import LaterAccess, end_access, find_later_access
 from kvp2p.server.offline.restored_cluster import queuing_edges
-from kvp2p.store.atomic_file import sync_directory
 from kvp2p.store.encryption.master_key import only_known_keys, setting_of
 from kvp2p.store.file_locks import DATA_FILE
 from kvp2p.store.lmdb_store import LmdbStore

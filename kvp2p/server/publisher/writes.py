@@ -54,15 +54,15 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.http.json_text import compact_metadata, require_metadata_size
-from kvp2p.http.value_headers import encode_headers
 from kvp2p.runtime.audit.audit_log import DELETE_KEY, PUT_KEY
 from kvp2p.runtime.child_process import REQUESTS_DRAIN_SECONDS
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.runtime.tokens.signed_in import signed_in_token
 from kvp2p.schema.error_statuses import ERROR_STATUSES, failure_of
+from kvp2p.schema.json_text import compact_metadata, require_metadata_size
+from kvp2p.schema.key_validation import require_key
+from kvp2p.schema.value_headers import encode_headers
 from kvp2p.store.lmdb_store import LmdbStore
 
 _DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the last second is for the audit log

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh32_digest
 
 from kvp2p.core.base64url import decode_base64url
-from kvp2p.core.data.change_marks import BULK_MARKS, ROLLOUT_MARK, concerns, is_mark
+from kvp2p.core.change_marks import BULK_MARKS, ROLLOUT_MARK, concerns, is_mark
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, RowKey
 from kvp2p.core.data.row import (
     is_tombstone,

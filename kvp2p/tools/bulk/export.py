@@ -18,13 +18,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from kvp2p.atomic_file import replace_atomically
 from kvp2p.cli.admin.restore_sources import open_backup_file, warn_of_removed_values
 from kvp2p.cli.session import Session
 from kvp2p.core.errors import BucketError, ObjectDamaged, RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.schema.status.wording import counted, listed
-from kvp2p.store.atomic_file import replace_atomically
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.one_moment import changes_too_fast, read_moment
 from kvp2p.tools.bulk.past_keys import Point, find_earlier, keys_at

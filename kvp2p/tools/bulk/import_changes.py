@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, Unavailable
-from kvp2p.core.data.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.data.row import join_metadata
 from kvp2p.core.data.system_rows import common_prefix
+from kvp2p.core.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.limits import (
     ATOMIC_BYTES_MAX,
     ATOMIC_OPERATIONS_MAX,
@@ -35,9 +35,9 @@ from kvp2p.core.limits import (
     GROUP_FLAG_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
 )
-from kvp2p.http.json_text import encode_metadata
-from kvp2p.http.value_headers import encode_headers
+from kvp2p.schema.json_text import encode_metadata
 from kvp2p.schema.status.wording import counted
+from kvp2p.schema.value_headers import encode_headers
 from kvp2p.tools.bulk.old_values import history_bytes
 from kvp2p.tools.bulk.reads import name_groups, pages_ahead, unless_forbidden
 from kvp2p.tools.bulk.spool import Spool, SpooledList

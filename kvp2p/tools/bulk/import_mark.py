@@ -2,7 +2,7 @@
 
 Decides: a mark is named after the keys of its change. So changes of other keys may run at the same
 time, and the same command finds its mark again, also with corrected values. The name also has the
-*scope*, which all these keys begin with: see `core/data/change_marks.py`.
+*scope*, which all these keys begin with: see `core/change_marks.py`.
 Keeps true: a mark is removed only when its change is complete or has written nothing, or when an
 import with `--replace`, an undo or a delete has made all its keys whole.
 In and out: the methods raise Failure.
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvp2p.cli.session import Session
 from kvp2p.client import ConditionFailed, KeyAt, KeyPut, OutcomeUnknown
-from kvp2p.core.data.change_marks import HASH_CHARS, SCOPE_BYTES_MAX, SCOPED_MARKS
+from kvp2p.core.change_marks import HASH_CHARS, SCOPE_BYTES_MAX, SCOPED_MARKS
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.schema.status.wording import format_time
 from kvp2p.tools.bulk.reads import pages_ahead, unless_forbidden

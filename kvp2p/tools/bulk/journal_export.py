@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, TextIO
 
 import msgspec
 
+from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.core.data.admission import JOIN_PREFIX
 from kvp2p.core.data.edges import EDGE_PREFIX, matches_title
 from kvp2p.core.data.sites import SITE_PREFIX
@@ -33,7 +34,6 @@ from kvp2p.core.data.trust import TRUST_PREFIX
 from kvp2p.core.ids import VERSION_ZERO, EpochId, Version, version_epoch
 from kvp2p.schema.admin_documents import JournalRow, JournalValue
 from kvp2p.schema.status.wording import counted
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.spool import Spool, SpooledValue
 from kvp2p.tools.output import escaped, say

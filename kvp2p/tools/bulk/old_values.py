@@ -16,11 +16,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, Namespace, ValueInfo
 from kvp2p.core.limits import HISTORY_KEY_BYTES
 from kvp2p.schema.status.wording import format_size
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.reads import find_large, name_groups
 from kvp2p.tools.bulk.writes import RETRY_S

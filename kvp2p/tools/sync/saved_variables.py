@@ -17,9 +17,9 @@ from typing import Final
 import msgspec
 from msgspec import field
 
+from kvp2p.atomic_file import replace_atomically, sync_directory
 from kvp2p.client.mirror import may_be_state_file
 from kvp2p.core.formats import MapStruct
-from kvp2p.store.atomic_file import replace_atomically, sync_directory
 from kvp2p.tools.failures import usage
 from kvp2p.tools.output import say
 from kvp2p.tools.sync.followed_keys import StateRefused

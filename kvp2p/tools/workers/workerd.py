@@ -23,8 +23,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
+from kvp2p.linux import ending_with_parent
 from kvp2p.net.addresses import LOOPBACK
-from kvp2p.net.linux import ending_with_parent
 from kvp2p.path_checks import is_file
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.output import escaped_lines

@@ -14,8 +14,9 @@ from typing import Final
 import trio
 
 from kvp2p.client import Namespace
-from kvp2p.client.steps import ConnectionLost, Headers, Response
+from kvp2p.client.steps import ConnectionLost
 from kvp2p.core.data.system_rows import hash_token, token_key
+from kvp2p.schema.response import Headers, Response
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.outcome_client import Acked, OutcomeClient, WriteOutcome, written

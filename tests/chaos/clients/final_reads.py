@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from kvp2p.client import RequestFailed
 from kvp2p.client.errors import failure_of
-from kvp2p.client.steps import Response
+from kvp2p.schema.response import Response
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from scripts.programs.outcome_client import OutcomeClient

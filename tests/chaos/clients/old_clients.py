@@ -21,7 +21,7 @@ from typing import Any, Final, cast
 import trio
 
 from kvp2p.client import Found, KeyInfo, KeyPage, OutcomeUnknown, RequestFailed
-from kvp2p.client.steps import Response
+from kvp2p.schema.response import Response
 from kvp2p.tools import failures
 from scripts.programs.failures import CannotError
 from scripts.programs.other_commits import python_of

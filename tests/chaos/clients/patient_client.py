@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from kvp2p.client.failover import LINEARIZABLE
-from kvp2p.client.steps import Headers, Response
 from kvp2p.core.limits import CHUNK_BYTES, WRITE_DEADLINE_MS
+from kvp2p.schema.response import Headers, Response
 from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Acked, Refused, Unknown, WriteOutcome, written
 from tests.chaos.clients.contending_sessions import ask_api

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from kvp2p import Replica
-from kvp2p.client.steps import Response
+from kvp2p.schema.response import Response
 from scripts.programs.failures import CannotError
 from scripts.programs.outcome_client import Refused, written
 from tests.chaos.clients.client_sessions import PAUSE_SECONDS_MAX, RETRY_SECONDS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvp2p.core.data.change_marks import concerns, is_mark, may_read, may_write
+from kvp2p.core.change_marks import concerns, is_mark, may_read, may_write
 
 HASH = b"0123456789abcdef"
 

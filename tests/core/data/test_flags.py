@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.core.data.flags import parse_flag, why_not_a_flag
+from kvp2p.core.flags import parse_flag, why_not_a_flag
 
 
 def flag(targeting: object = None, **fields: object) -> bytes:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.core.data.flags import why_not_a_flag
+from kvp2p.core.flags import why_not_a_flag
 from kvp2p.core.limits import FLAGS_CACHED_SECONDS
 from kvp2p.http.gateway.flags import evaluation
 from kvp2p.http.gateway.flags.evaluation import Flag, FlagCache

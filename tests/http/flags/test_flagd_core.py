@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.core.data.flags import ARGUMENT_COUNTS
+from kvp2p.core.flags import ARGUMENT_COUNTS
 from kvp2p.http.gateway.flags.evaluation import Flag
 from kvp2p.http.gateway.flags.rule_values import RuleFailed, RuleRun, parse_value, value_of
 from kvp2p.http.gateway.flags.rules import Rule

@@ -17,13 +17,14 @@ from kvp2p.core.data.system_rows import Permission, Quota, account_key, encode_a
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
-from kvp2p.http import json_text, uploads
+from kvp2p.http import uploads
 from kvp2p.http.api.cloudflare_rest.call import BulkBodyMemory
 from kvp2p.http.gateway import server
 from kvp2p.http.gateway.response import delayed
 from kvp2p.http.uploads import LargeWriteQueue
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
+from kvp2p.schema import json_text
 from tests.http.api.cloudflare_rest.rig import serving_rest
 from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, Wire, request, rig
 from tests.http.gateway.test_binding import binding, reply_in_chunks

@@ -24,7 +24,7 @@ from kvp2p.core.limits import (
 from kvp2p.http.gateway import server
 from kvp2p.http.gateway.connection import response_sender
 from kvp2p.http.gateway.response import downloads
-from kvp2p.net.linux import TCP_NOTSENT_LOWAT
+from kvp2p.linux import TCP_NOTSENT_LOWAT
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.tokens.fair_shares import Holder
 from kvp2p.store.lmdb_store import LmdbStore

@@ -26,8 +26,9 @@ from playwright.sync_api import expect
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import OutcomeUnknown
-from kvp2p.client.steps import Response, large_s
+from kvp2p.client.steps import large_s
 from kvp2p.core import limits
+from kvp2p.schema.response import Response
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.certificates import write_certificate
 from scripts.programs.cluster.cluster import Cluster

@@ -18,7 +18,6 @@ from starlette.responses import Response
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
-from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.data.operations import (
     DeleteNamespace,
     Operation,
@@ -34,6 +33,7 @@ from kvp2p.core.data.row import (
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token
 from kvp2p.core.data.unknown_fields import with_values
 from kvp2p.core.errors import RemoteProtocolError, RequestError
+from kvp2p.core.flags import why_not_a_flag
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version, version_ms
 from kvp2p.core.limits import LISTED_NAMESPACES_MAX
 from kvp2p.core.state.quotas import usage_of_totals

@@ -50,14 +50,14 @@ from kvp2p.http.api.cloudflare_rest.value_writer import RequestClient, ValueWrit
 from kvp2p.http.api.guard import ApiGuard, guarded
 from kvp2p.http.api.json_responses import begin_write
 from kvp2p.http.cloudflare.bulk_get import BulkValues, parse_bulk_get
-from kvp2p.http.cloudflare.bulk_items import value_of
 from kvp2p.http.cloudflare.errors import BAD_BULK_GET, GENERIC, CloudflareError, with_operation
 from kvp2p.http.cloudflare.parameters import bounded_metadata, cloudflare_text, expiry_of
-from kvp2p.http.json_text import JSON_STRING, encode_metadata, strict_json
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStreams
-from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
+from kvp2p.schema.bulk_items import value_of
+from kvp2p.schema.json_text import JSON_STRING, encode_metadata, strict_json
+from kvp2p.schema.key_validation import require_key
 from kvp2p.store.reads.arriving_values import is_pending, read_when_arrived
 
 _TIME_SLICE_SECONDS: Final = 0.003

@@ -29,7 +29,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.http.gateway.response.downloads import Download
-from kvp2p.net.linux import TCP_NOTSENT_LOWAT
+from kvp2p.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.config import HttpSettings

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from msgspec.json import encode
 
-from kvp2p.core.data.flags import parse_flag
 from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.errors import RequestError
+from kvp2p.core.flags import parse_flag
 from kvp2p.core.limits import FLAGS_CACHED_BYTES_MAX, FLAGS_CACHED_SECONDS
 from kvp2p.http.gateway.flags.rule_values import RuleFailed, RuleRun, value_of
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from mmh3 import mmh3_32_uintdigest
 from semver import Version
 
-from kvp2p.core.data.flags import EXACT_NUMBER_MAX, SHARES_MAX
+from kvp2p.core.flags import EXACT_NUMBER_MAX, SHARES_MAX
 from kvp2p.http.gateway.flags.rule_values import (
     CHARS_PER_STEP,
     SPACES,

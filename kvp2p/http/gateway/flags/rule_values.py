@@ -13,7 +13,7 @@ import re
 from decimal import Decimal
 from typing import Any, Final, NoReturn
 
-from kvp2p.core.data.flags import parse_shallow_json
+from kvp2p.core.flags import parse_shallow_json
 from kvp2p.core.limits import FLAG_STEPS_MAX
 
 # A step takes up to about 1 µs and 100 bytes. `scripts/fuzz flags` checks all prices against that.

@@ -4,7 +4,7 @@ Keeps true:
 * I9. Compiling evaluates nothing. Its time and memory grow linearly with the size of the rule.
 * I9. Outside of loops, each part of a rule runs at most once. So a rule pays a step for each of its
   parts when it starts, and a loop pays for the parts of its body before each item.
-In and out: a rule that `core/data/flags.py` has checked in; a `Rule` out. Raises RuleFailed.
+In and out: a rule that `core/flags.py` has checked in; a `Rule` out. Raises RuleFailed.
 Source: as for `operators.py`.
 
 A compiled *part* is a constant value, or a tuple of a function and its operands. No value is a

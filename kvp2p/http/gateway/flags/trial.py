@@ -11,8 +11,8 @@ from functools import partial
 
 import msgspec
 
-from kvp2p.core.data.flags import why_not_a_flag
 from kvp2p.core.errors import RequestError
+from kvp2p.core.flags import why_not_a_flag
 from kvp2p.core.limits import FLAG_CONTEXT_BYTES_MAX, FLAG_TRIAL_BYTES_MAX
 from kvp2p.http.gateway.current_view import WRITE, CurrentView
 from kvp2p.http.gateway.flags.evaluation import Flag

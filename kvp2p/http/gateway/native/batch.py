@@ -46,7 +46,6 @@ from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, KeyOutcome
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import error_fields, json_response, version_lines
 from kvp2p.http.gateway.submitter import Submitter
-from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.ipc.pending_requests import MS
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.runtime.tokens.fair_shares import Shares
@@ -54,6 +53,7 @@ from kvp2p.runtime.tokens.token_check import KEYS_LATER, require_keys
 from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.runtime.url_paths import title_in
 from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS, failure_of
+from kvp2p.schema.json_text import ascii_json
 
 # The refusals that may concern only some keys of a write. `unavailable` may come from one damaged
 # row. A full disk refuses puts, but accepts deletes. `forbidden` may be for a site's prefix.

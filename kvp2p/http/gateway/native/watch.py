@@ -27,7 +27,7 @@ from urllib.parse import unquote_to_bytes
 import structlog
 import trio
 
-from kvp2p.core.data.change_marks import is_mark
+from kvp2p.core.change_marks import is_mark
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError, RowsLost, StoreError

@@ -41,11 +41,11 @@ from kvp2p.http.gateway.request.query import (
     reject_query,
 )
 from kvp2p.http.json_operations import atomic_operations, parse_operation, stored_bytes, too_large
-from kvp2p.http.json_text import (
-    strict_json,
-)
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, member_required
 from kvp2p.runtime.url_paths import decode_title, title_in
+from kvp2p.schema.json_text import (
+    strict_json,
+)
 
 _CONDITIONS: Final = (b"if-match", b"if-none-match")
 _HEADERS_OF_PUT: Final = (b"kv-metadata", b"kv-expires-in", b"kv-expires-at")

@@ -24,11 +24,11 @@ from kvp2p.http.gateway.request.client_address import Sender
 from kvp2p.http.gateway.request.headers import HeaderFields
 from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.http.gateway.response.responses import HEADS, VALUE
-from kvp2p.http.json_text import ascii_metadata
-from kvp2p.http.value_headers import DEFAULT_LINES
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.fair_shares import Holder
 from kvp2p.schema.error_statuses import value_too_large
+from kvp2p.schema.json_text import ascii_metadata
+from kvp2p.schema.value_headers import DEFAULT_LINES
 
 Response = bytes | Download | ValueStream
 # The errors that a handler may raise. Each becomes a response.

@@ -30,9 +30,9 @@ from kvp2p.http.gateway.response.responses import (
     version_lines,
     with_retry_after,
 )
-from kvp2p.http.json_text import ascii_json
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.schema.error_statuses import ERROR_STATUSES, failure_of
+from kvp2p.schema.json_text import ascii_json
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 DAMAGED: Final = RequestError(

@@ -20,7 +20,6 @@ from typing import Final, cast
 import structlog
 import trio
 
-from kvp2p.client.steps import Headers, Response
 from kvp2p.client.transport.blocking import StrictResponse
 from kvp2p.core.data.row import row_body
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
@@ -32,6 +31,7 @@ from kvp2p.net import name_lookups
 from kvp2p.net.addresses import parse_data_url
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.runtime.config import CA_FILE
+from kvp2p.schema.response import Headers, Response
 
 ASK_SECONDS_MAX: Final = 2.0  # guess: most readers prefer an old value to a longer wait
 REST_SECONDS: Final = 5.0

@@ -21,8 +21,6 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
-from kvp2p.client.steps import Headers
-from kvp2p.client.steps import Response as LeaderResponse
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.data.system_rows import Permission
@@ -53,11 +51,13 @@ from kvp2p.http.gateway.response.responses import (
 )
 from kvp2p.http.gateway.response.values import CACHE_HIT, CACHE_MISS, ValueResponses
 from kvp2p.http.gateway.workers_binding.freshness import Freshness
-from kvp2p.http.value_headers import DEFAULT_LINES
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.key_validation import require_key
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
+from kvp2p.schema.key_validation import require_key
+from kvp2p.schema.response import Headers
+from kvp2p.schema.response import Response as LeaderResponse
+from kvp2p.schema.value_headers import DEFAULT_LINES
 from kvp2p.store.reads.listing import is_missing_namespace
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from kvp2p.core.data.flags import parse_flag
 from kvp2p.core.errors import RequestError
+from kvp2p.core.flags import parse_flag
 from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_LEVELS_MAX
 from kvp2p.tools.failures import usage
 from kvp2p.tools.output import escaped

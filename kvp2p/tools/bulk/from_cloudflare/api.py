@@ -16,11 +16,12 @@ from contextlib import closing, contextmanager
 from time import monotonic, sleep
 from typing import Final
 
-from kvp2p.client.steps import ConnectionLost, Response, SendRequest
+from kvp2p.client.steps import ConnectionLost, SendRequest
 from kvp2p.client.transport.blocking import BlockingTransport
 from kvp2p.client.transport.connections import Trust, client_headers, endpoint_of
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import is_loopback
+from kvp2p.schema.response import Response
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, usage
 from kvp2p.tools.output import say
 
