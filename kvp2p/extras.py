@@ -16,7 +16,8 @@ MODULES: Final[dict[Extra, tuple[str, ...]]] = {
     "server": (
         *_REPLICA,
         *("cbor2", "httptools", "hypercorn", "jwt", "mmh3", "obstore", "prometheus_client"),
-        *("semver", "starlette", "structlog", "tomlkit", "trio", "trio_websocket", "wsproto"),
+        *("python_multipart", "semver", "starlette", "structlog", "tomlkit", "trio"),
+        *("trio_websocket", "wsproto"),
     ),
 }
 
