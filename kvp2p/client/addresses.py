@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from kvp2p.client.steps import ConnectionLost, Pause, Plan, SendRequest
+from kvp2p.core.backoff import next_wait
 from kvp2p.schema.response import Response
 
 # Guesses.
@@ -157,7 +158,8 @@ class Addresses:
         if not address.is_avoided:
             # It may answer probes and still fail calls, so it is tried less and less often.
             is_repeated = now < address.avoided_until + AVOID_S_MAX
-            address.avoid_s = min(2 * address.avoid_s, AVOID_S_MAX) if is_repeated else AVOID_S_MIN
+            previous_s = address.avoid_s if is_repeated else 0.0
+            address.avoid_s = next_wait(previous_s, first=AVOID_S_MIN, longest=AVOID_S_MAX)
             address.avoided_until = now + address.avoid_s
             self._mark_others_unknown(node)
         self._note(node, address.state if is_refusal else max(address.state, AddressState.FAILED))

@@ -30,6 +30,7 @@ from kvp2p.client.own_writes import NAMES_MAX, OwnWrites
 from kvp2p.client.plain_http import PlainAddresses
 from kvp2p.client.steps import ConnectionLost, FileBody, Plan
 from kvp2p.client.tokens.sources import TokenSource
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.limits import HTTP_URL_BYTES_MAX, KEY_BYTES_MAX
 from kvp2p.schema.documents import Namespace
 from kvp2p.schema.response import Headers, Response
@@ -469,7 +470,7 @@ class Rounds:
             self._deadline += pause_s
         elif time.monotonic() + pause_s >= self._deadline:
             raise failure
-        self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+        self._pause_s = next_wait(self._pause_s, first=PAUSE_S_MIN, longest=PAUSE_S_MAX)
         yield steps.Pause(pause_s)
 
 

@@ -19,6 +19,7 @@ from kvp2p.cli.session import Json, Session, Url, print_json, report, session_of
 from kvp2p.client.tokens import sign_in
 from kvp2p.client.tokens.logins import Login, login_path, save_login, stored_login
 from kvp2p.client.tokens.sources import FILE_BYTES_MAX, TokenSource
+from kvp2p.core.backoff import next_wait
 from kvp2p.path_checks import is_file
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
 from kvp2p.tools.output import escaped, moment, say
@@ -136,7 +137,7 @@ def _await_token(session: Session, url: str, new: Login, deadline: float) -> boo
                 say(f"Warning: {url} does not know the token yet. {why}")
                 break
             time.sleep(pause_s)
-            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+            pause_s = next_wait(pause_s, first=_PAUSE_S_MIN, longest=_PAUSE_S_MAX)
     except Failure as failure:
         if failure.status == INTERRUPTED:
             raise

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.data.bucket_row import BUCKET_KEY, BucketProgress, BucketRow, bucket_put
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.operations import Ending, Put
@@ -230,7 +231,7 @@ class KeeperState:
 
     def longer(self, pause_ms: int) -> int:
         """Return the pause after one more failure."""
-        return min(2 * pause_ms or self.settings.retry_ms, self.settings.retry_ms_max)
+        return next_wait(pause_ms, first=self.settings.retry_ms, longest=self.settings.retry_ms_max)
 
     def sleep(
         self, duration_ms: int, is_needed: Callable[[], bool] = lambda: True

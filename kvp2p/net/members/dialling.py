@@ -15,6 +15,7 @@ from random import Random
 
 import trio
 
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import NodeId
 from kvp2p.core.limits import ROSTER_ROWS_MAX
@@ -39,18 +40,21 @@ class Backoff:
     def __init__(self, settings: MeshSettings, random: Random) -> None:
         self._settings = settings
         self._random = random
-        self._next_ms = settings.backoff_ms_min
+        self._wait_ms = 0
         self._hurried_at = -math.inf
 
     def next_seconds(self) -> float:
         """Return the time to wait before the next attempt."""
-        wait_ms = self._next_ms
-        self._next_ms = min(2 * wait_ms, self._settings.backoff_ms_max)
-        return wait_ms * self._random.uniform(0.5, 1.0) / 1_000
+        self._wait_ms = next_wait(
+            self._wait_ms,
+            first=self._settings.backoff_ms_min,
+            longest=self._settings.backoff_ms_max,
+        )
+        return self._wait_ms * self._random.uniform(0.5, 1.0) / 1_000
 
     def reset(self) -> None:
         """Start again with the shortest waiting time."""
-        self._next_ms = self._settings.backoff_ms_min
+        self._wait_ms = 0
 
     def hurry(self, now_seconds: float) -> None:
         """Reset the waiting time, but only once in `link_settled_ms`.

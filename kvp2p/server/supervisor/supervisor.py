@@ -35,6 +35,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvp2p.core.backoff import nth_wait
 from kvp2p.core.errors import (
     ConfigError,
     MasterKeyError,
@@ -344,10 +345,8 @@ class Supervisor:
         else:
             if lived_ms >= 1_000 * STEADY_SECONDS:
                 child.failures = 0
-            delay = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**child.failures)
-            # 16 failures already give the longest delay. Without this limit, 2**failures would
-            # eventually be too large for a float.
-            child.failures = min(child.failures + 1, 16)
+            delay = nth_wait(child.failures, first=BACKOFF_SECONDS_MIN, longest=BACKOFF_SECONDS_MAX)
+            child.failures += 1
             child.restart_at = now + delay
             self._log.warning("child_died", **about, restart_in_ms=round(1_000 * delay))
 

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET, UnsetType
 
 from kvp2p.client import RequestFailed
+from kvp2p.core.backoff import next_wait
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.reads import VersionGone
 from kvp2p.tools.output import count_progress, escaped, say
@@ -152,8 +153,10 @@ class Syncer:
             state = state._replace(positions=self.tried.positions)
         if is_new or is_due:
             is_retry = bool(self._refused) and not is_new
-            longer_s = min(2 * self._interval_s, PASS_INTERVAL_S_MAX)
-            self._interval_s = longer_s if is_retry else PASS_INTERVAL_S
+            previous_s = self._interval_s if is_retry else 0.0
+            self._interval_s = next_wait(
+                previous_s, first=PASS_INTERVAL_S, longest=PASS_INTERVAL_S_MAX
+            )
             with self._noting_outcome():
                 self._undo_unfinished_switch()
                 self._lacks_first_key = self._require_keys(state)

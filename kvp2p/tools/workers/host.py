@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from kvp2p.cli.session import Session
 from kvp2p.client import RequestFailed
+from kvp2p.core.backoff import next_wait
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.output import say
 from kvp2p.tools.sync.followed_keys import StateRefused
@@ -282,7 +283,7 @@ class WorkerHost:
         self.problem = problem
         say(f"Warning: {problem}. It starts again in {self._pause_s:g} s.")
         self._restart_at = time.monotonic() + self._pause_s
-        self._pause_s = min(2 * self._pause_s or 0.25, RESTART_PAUSE_S_MAX)
+        self._pause_s = next_wait(self._pause_s, first=0.25, longest=RESTART_PAUSE_S_MAX)
 
     def _restart_if_due(self) -> None:
         """Start each process again that is gone. A new token or CA file also needs a new one."""

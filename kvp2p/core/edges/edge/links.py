@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET, structs
 
+from kvp2p.core.backoff import next_wait, nth_wait
 from kvp2p.core.data.edges import EDGE_REMOVED, REVOKED_PREFIX, Address
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.row import row_version
@@ -283,8 +284,8 @@ class Links:
         longest_ns = _BACKOFF_NS_MAX * (1 + len(state.open_links(to_members=False)))
         if state.has_queued_writes and state.upstream is not None:
             longest_ns = _BACKOFF_NS_MAX  # a neighbour's link cannot carry the queued writes
-        doublings = min(max(0, self._attempts - 3), 10)
-        wait_ns = min(_NEXT_DIAL_NS << doublings, longest_ns)
+        doublings = max(0, self._attempts - 3)
+        wait_ns = nth_wait(doublings, first=_NEXT_DIAL_NS, longest=longest_ns)
         wait_ns = state.jitter(wait_ns) if doublings else wait_ns
         self._dial_at_ns = state.now_ns + max(wait_ns, self.dial_ns)
         state.wake_at(self._dial_at_ns)
@@ -452,7 +453,7 @@ class Links:
         elif not link.is_member and link.number < 0:
             has_lasted = link.is_open and state.now_ns - link.began_ns > _NEIGHBOUR_BACKOFF_NS_MAX
             previous_ns = 0 if has_lasted else self._retries.get(link.name, (0, 0))[1]
-            wait_ns = min(2 * previous_ns or 1_000 * MS, _NEIGHBOUR_BACKOFF_NS_MAX)
+            wait_ns = next_wait(previous_ns, first=1_000 * MS, longest=_NEIGHBOUR_BACKOFF_NS_MAX)
             self._retries[link.name] = (state.now_ns + state.jitter(wait_ns), wait_ns)
             if state.upstream is not None and state.upstream.is_member:
                 # The neighbour may have another address, and be the root of a second tree.
@@ -732,7 +733,9 @@ class Links:
         else:
             renewal_ns = min(renewal_ns, self._slow_renewal_ns)
             if not state.is_slow(state.upstream):  # then the line itself has a long round trip
-                self._slow_renewal_ns = min(2 * self._slow_renewal_ns, _OPEN_RENEWAL_NS)
+                self._slow_renewal_ns = next_wait(
+                    self._slow_renewal_ns, first=_SLOW_RENEWAL_NS, longest=_OPEN_RENEWAL_NS
+                )
         if renewal.lacks_address and not renewal.neighbours:
             # Edges that start together get their answers before their addresses are stored, which
             # may wait for a leader. So ask again, with pauses that double.

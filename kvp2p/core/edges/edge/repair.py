@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec import structs
 
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.edge.broadcast_tree import Tree
 from kvp2p.core.edges.edge.shared_state import EdgeState
@@ -95,7 +96,9 @@ class EdgeRepair:
                 state.notice("edge_diverged", "warning", position=store.position.hex())
                 if state.upstream is not None and state.upstream.is_member:
                     self.tree.links.leave_member(state.upstream, "it has another state hash")
-            self._patience_ns = min(2 * self._patience_ns or _DIFFERENT_NS, _DIFFERENT_NS_MAX)
+            self._patience_ns = next_wait(
+                self._patience_ns, first=_DIFFERENT_NS, longest=_DIFFERENT_NS_MAX
+            )
             self._repair_at_ns = state.now_ns + self._patience_ns
 
     def advance(self) -> None:

@@ -13,6 +13,7 @@ reports use little of the allowance of a link.
 
 from typing import Final, NamedTuple
 
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.edges.connection import MS, NEVER, REPORT_NS
 from kvp2p.core.edges.edge.shared_state import EdgeState
@@ -64,7 +65,8 @@ class ReportTimes:
         """Note that a report with these facts was sent."""
         answer = self._answer(facts)
         is_repeated = answer == self._answered
-        self._repeat_ns = min(2 * self._repeat_ns, REPORT_NS) if is_repeated else _REPEAT_NS
+        previous_ns = self._repeat_ns if is_repeated else 0
+        self._repeat_ns = next_wait(previous_ns, first=_REPEAT_NS, longest=REPORT_NS)
         self._sent, self._sent_ns, self._answered = facts, self.state.now_ns, answer
         self._called_ns = NEVER
         self.due_or_wake(facts)  # for the next report

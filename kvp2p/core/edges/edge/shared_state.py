@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec import UNSET, structs
 
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.data.edges import Enrolment
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkId
@@ -49,6 +50,7 @@ from kvp2p.core.limits import DAMAGED_CHUNKS_MAX
 from kvp2p.core.member.events import Notice
 from kvp2p.core.member.shared_state import Random
 
+_PENALTY_NS: Final = 10_000 * MS  # guess
 _PENALTY_NS_MAX: Final = 240_000 * MS  # for this long, a site may have a second uplink; guess
 # For this long, a relay may claim that it is receiving. A chunk takes 70 s at 32 kbit/s.
 SLOW_RELAY_NS: Final = 120_000 * MS
@@ -130,7 +132,7 @@ class EdgeCounters:
 @dataclass(slots=True)
 class _Penalty:
     until_ns: int = 0
-    length_ns: int = 5_000 * MS
+    length_ns: int = 0
 
 
 class EdgeState:
@@ -296,7 +298,7 @@ class EdgeState:
         penalty = self._penalties.pop(name, None)
         if penalty is None or self.now_ns > penalty.until_ns + 20 * penalty.length_ns:
             penalty = _Penalty()
-        penalty.length_ns = min(2 * penalty.length_ns, _PENALTY_NS_MAX)
+        penalty.length_ns = next_wait(penalty.length_ns, first=_PENALTY_NS, longest=_PENALTY_NS_MAX)
         penalty.until_ns = self.now_ns + penalty.length_ns
         self._penalties[name] = penalty
         if len(self._penalties) > 256:

@@ -17,6 +17,7 @@ In and out: SnapshotPart in; SnapshotRequest, `HashBatch` and `SnapshotBatch` ou
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kvp2p.core.backoff import next_wait
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.messages import Lane, Run, SnapshotPart, SnapshotRequest
 from kvp2p.core.ids import NodeId, Version
@@ -161,7 +162,9 @@ class SnapshotTransfer:
         elif left_ms > 0:
             shared.set_timer(Timer.SNAPSHOT, left_ms)
         else:
-            self._timeout_factor = min(2 * self._timeout_factor, _TIMEOUT_FACTOR_MAX)
+            self._timeout_factor = next_wait(
+                self._timeout_factor, first=1, longest=_TIMEOUT_FACTOR_MAX
+            )
             self._failed_peer = current.peer
             self._abandon("the peer did not answer")
 

@@ -19,6 +19,7 @@ from typing import Final
 from kvp2p.client.steps import ConnectionLost, SendRequest
 from kvp2p.client.transport.blocking import BlockingTransport
 from kvp2p.client.transport.connections import Trust, client_headers, endpoint_of
+from kvp2p.core.backoff import nth_wait
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.net.addresses import is_loopback
 from kvp2p.schema.response import Response
@@ -71,7 +72,7 @@ class CloudflareApi:
         while True:
             response = self._send(step)
             attempts += 1
-            wait_s = 2 ** (attempts - 1)
+            wait_s = nth_wait(attempts - 1, first=1, longest=_BLOCKED_S)
             if not isinstance(response, Response):
                 problem = response.reason
             else:
