@@ -366,8 +366,7 @@ class Calls:
         queued, first = _written(response, Queued), nodes.queuing
         edges = {queued.edge}  # two addresses may lead to one edge
         for node in range(len(nodes.urls)):
-            # Without the key, the leader would apply each copy.
-            if node != first and len(edges) < copies and keyed.is_sent_with_key:
+            if node != first and len(edges) < copies:
                 copy = yield from nodes.queue_copy(node, target, body, keyed)
                 with suppress(RequestFailed):
                     edges |= {_typed(_document(copy), Queued).edge} if copy else set()

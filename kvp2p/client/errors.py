@@ -29,7 +29,6 @@ from kvp2p.schema.documents import Arrival
 from kvp2p.schema.response import Response
 
 OTHER_NAMESPACE: Final = "other_namespace"
-_NO_IDEMPOTENCY: Final = "does not know the header 'kv-idempotency-key'"  # says a node before 0.3.0
 
 
 class RequestFailed(KvError):
@@ -160,8 +159,6 @@ def failure_of(
     error = _error_of(result)
     code = error.get("code") or f"http_{status}"
     message = error.get("message") or f"{url} answered {status}, but not like a kvp2p node"
-    if code == "bad_request" and _NO_IDEMPOTENCY in message:
-        code = "upgrade_required"
     applied = error.get("applied", "")
     # Nodes say in the body whether a write was applied. Any other answer may come from a proxy that
     # had already forwarded the write: nginx turns a 502 into 404 if its error page is missing.

@@ -42,7 +42,7 @@ COPY_TIMEOUT_S: Final = 5.0  # guess: a sale waits so long for an edge that has 
 LINEARIZABLE: Final[Headers] = ((b"KV-Consistency", b"linearizable"),)
 
 _RESPOND_ASYNC: Final[Headers] = ((b"Prefer", b"respond-async"),)
-_LACKS_ROUTE: Final = frozenset({"edge_required", "route_not_found"})  # a member, an older node
+_LACKS_ROUTE: Final = frozenset({"edge_required", "route_not_found"})
 _LOG: Final = logging.getLogger("kvp2p.client")
 _UNSAFE_IN_TARGET: Final = re.compile('[^!-~]+|[#"<>`]')
 
@@ -89,7 +89,7 @@ class Nodes:
         self._written = OwnWrites()
         self._plain = PlainAddresses(urls)
         self._ids: dict[str, str] = {}  # by title; a node refuses an id that is out of date
-        self._without_key_until: dict[tuple[int, bool], float] = {}  # by node and `is_queued`
+        self._without_key_until: dict[int, float] = {}  # by node
 
     def read(
         self,
@@ -167,8 +167,7 @@ class Nodes:
         has_changed_id = False
         yield from rounds.choose_node()
         while True:
-            place = rounds.node, write.is_queued
-            refuses_keys = time.monotonic() < self._without_key_until.get(place, 0)
+            refuses_keys = time.monotonic() < self._without_key_until.get(rounds.node, 0)
             write.begin_attempt(node_refuses_keys=refuses_keys)
             is_id_known = not write.follows_title or write.title in self._ids
             result: Response | RequestFailed | OutcomeUnknown | None
@@ -189,7 +188,7 @@ class Nodes:
                 write.note_unknown(result)
                 result = Unavailable("outcome_unknown", result.reason)
             elif write.may_drop_key(result):
-                self._without_key_until[place] = time.monotonic() + WITHOUT_KEY_S
+                self._without_key_until[rounds.node] = time.monotonic() + WITHOUT_KEY_S
                 continue
             elif write.may_change_id(result):
                 self._ids.pop(write.title, None)
@@ -275,7 +274,7 @@ class Nodes:
         result = yield from self._attempt(rounds, step)
         if isinstance(result, Response):
             return result
-        if isinstance(result, RequestFailed) and result.code in _LACKS_ROUTE:
+        if isinstance(result, RequestFailed) and result.code == "edge_required":
             return None
         raise result
 

@@ -23,7 +23,7 @@ from kvp2p.schema.response import Headers
 
 # Half the life of the record of a direct write. The other half is for the way of the last attempt.
 REPEAT_S_MAX: Final = 300.0
-# For so long, a node that has refused a key gets none that the client has made. Guess.
+# After SHARE_FULL, a node gets no key that the client has made for so long. Guess.
 WITHOUT_KEY_S: Final = 10.0
 SHARE_FULL: Final = "too_many_idempotency_keys"
 
@@ -98,7 +98,7 @@ class KeyedWrite:
 
     @property
     def _needs_key(self) -> bool:
-        return self._is_callers or self.is_unknown
+        return self._is_callers or self.is_queued or self.is_unknown
 
     def begin_attempt(self, *, node_refuses_keys: bool) -> None:
         """Choose the `headers`. Raises OutcomeUnknown if it is too late to repeat the write."""
@@ -117,9 +117,7 @@ class KeyedWrite:
 
     def may_drop_key(self, refusal: RequestFailed) -> bool:
         """Return whether the node may take the write without its key, and that is safe."""
-        is_full = refusal.code == SHARE_FULL and not self.is_queued
-        is_for_key = is_full or refusal.code == "upgrade_required"
-        return is_for_key and self.is_sent_with_key and not self._needs_key
+        return refusal.code == SHARE_FULL and self.is_sent_with_key and not self._needs_key
 
     def may_change_id(self, refusal: RequestFailed) -> bool:
         """Return whether the title names another namespace now, and it is safe to write there."""

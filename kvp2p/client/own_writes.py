@@ -4,7 +4,7 @@ Decides: a read waits only for the writes to its own namespace. So a write that 
 show yet delays no read of another namespace. `js/kvp2p.js` has the same rules.
 Keeps true:
 * A write counts for the id and for the title in its response, so either may name the namespace.
-* Any other write counts for all reads: that of a namespace itself, and any at an older node.
+* A write whose response has no names, such as the creation of a namespace, counts for all reads.
 * I9. Beyond NAMES_MAX, the version of the oldest name counts for all reads, too.
 In and out: the responses to writes in; versions out. These are hex digits of one length, so they
 compare as text. The caller provides the lock.

@@ -41,9 +41,7 @@ SILENCE_S_MAX: Final = 25.0  # nodes send a heartbeat every 10 s
 EVENT_BYTES_MAX: Final = 2 << 20  # 192 KiB of control characters take 1.2 MB as JSON [I9]
 _INCOMPLETE: Final = "0"  # the position until all existing keys are sent
 _CATCHING_UP: Final = "the node is catching up"
-_NOT_READY: Final = (
-    "the node has not sent all keys; it may be catching up"  # older ones say no more
-)
+_NOT_READY: Final = "the node has not sent all keys; it may be catching up"  # if it names no reason
 _DELIVERED: Final = get_args(EventKind)
 _KNOWN: Final = frozenset({*_DELIVERED, "heartbeat", "end"})
 # The errors that may end when a file gets a new token or JWT, or a rule is added again.

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "../../kvp2p/client/js/kvp2p.js";
 
-const { member, first, second, older, loses, failing, nowhere } = JSON.parse(process.env.NODES);
+const { member, first, second, loses, failing, nowhere } = JSON.parse(process.env.NODES);
 const client = (...url) => new Client({ url, token: process.env.KVP2P_TOKEN, retrySeconds: 0 });
 const increment = (kv, key) => kv.queue("menu", [{ op: "increment", key }]);
 
@@ -62,15 +62,6 @@ test("a write is found at the edge that has it", async () => {
   const again = await settled(kv, await kv.retryQueued(ids.pop()));
   for (const id of [...ids, again.id]) await kv.dropQueued(id);
   await assert.rejects(kv.queuedWrite(again.id), { code: "write_not_found" });
-});
-
-test("calls for a write skip an older edge", async () => {
-  for (const kv of [client(older, first), client(first, older)]) {
-    const put = { op: "put", key: "absent", value: "1", ifExists: true };
-    const { id } = await settled(kv, await client(first).queue("menu", [put]));
-    await kv.dropQueued(id);
-    await assert.rejects(kv.queuedWrite(id), { code: "write_not_found" });
-  }
 });
 
 // `fetch` itself repeats a request after 421, so a replacement of it would not show this.

@@ -201,7 +201,7 @@ await client.mirror("space").catch((error) => console.log(error.retryable && err
 OBSTACLES = {
     "catching up": (stream_of("ready~"), "the node is catching up"),
     "arriving value": (b'event: heartbeat\ndata: {"lag_s":0,"waiting":"a film"}\n\n', "a film"),
-    "older node": (stream_of("heartbeat"), "has not sent all keys"),
+    "no reason": (stream_of("heartbeat"), "has not sent all keys"),
     "value that is always replaced": (stream_of("a=L ready"), "changes faster"),
 }
 

@@ -3,7 +3,6 @@
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from typing import NamedTuple
 
 import pytest
@@ -11,16 +10,14 @@ import pytest
 from kvp2p import AsyncClient, Client
 from kvp2p.client import (
     KeyIncrement,
-    KeyPut,
     Queued,
     RequestFailed,
     Unavailable,
     WrittenVersion,
 )
 from scripts.programs.cluster.node import Node
-from scripts.programs.other_commits import checkout_of, has_history
 from tests.cli.conftest import Result
-from tests.client.rig import NOWHERE, CuttingProxy, javascript
+from tests.client.rig import NOWHERE, CuttingProxy
 from tests.client.test_examples import CLIENTS, printed_in_comments
 from tests.client.test_javascript import run
 from tests.documents.test_documents import code_blocks
@@ -50,13 +47,6 @@ def cluster() -> Iterator[EdgeCluster]:
 def tills(cluster: EdgeCluster) -> TwoTills:
     edges = (cluster.join_edge(name, site="shop") for name in ("first", "second"))
     return TwoTills(cluster.member, *edges)
-
-
-@pytest.fixture(scope="module")
-def older(cluster: EdgeCluster) -> Node:
-    """An edge of 0.1.0. In a copy without the history, it runs the working tree."""
-    checkout = checkout_of("0.1.0") if has_history() else None
-    return cluster.join_edge("edge-older", site="shop", checkout=checkout)
 
 
 def queued_increment(kv: Client, key: str) -> Queued:
@@ -142,48 +132,13 @@ def test_write_is_found_at_the_edge_that_has_it(tills: TwoTills) -> None:
 
 
 @pytest.mark.exhaustive
-def test_older_edge_passes_on_writes_if_its_site_may_only_queue(older: Node) -> None:
-    with older.client() as kv:
-        kv.put("menu", "passed-on", "1")
-    assert older.status()["patterns"] == ["menu"]
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.1"])
-def test_older_edge_gets_writes_without_the_keys_of_the_client(
-    cluster: EdgeCluster, release: str
-) -> None:
-    checkout = checkout_of(release) if has_history() else None
-    edge = cluster.join_edge(f"edge-{release.replace('.', '-')}", site="shop", checkout=checkout)
-    with edge.client() as kv, javascript([edge.url], edge.token) as evaluate:
-        assert kv.increment("menu", release) == 1
-        assert evaluate(f"kv.increment('menu', '{release}')") == 2
-        kv.queue("menu", [KeyIncrement(release), KeyPut("large", bytes(190_000))])
-        wait_until(lambda: kv.get("menu", release) == b"3")
-        with pytest.raises(RequestFailed, match="upgrade") if checkout else nullcontext():
-            kv.increment("menu", release, idempotency_key="mine")
-
-
-@pytest.mark.exhaustive
-def test_calls_for_a_write_skip_an_older_edge(tills: TwoTills, older: Node) -> None:
-    for urls in ((older.url, tills.first.url), (tills.first.url, older.url)):
-        write_id = rejected_write(tills.first, "absent")
-        with tills.client(*urls) as kv:
-            kv.drop_queued(write_id)
-            with pytest.raises(RequestFailed) as raised:
-                kv.queued_write(write_id)
-        assert raised.value.code == "write_not_found"
-
-
-@pytest.mark.exhaustive
-def test_javascript_follows_the_same_rules(tills: TwoTills, older: Node) -> None:
+def test_javascript_follows_the_same_rules(tills: TwoTills) -> None:
     with (
         CuttingProxy(tills.first.url, b"HTTP/1.1") as loses,
         CuttingProxy(tills.first.url, b"key_not_found") as failing,
     ):
         nodes = {name: node.url for name, node in tills._asdict().items()}
         nodes |= {"loses": loses.url, "failing": failing.url, "nowhere": NOWHERE}
-        nodes["older"] = older.url
         run("node", "queue_cases.mjs", NODES=json.dumps(nodes), KVP2P_TOKEN=tills.first.token)
 
 

@@ -18,9 +18,6 @@ from tests.client.rig import Evaluate, javascript
 pytestmark = pytest.mark.slow
 
 V1, V2 = "1" * 40, "2" * 40
-_OLD = {"code": "bad_request", "applied": "no"} | {
-    "message": "kvp2p 0.2.1 does not know the header 'kv-idempotency-key'; check its name"
-}
 _WRITTEN = b'{"values": {"k": 1}}'
 ANSWERS = {
     "ok": answer(200, _WRITTEN, b"KV-Version: " + V2.encode()),
@@ -33,8 +30,6 @@ ANSWERS = {
     "page": answer(200, b"<html>", b"Content-Type: text/html"),
     "cached": answer(304),
     "moved": refusal(409, "other_namespace", "no"),
-    "old": answer(400, json.dumps({"error": _OLD}).encode()),
-    "unfinalized": refusal(421, "upgrade_required", "no"),
     "full": refusal(429, "too_many_idempotency_keys", "no"),
     "leaderless": refusal(503, "no_leader", "no"),
     "unmet": refusal(412, "precondition_failed", "no"),
@@ -118,18 +113,13 @@ CASES = [
     Case("increment", "a+lost b+moved b+repeated", "ok", ("a", "b1", "b2")),  # in either order
     Case("copy", "a+queued b+moved", "1 at a"),
     # A key is dropped only if the client has made it, and no attempt was unknown.
-    Case("increment", "a+old a-ok", "ok"),
-    Case("increment", "a+unfinalized a-ok", "ok"),
     Case("increment", "a+full a-ok", "ok"),
     Case("increment", "a+invalid", "bad_request"),
-    Case("increment", "a+old a-lost", "unknown 10"),
-    Case("increment", "a+old a-leaderless b+ok", "ok"),
-    Case("increment", "a+504 b+old", "unknown 0 with key"),
+    Case("increment", "a+full a-lost", "unknown 10"),
+    Case("increment", "a+full a-leaderless b+ok", "ok"),
     Case("increment", "a+504 b+full", "unknown 0 with key"),
-    Case("named put", "a+old b+ok", "ok"),
-    Case("named put", "a+old b+unfinalized", "upgrade_required"),
+    Case("named put", "a+full b+ok", "ok"),
     Case("named put", "a+full b+full", "too_many_idempotency_keys"),
-    Case("queue", "a+old a-queued", "1 at a"),
     Case("queue", "m+full", "too_many_idempotency_keys", "m"),
     # Which refusals count after an unknown attempt.
     Case("create", "a+unmet", "precondition_failed"),
@@ -150,8 +140,7 @@ CASES = [
     Case("copy", "a+queued b+queued", "2 at a", "ambc"),
     Case("copy", "a+queued A+queued b+queued", "2 at a", "aAb"),
     Case("copy", "a+queued b+lost c+queued", "2 at a", "abc"),
-    Case("copy", "a+queued b+old", "1 at a", retry_s=60),
-    Case("copy", "a+old a-queued", "1 at a"),
+    Case("copy", "a+queued b+leaderless", "1 at a", retry_s=60),
     Case("copy", "a+lost b+queued", "1 at b"),
     Case("copy", "m+ok", "ok", "ma"),
 ]
@@ -181,7 +170,6 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         nodes, address = self.server, self.path[1]
         document: dict[str, object] = {"node_id": "1", "is_edge": address != "m"}
-        document["release"] = "0.2.1" if address == "o" else "0.3.0"
         if "/v1/" in self.path:
             nodes.awaited = self.headers["KV-Min-Version"]
             return self._send(ANSWERS["ok"])
@@ -200,8 +188,6 @@ class _Handler(BaseHTTPRequestHandler):
         nodes, address, key = self.server, self.path[1], self.headers["KV-Idempotency-Key"]
         self.rfile.read(int(self.headers["Content-Length"] or 0))
         place = f"{address}{'+' if key else '-'}"
-        if nodes.attempts[-1:] == [f"{place}unfinalized"]:  # `fetch` itself repeats after 421
-            return self._send(ANSWERS["unfinalized"])
         said = nodes.answers.pop(0) if nodes.answers else "invalid"
         nodes.attempts.append(place + said)
         nodes.keys |= {key} if key else set()
@@ -324,16 +310,6 @@ def test_node_that_has_refused_a_key_gets_only_needed_ones(
     for name in ("increment", "increment", "named put", "queue"):
         caller.call(name)
     assert " ".join(nodes.attempts) == attempts
-
-
-def test_page_sends_no_key_to_a_node_whose_refusal_it_could_not_read(nodes: ScriptedNodes) -> None:
-    setup = _SETUP + "globalThis.location = { origin: 'https://page.example' };"
-    nodes.expect("o-ok a+ok")
-    with javascript(["http://unused"], "token", setup) as evaluate:
-        page = InJavaScript(evaluate)
-        page.connect(nodes.urls("oa"))
-        assert [page.call("increment"), page.call("named put")] == [["ok"], ["ok"]]
-    assert nodes.attempts == ["o-ok", "a+ok"]
 
 
 def test_page_names_each_small_write_because_its_browser_may_repeat_it(

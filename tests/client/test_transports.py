@@ -16,8 +16,8 @@ from kvp2p.client import ConfigError, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.client.steps import SendRequest
 from kvp2p.client.transport import asynchronous, connections
 from kvp2p.client.transport.asynchronous import REQUESTS_MAX
-from kvp2p.client.transport.blocking import StrictResponse
 from kvp2p.client.transport.connections import ConnectionPool, endpoint_of
+from kvp2p.net.http_response import StrictResponse
 from tests.client.fake_server import Caller, Handler, Seen, answer, fake_server, refusal, saying
 from tests.client.rig import KINDS, client_of_kind
 

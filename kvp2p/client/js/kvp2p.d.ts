@@ -300,8 +300,8 @@ export interface MissingNode {
   silentMs: number | null;
   /** The progress of an edge that copies data or large values. */
   percent: number | null;
-  /** An edge has announced its clean end in its last report. Members before 0.3.0 omit this. */
-  isShutDown?: boolean;
+  /** An edge has announced its clean end in its last report. */
+  isShutDown: boolean;
 }
 
 /** Which nodes show a version. `members` and `edges` count those that must show it. */

@@ -30,9 +30,7 @@ const OTHER_NAMESPACE = "other_namespace";
 const MADE_KEY = /^[0-9a-f]{32}@ns:([0-9a-f]{32})$/;
 const REMEMBERED = ["precondition_failed", "not_a_counter"];
 const JUDGED = [...REMEMBERED, "idempotency_key_reused"];
-const NO_IDEMPOTENCY = "does not know the header 'kv-idempotency-key'"; // says a node before 0.3.0
 const STATES = ["applied", "waiting", "unknown", "rejected"];
-const LACKS_ROUTE = ["edge_required", "route_not_found"];
 // For several addresses; addresses.py has the reasons.
 const KNOWN_MS = 30_000;
 const UNANSWERED_MS = 1_000;
@@ -61,7 +59,7 @@ const SAVE_AGE_SECONDS = 600;
 const FILE_FORMAT = 1;
 const EVENTS = /^(put|delete|expired|skipped|ready|reset|caught_up)$/; // that a watch yields
 const CATCHING_UP = "the node is catching up";
-const NOT_READY = "the node has not sent all keys; it may be catching up"; // older ones say no more
+const NOT_READY = "the node has not sent all keys; it may be catching up"; // if it names no reason
 const VALUE_HEADERS = /^(content-type|content-encoding|cache-control)$/i;
 const USERS_FIELDS = new Set(["metadata", "values"]); // the user has chosen the names inside them
 // Node.js reports these causes before it has sent a byte. Browsers report no cause.
@@ -217,7 +215,7 @@ class KeyedWrite {
   }
 
   get #needsKey() {
-    return this.#isCallers || this.isUnknown;
+    return this.#isCallers || this.isQueued || this.isUnknown;
   }
 
   beginAttempt(node, nodeRefusesKeys) {
@@ -236,8 +234,7 @@ class KeyedWrite {
   }
 
   mayDropKey({ code }) {
-    const isForKey = (code === SHARE_FULL && !this.isQueued) || code === "upgrade_required";
-    return isForKey && this.isSentWithKey && !this.#needsKey;
+    return code === SHARE_FULL && this.isSentWithKey && !this.#needsKey;
   }
 
   // Return the error of the call, whose last attempt has ended with `error`.
@@ -274,8 +271,7 @@ export class Client {
   #written = new OwnWrites();
   #plain;
   #ids = new Map(); // by title; a node refuses an id that is out of date
-  #withoutKeyUntil = new Map(); // by node and `isQueued`
-  #newer = new Set(); // in a page: the nodes that have shown a release with idempotency keys
+  #withoutKeyUntil = new Map(); // by node
 
   constructor({ url, token, tokenFile, timeoutSeconds = 30, retrySeconds = 10 } = {}) {
     this.#urls = [url].flat().map(baseUrl);
@@ -439,8 +435,7 @@ export class Client {
     const queued = documentOf(response);
     const edges = new Set([queued.edge]); // two addresses may lead to one edge
     for (const node of this.#addresses.nodes) {
-      // Without the key, the leader would apply each copy.
-      if (node === keyed.node || edges.size >= copies || !keyed.isSentWithKey) continue;
+      if (node === keyed.node || edges.size >= copies) continue;
       edges.add((await this.#queueCopy(node, keyed, request, signal)) ?? queued.edge);
     }
     return { ...queued, copies: edges.size };
@@ -474,7 +469,7 @@ export class Client {
       try {
         pages.push(...(await this.#outboxAt(node, query, signal)));
       } catch (error) {
-        if (LACKS_ROUTE.includes(error?.code)) continue;
+        if (error?.code === "edge_required") continue;
         if (!onFailure || !(error instanceof KvError)) throw error;
         onFailure((failure = error));
       }
@@ -530,7 +525,7 @@ export class Client {
     const attempt = (node) =>
       this.#sendTo(node, request, signal).catch((error) => {
         if (error?.code === "write_not_found") notFound = error;
-        throw LACKS_ROUTE.includes(error?.code) ? (notFound ?? error) : error;
+        throw error?.code === "edge_required" ? (notFound ?? error) : error;
       });
     return this.#retrying(attempt, signal, this.#queuing);
   }
@@ -858,8 +853,7 @@ export class Client {
   async #repeat(keyed, request, signal, first) {
     let hasChangedId = false;
     const attempt = async (node, { prolong }) => {
-      const place = `${node} ${keyed.isQueued}`;
-      keyed.beginAttempt(node, performance.now() < this.#withoutKeyUntil.get(place));
+      keyed.beginAttempt(node, performance.now() < this.#withoutKeyUntil.get(node));
       try {
         if (keyed.followsTitle) keyed.namespaceId = await this.#idOf(keyed.title, node, signal);
         return await this.#sendKeyed(node, keyed, request, signal);
@@ -879,7 +873,7 @@ export class Client {
           return attempt(node, { prolong });
         }
         if (!keyed.mayDropKey(error)) throw error;
-        this.#withoutKeyUntil.set(place, performance.now() + WITHOUT_KEY_MS);
+        this.#withoutKeyUntil.set(node, performance.now() + WITHOUT_KEY_MS);
         return attempt(node, { prolong });
       }
     };
@@ -905,19 +899,8 @@ export class Client {
     return id;
   }
 
-  // A node before 0.3.0 refuses the key without the headers of CORS. To a page of another origin,
-  // that would look like a lost answer. So such a page first asks for the release.
   async #sendKeyed(node, keyed, request, signal) {
     if (!keyed.isSentWithKey) return this.#sendTo(node, request, signal);
-    const url = this.#urls[node];
-    if (globalThis.location && location.origin !== new URL(url).origin && !this.#newer.has(node)) {
-      const release = (await healthAt(url))?.release;
-      if (/^0\.[12]\./.test(release)) {
-        const message = `${url} runs kvp2p ${release}; an idempotency key needs 0.3.0`;
-        throw new KvError("upgrade_required", message, { status: 421 });
-      }
-      if (release) this.#newer.add(node);
-    }
     const own = { "KV-Idempotency-Key": keyed.key, "KV-Namespace": keyed.namespaceId };
     return this.#sendTo(node, { ...request, headers: { ...request.headers, ...own } }, signal);
   }
@@ -1336,8 +1319,8 @@ async function healthAt(url) {
     timer.start(PROBE_TIMEOUT_MS);
     const init = { cache: "no-store", redirect: "manual", signal: timer.signal };
     const response = await fetch(`${url}/healthz`, init);
-    const { node_id: nodeId, is_edge: isEdge = false, release } = await response.json();
-    return nodeId ? { isEdge, release, lagSeconds: lagOf(response.headers) } : null;
+    const { node_id: nodeId, is_edge: isEdge = false } = await response.json();
+    return nodeId ? { isEdge, lagSeconds: lagOf(response.headers) } : null;
   } catch {
     return null;
   } finally {
@@ -1919,8 +1902,7 @@ function responseError({ status, headers }, text, isWrite, settleSeconds) {
   const isRedirect = status === 0 || (status >= 300 && status < 400);
   const page = isRedirect ? "a redirect; use the final address" : text.slice(0, 200);
   const message = error?.message ?? `status ${status}: ${page}`;
-  const isTooOld = error?.code === "bad_request" && message.includes(NO_IDEMPOTENCY);
-  const code = isTooOld ? "upgrade_required" : (error?.code ?? "bad_response");
+  const code = error?.code ?? "bad_response";
   return new KvError(isUnknown ? "outcome_unknown" : code, message, {
     status,
     applied: isUnknown ? "unknown" : "no",

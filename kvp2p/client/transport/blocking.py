@@ -8,88 +8,23 @@ the caller's file and callback are raised unchanged.
 
 import http.client
 import os
-import re
 import socket
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
-from typing import IO, Any, Final, cast
+from typing import Final, cast
 
 from kvp2p.client import steps
 from kvp2p.client.steps import ConnectionLost, FileBody, SendRequest
 from kvp2p.client.transport import connections
 from kvp2p.client.transport.connections import PART_BYTES, ConnectionPool, Trust, endpoint_of
 from kvp2p.net import name_lookups
+from kvp2p.net.http_response import StrictResponse
 from kvp2p.schema.response import Headers, Response
 
-_HEAD_LINES_MAX: Final = 100  # about as in `http.client`
-_INTERIM: Final = re.compile(rb"\S+\s+1\d\d\s")
-_FRAMING: Final = (b"content-length", b"transfer-encoding", b"connection")
 _NETWORK_ERRORS: Final = (OSError, http.client.HTTPException)
-
-
-class _Head:
-    """Reads the head of a response from the socket, and passes some lines on to `http.client`.
-
-    `http.client` accepts a head that is cut short, so this class raises IncompleteRead for one.
-    Its header parser also takes a quarter of the time of a GET. So it gets only the headers that
-    say where the body ends. `headers` has all of them.
-    """
-
-    def __init__(self, file: IO[bytes]) -> None:
-        self._readline = file.readline
-        self.close, self.flush = file.close, file.flush
-        self.headers: list[tuple[bytes, bytes]] = []
-        self._expects_status = True
-        self._lines = 0
-
-    def readline(self, bytes_max: int) -> bytes:
-        while (line := self._readline(bytes_max)).endswith(b"\n"):
-            self._lines += 1
-            if self._lines > _HEAD_LINES_MAX:
-                break
-            if self._expects_status:
-                self._expects_status = False
-                self.headers.clear()
-                # `http.client` skips only a 100. After another interim response, the next request
-                # on this connection would get the real one.
-                return b"HTTP/1.1 100 Continue\r\n" if _INTERIM.match(line) else line
-            name, colon, value = line.partition(b":")
-            if not colon:
-                if line not in (b"\r\n", b"\n"):
-                    break
-                self._expects_status = True
-                return line
-            self.headers.append((name, value.strip()))
-            if name.lower() in _FRAMING:
-                return line
-        is_cut = len(line) < bytes_max and not line.endswith(b"\n")
-        raise http.client.IncompleteRead(line) if is_cut else http.client.HTTPException(line)
-
-
-class StrictResponse(http.client.HTTPResponse):
-    """A response that raises IncompleteRead wherever it is cut short."""
-
-    fp: Any = None  # the finalizer reads it, also if Ctrl-C has interrupted `__init__`
-
-    def begin(self) -> None:
-        file, head = self.fp, _Head(self.fp)
-        self.fp = head
-        try:
-            super().begin()
-        finally:
-            if not self.isclosed():
-                self.fp = file
-        self.raw_headers = head.headers
-
-    def read_part(self) -> bytes:
-        """Return the bytes of the body that have arrived, or b"" at its end."""
-        part = self.read1(PART_BYTES)
-        if not part and self.length:
-            raise http.client.IncompleteRead(part)
-        return part
 
 
 class _HttpConnection:
@@ -137,7 +72,7 @@ class BlockingStream:
             return connections.interrupted(self._step, connections.CLOSED)
         assert self._connection.response is not None
         try:
-            part = self._connection.response.read_part()
+            part = self._connection.response.read_part(PART_BYTES)
         except _NETWORK_ERRORS as error:
             return connections.interrupted(self._step, _reason_of(error))
         self._has_ended = not part

@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION, NEEDS_FINALIZE
 from kvp2p.core.data.operations import (
     REPETITION,
     CreateNamespace,
@@ -32,7 +31,6 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import BUCKET_THRESHOLD_BYTES_MIN, VALUE_BYTES_MAX, WRITE_DEADLINE_MS
-from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.http.gateway.merged_puts import PAUSED, RequestBatch, may_merge
 from kvp2p.http.gateway.native.queued import end_queued, outbox_entry
 from kvp2p.http.gateway.native.writes import as_atomic
@@ -146,9 +144,7 @@ class Submitter:
 
     def _submit_idempotent(self, exchange: Exchange, operations: Sequence[Put | Delete]) -> None:
         """A member does not queue, but a copy of the write may wait at an edge."""
-        view, fields = self.batch.view, exchange.fields
-        if cluster_version_of((view.view or view.open()).transaction) < IDEMPOTENCY_CLUSTER_VERSION:
-            raise RequestError("upgrade_required", NEEDS_FINALIZE)
+        fields = exchange.fields
         write = as_atomic(exchange, operations, "for an idempotency key", "send it without one")
         key = IdempotencyKey(fields.idempotency_key or b"", is_queued=fields.prefers_async)
         self._submit(exchange, (*write, key))

@@ -20,7 +20,6 @@ from typing import Final, cast
 import structlog
 import trio
 
-from kvp2p.client.transport.blocking import StrictResponse
 from kvp2p.core.data.row import row_body
 from kvp2p.core.data.system_rows import LEADER_KEY, decode_leader
 from kvp2p.core.errors import ConfigError
@@ -29,6 +28,7 @@ from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.net import name_lookups
 from kvp2p.net.addresses import parse_data_url
+from kvp2p.net.http_response import StrictResponse
 from kvp2p.net.tls.contexts import client_context
 from kvp2p.runtime.config import CA_FILE
 from kvp2p.schema.response import Headers, Response
