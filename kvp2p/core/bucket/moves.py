@@ -8,7 +8,7 @@ Keeps true
 * Work is finished only after a scan of a whole store, and after each row that it has found was
   done or replaced. A row that fails delays no other one.
 * I9: one batch runs at a time, with a limited number of values and bytes.
-In and out: tasks of `keeper.py`. A new leader begins with a new scan.
+In and out: tasks of `housekeeping.py`. A new leader begins with a new scan.
 """
 
 from abc import ABC, abstractmethod
@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.bucket.keeper_state import (
+from kvp2p.core.bucket.housekeeping_state import (
     CopyObject,
     KeeperAction,
     KeeperState,

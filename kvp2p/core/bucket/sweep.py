@@ -7,7 +7,7 @@ Keeps true
   after a committed decision, and if one more scan finds no row for them.
 * B4: only names in the folder of the store's epoch are written and deleted.
 * B9: a list that the row does not know stops all sweeps.
-In and out: a task of `keeper.py`. A sweep may end at any step. The next one begins anew.
+In and out: a task of `housekeeping.py`. A sweep may end at any step. The next one begins anew.
 Source: Bloom, *Space/time trade-offs in hash coding with allowable errors* (1970).
 """
 
@@ -21,7 +21,7 @@ from xxhash import xxh3_128_intdigest
 
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
-from kvp2p.core.bucket.keeper_state import (
+from kvp2p.core.bucket.housekeeping_state import (
     GetList,
     KeeperAction,
     KeeperState,

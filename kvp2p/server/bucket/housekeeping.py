@@ -1,4 +1,4 @@
-"""Hosts the keeper (`core/bucket/keeper.py`) in the bucket process, and performs its requests.
+"""Hosts the keeper (`core/bucket/housekeeping.py`) in the bucket process, and performs its requests.
 
 Decides: how often the keeper looks at the store, and how a value comes back from the bucket.
 Keeps true
@@ -17,14 +17,14 @@ import trio
 from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
-from kvp2p.core.bucket.keeper import (
+from kvp2p.core.bucket.housekeeping import (
     ActionResult,
     BucketKeeper,
     KeeperRequest,
     KeeperResults,
     KeeperTick,
 )
-from kvp2p.core.bucket.keeper_state import (
+from kvp2p.core.bucket.housekeeping_state import (
     CopyObject,
     GetList,
     KeeperAction,

@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.bucket.keeper_state import KeeperSettings
+from kvp2p.core.bucket.housekeeping_state import KeeperSettings
 from kvp2p.core.data.row import is_object
 from kvp2p.core.errors import BucketError, ObjectDamaged, ValueUnavailable
 from kvp2p.core.limits import CACHE_FETCHES_MAX

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, MoveValue
+from kvp2p.core.bucket.housekeeping_state import CopyObject, KeeperAction, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
     CreateNamespace,

@@ -6,8 +6,8 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
-from kvp2p.core.bucket.keeper import ActionResult
-from kvp2p.core.bucket.keeper_state import KeeperAction, KeeperSettings, PutList
+from kvp2p.core.bucket.housekeeping import ActionResult
+from kvp2p.core.bucket.housekeeping_state import KeeperAction, KeeperSettings, PutList
 from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import BucketError

@@ -7,14 +7,14 @@ from typing import Any
 
 from msgspec import structs
 
-from kvp2p.core.bucket.keeper import (
+from kvp2p.core.bucket.housekeeping import (
     ActionResult,
     BucketKeeper,
     KeeperRequest,
     KeeperResults,
     KeeperTick,
 )
-from kvp2p.core.bucket.keeper_state import KeeperAction, KeeperSettings, MoveValue
+from kvp2p.core.bucket.housekeeping_state import KeeperAction, KeeperSettings, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import (
     BUCKET_KEY,

@@ -7,8 +7,8 @@ from typing import Any, cast
 from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects
-from kvp2p.core.bucket.keeper import BucketKeeper
-from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, MoveValue
+from kvp2p.core.bucket.housekeeping import BucketKeeper
+from kvp2p.core.bucket.housekeeping_state import CopyObject, KeeperAction, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put, decode_bucket_row
 from kvp2p.core.data.log_entry import KeyedRow, RowKey

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from kvp2p import Client
-from kvp2p.core.bucket.keeper_state import KeeperSettings
+from kvp2p.core.bucket.housekeeping_state import KeeperSettings
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
 from kvp2p.core.data.row import Kind, decode_row
 from kvp2p.core.data.system_rows import namespace_key

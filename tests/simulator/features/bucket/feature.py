@@ -8,7 +8,7 @@ the epoch's folder has just the objects that rows name. `promises.py` judges all
 from dataclasses import replace
 from typing import Final
 
-from kvp2p.core.bucket.keeper_state import KeeperSettings
+from kvp2p.core.bucket.housekeeping_state import KeeperSettings
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import BucketRow, bucket_put, epoch_folder, object_names
 from kvp2p.core.data.operations import (

@@ -1,7 +1,7 @@
 """The bucket process of a simulated member: its keeper, and its uploads.
 
 Decides: how the requests of the keeper reach the bucket and the member's process.
-Keeps true: the contract of `kvp2p/core/bucket/keeper.py`. A request that is on its way may still
+Keeps true: the contract of `kvp2p/core/bucket/housekeeping.py`. A request that is on its way may still
 take effect after the process has ended.
 An object has the plain value here, and a value moves back without chunks. Tests with real nodes
 cover encryption and chunks.
@@ -14,14 +14,14 @@ from typing import Any
 from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
-from kvp2p.core.bucket.keeper import (
+from kvp2p.core.bucket.housekeeping import (
     ActionResult,
     BucketKeeper,
     KeeperRequest,
     KeeperResults,
     KeeperTick,
 )
-from kvp2p.core.bucket.keeper_state import (
+from kvp2p.core.bucket.housekeeping_state import (
     CopyObject,
     GetList,
     KeeperAction,

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvp2p.core.archive.uploader import DeleteObjects
-from kvp2p.core.bucket.keeper_state import CopyObject, KeeperAction, PutList
+from kvp2p.core.bucket.housekeeping_state import CopyObject, KeeperAction, PutList
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.data.bucket_row import epoch_folder, object_name
 from kvp2p.core.data.log_entry import RowKey

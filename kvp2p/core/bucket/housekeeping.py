@@ -16,7 +16,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvp2p.core.archive.objects import FolderListing
-from kvp2p.core.bucket.keeper_state import (
+from kvp2p.core.bucket.housekeeping_state import (
     KeeperAction,
     KeeperRandomness,
     KeeperSettings,
