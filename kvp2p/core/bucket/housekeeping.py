@@ -1,14 +1,24 @@
-"""The keeper: the machine with which the leader sweeps the bucket, copies objects and moves values.
+"""Housekeeping: the machine that runs the leader's background work on the bucket.
 
-Decides: which tasks run, and when the progress is recorded.
+Large values may be stored as objects in a bucket, and their rows only name them. The leader must
+delete the objects that are no longer used (`sweep.py`), move the values of a namespace whose
+storage has changed, and copy the objects of earlier epochs (`moves.py`). Each of these jobs is a
+*task*: a generator that yields requests. This module is their cooperative scheduler. It resumes a
+task when its results have arrived, and regularly commits the progress to the system row `bucket`.
+
+Every member has this machine, but runs the tasks only while its own store names it as the leader. A
+deposed leader may go on for a moment. That does no harm: each write of a task is conditional, and
+each removal follows such a write.
+
 Keeps true
-* A member runs the tasks while its store names it as the leader. Two keepers at once do no harm,
-  because each of their writes is conditional, and each removal follows such a write.
-* No task outlives its epoch, so none has names from two folders [B4].
-* I9: an event runs at most one slice of a scan.
+* All tasks are dropped when the epoch changes. Each epoch has its own folder in the bucket, and a
+  task must not mix the names of two folders [B4].
+* One event runs at most one slice of a scan, so that the process stays responsive [I9].
+
 In and out: `handle(event, now, txn)` returns effects. `now.wall_ms` is the leader's clock, and only
-decides which values have expired. The host sends `KeeperTick` several times a second, and after a
-short pause while the keeper `is_busy`. It answers each request exactly once, within a time limit.
+decides which values have expired. The host sends `HousekeepingTick` several times a second, and
+after a short pause while the machine `is_busy`. It answers each request exactly once, within a time
+limit.
 """
 
 from collections.abc import Hashable
@@ -17,11 +27,11 @@ from typing import NamedTuple
 
 from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.bucket.housekeeping_state import (
-    KeeperAction,
-    KeeperRandomness,
-    KeeperSettings,
-    KeeperState,
-    KeeperTask,
+    HousekeepingAction,
+    HousekeepingRandomness,
+    HousekeepingSettings,
+    HousekeepingState,
+    HousekeepingTask,
 )
 from kvp2p.core.bucket.moves import InheritedCopy, NamespaceMove, moving_namespace
 from kvp2p.core.bucket.sweep import sweep_regularly
@@ -37,36 +47,36 @@ from kvp2p.core.state.system_state import bucket_of
 ActionResult = FolderListing | list[bytes] | Outcome | ArchiveError | None
 
 
-class KeeperRequest(NamedTuple):
+class HousekeepingRequest(NamedTuple):
     """Actions on the bucket at `url`, or writes. The host performs them all at the same time."""
 
     number: int
     url: str
-    actions: list[KeeperAction]
+    actions: list[HousekeepingAction]
 
 
-class KeeperTick(NamedTuple):
+class HousekeepingTick(NamedTuple):
     """Time has passed."""
 
 
-class KeeperResults(NamedTuple):
+class HousekeepingResults(NamedTuple):
     """The result of each action of a request. One on the bucket may end with a BucketError."""
 
     number: int
     results: list[ActionResult]
 
 
-class BucketKeeper:
-    """The keeper of one member."""
+class BucketHousekeeping:
+    """The housekeeping of one member."""
 
-    def __init__(self, settings: KeeperSettings, random: KeeperRandomness) -> None:
-        self._state = KeeperState(settings, random)
+    def __init__(self, settings: HousekeepingSettings, random: HousekeepingRandomness) -> None:
+        self._state = HousekeepingState(settings, random)
         self._purpose: Hashable = None
-        self._waiting: list[KeeperTask[None]] = []  # for the next event
-        self._busy: list[KeeperTask[None]] = []  # for their turn
-        self._asking: dict[int, KeeperTask[None]] = {}  # by the number of their request
+        self._waiting: list[HousekeepingTask[None]] = []  # for the next event
+        self._busy: list[HousekeepingTask[None]] = []  # for their turn
+        self._asking: dict[int, HousekeepingTask[None]] = {}  # by the number of their request
         self._requests = 0
-        self._effects: list[KeeperRequest | Notice] = []
+        self._effects: list[HousekeepingRequest | Notice] = []
 
     @property
     def is_busy(self) -> bool:
@@ -74,8 +84,8 @@ class BucketKeeper:
         return bool(self._busy)
 
     def handle(
-        self, event: KeeperTick | KeeperResults, now: Now, txn: ReadTransaction
-    ) -> list[KeeperRequest | Notice]:
+        self, event: HousekeepingTick | HousekeepingResults, now: Now, txn: ReadTransaction
+    ) -> list[HousekeepingRequest | Notice]:
         """Handle an event. `txn` is a new read transaction of the member's store."""
         state = self._state
         bucket = bucket_of(txn) if txn.bootstrapped else None
@@ -89,7 +99,7 @@ class BucketKeeper:
         self._serve((row, txn.epoch.id, txn.disk, bucket.url) if leads else None)
         self._effects = []
         state.notices = []
-        if isinstance(event, KeeperTick):
+        if isinstance(event, HousekeepingTick):
             if self._busy:
                 self._step(self._busy.pop(0), None)
         elif event.number in self._asking:
@@ -116,7 +126,7 @@ class BucketKeeper:
             self._waiting += [sweep_regularly(state), InheritedCopy(state).run()]
             self._waiting += [self._start_moves(), self._record()]
 
-    def _step(self, task: KeeperTask[None], results: list[ActionResult] | None) -> None:
+    def _step(self, task: HousekeepingTask[None], results: list[ActionResult] | None) -> None:
         try:
             actions = task.send(results)
         except StopIteration:
@@ -124,11 +134,13 @@ class BucketKeeper:
         if actions:
             self._requests += 1
             self._asking[self._requests] = task
-            self._effects.append(KeeperRequest(self._requests, self._state.bucket.url, actions))
+            self._effects.append(
+                HousekeepingRequest(self._requests, self._state.bucket.url, actions)
+            )
         else:
             (self._waiting if actions is None else self._busy).append(task)
 
-    def _record(self) -> KeeperTask[None]:
+    def _record(self) -> HousekeepingTask[None]:
         """Commit the progress when a count or the problem changes, or after `count_ms`."""
         state = self._state
         while True:
@@ -137,12 +149,12 @@ class BucketKeeper:
             if is_due or state.reported() != state.progress:
                 yield from state.commit(lambda _: {})
 
-    def _start_moves(self) -> KeeperTask[None]:
+    def _start_moves(self) -> HousekeepingTask[None]:
         """Start a task for each namespace that is moving. Look again when system rows change."""
         state, prefix = self._state, system_rows.NAMESPACE_PREFIX
         running: set[bytes] = set()  # the rows of these namespaces
 
-        def run(move: NamespaceMove, row: bytes) -> KeeperTask[None]:
+        def run(move: NamespaceMove, row: bytes) -> HousekeepingTask[None]:
             yield from move.run()
             running.remove(row)
 

@@ -1,13 +1,17 @@
-"""What the tasks of the keeper share: their requests, the scan of the store, and the row `bucket`.
+"""What the housekeeping tasks share: their requests, the scan of the store, and the row `bucket`.
 
-Decides: how time is counted, and when a store is fit for a scan.
-Keeps true
-* B8: each write of the row is conditional. It adds to the counted time only what the monotonic
-  clock has measured since this member saw the row that it replaces.
-* I9: one step of a scan reads a limited number of rows and bytes.
-In and out: a *task* is a generator, as in `core/archive/uploader.py`. It yields a list of actions,
-and gets their results. It yields None to wait for the next event, and an empty list before a slice
-of work. It must not keep anything that belongs to a transaction.
+A *task* is a generator, as in `core/archive/uploader.py`. It yields a list of actions, and gets
+their results. It yields None to wait for the next event, and an empty list before a slice of work.
+Each event brings a new transaction, so a task must not keep anything that belongs to one.
+
+The tasks record their progress in the system row `bucket`, by compare-and-swap. This row also has
+the *counted time*, by which the grace period of unused objects is measured. A wall clock could jump
+ahead, and objects would then be deleted too early. So each write of the row adds only the time that
+the monotonic clock has measured since this member saw the previous version. The write is
+conditional, so no time is counted twice [B8].
+
+A scan reads a limited number of rows and bytes in each step [I9]. It stops if the store may lack
+rows, because the objects of these rows would look unused.
 """
 
 from collections import deque
@@ -37,8 +41,8 @@ _DRIFT_PARTS: Final = 1_000  # time is counted slower by one part, because a clo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeeperSettings:
-    """The times and sizes of the keeper. A node sets only `history_ms`. The others are guesses."""
+class HousekeepingSettings:
+    """The times and sizes of housekeeping. A node sets only `history_ms`; the rest are guesses."""
 
     history_ms: int = ReplicaSettings().log_age_ms  # the history names objects, too
     upload_ms: int = 2 * WRITE_TIMEOUT_MS_MAX  # the cutoff is this far in the past
@@ -89,30 +93,30 @@ class MoveValue(NamedTuple):
     row: bytes
 
 
-class KeeperRandomness(Protocol):
-    """The part of `random.Random` that the keeper uses."""
+class HousekeepingRandomness(Protocol):
+    """The part of `random.Random` that housekeeping uses."""
 
     def randbytes(self, n: int) -> bytes: ...
 
 
 # The archive also uses ListFolder and DeleteObjects. The result of a Put is its `Outcome`.
-KeeperAction = ListFolder | DeleteObjects | PutList | GetList | CopyObject | MoveValue | Put
-type KeeperTask[T] = Generator[list[KeeperAction] | None, Any, T]
+HousekeepingAction = ListFolder | DeleteObjects | PutList | GetList | CopyObject | MoveValue | Put
+type HousekeepingTask[T] = Generator[list[HousekeepingAction] | None, Any, T]
 
 
 class WorkStopped(Exception):
     """A sweep or a scan cannot go on. The text is the problem to report, or is empty."""
 
 
-class KeeperState:
-    """The state that the tasks of one keeper share."""
+class HousekeepingState:
+    """The state that the housekeeping tasks of one member share."""
 
     # These three are valid during `handle`.
     txn: ReadTransaction
     now: Now
     bucket: BucketRow
 
-    def __init__(self, settings: KeeperSettings, random: KeeperRandomness) -> None:
+    def __init__(self, settings: HousekeepingSettings, random: HousekeepingRandomness) -> None:
         self.settings = settings
         self.random = random
         self.notices: list[Notice] = []
@@ -156,7 +160,7 @@ class KeeperState:
 
     def commit(
         self, changes: Callable[[BucketProgress], dict[str, Any]], cutoff_ms: int = 0
-    ) -> KeeperTask[BucketProgress]:
+    ) -> HousekeepingTask[BucketProgress]:
         """Change the progress, and raise the cutoff. Return it when this store shows the row.
 
         `changes` is called for each attempt. An earlier attempt may have been applied.
@@ -181,9 +185,9 @@ class KeeperState:
 
     def scan(
         self,
-        visit: Callable[[list[KeyedRow]], KeeperTask[None]],
+        visit: Callable[[list[KeyedRow]], HousekeepingTask[None]],
         namespace: NamespaceId | None = None,
-    ) -> KeeperTask[None]:
+    ) -> HousekeepingTask[None]:
         """Visit all rows, or those of one namespace, in slices. Raises WorkStopped."""
         after = None if namespace is None else (namespace, b"")
         while True:
@@ -209,7 +213,7 @@ class KeeperState:
 
     # --- failures and waits
 
-    def request(self, task: str, action: KeeperAction) -> KeeperTask[Any]:
+    def request(self, task: str, action: HousekeepingAction) -> HousekeepingTask[Any]:
         """Repeat a request to the bucket until it succeeds. Return its result."""
         pause_ms = 0
         while isinstance(result := (yield [action])[0], BucketError):
@@ -235,7 +239,7 @@ class KeeperState:
 
     def sleep(
         self, duration_ms: int, is_needed: Callable[[], bool] = lambda: True
-    ) -> KeeperTask[None]:
+    ) -> HousekeepingTask[None]:
         """Wait for a time, or until `is_needed` returns False."""
         until_ms = self.mono_ms + duration_ms
         while self.mono_ms < until_ms and is_needed():

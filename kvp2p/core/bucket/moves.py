@@ -19,9 +19,9 @@ from msgspec import structs
 
 from kvp2p.core.bucket.housekeeping_state import (
     CopyObject,
-    KeeperAction,
-    KeeperState,
-    KeeperTask,
+    HousekeepingAction,
+    HousekeepingState,
+    HousekeepingTask,
     MoveValue,
     WorkStopped,
 )
@@ -53,7 +53,7 @@ _PASSING: Final = ("too_many_writes", "bad_expiry")  # refusals that are no prob
 class _RowWork(ABC):
     """A request for each row that needs one. `task` is the name of the work in a problem."""
 
-    def __init__(self, state: KeeperState, task: str, namespace: NamespaceId | None) -> None:
+    def __init__(self, state: HousekeepingState, task: str, namespace: NamespaceId | None) -> None:
         self._state = state
         self._task = task
         self._namespace = namespace
@@ -67,12 +67,12 @@ class _RowWork(ABC):
     def _needs_work(self, namespace: NamespaceId, row: bytes) -> bool: ...
 
     @abstractmethod
-    def _action(self, row_key: RowKey, row: bytes) -> KeeperAction: ...
+    def _action(self, row_key: RowKey, row: bytes) -> HousekeepingAction: ...
 
     @abstractmethod
     def _count(self, row: bytes) -> None: ...
 
-    def _work(self) -> KeeperTask[None]:
+    def _work(self) -> HousekeepingTask[None]:
         """Return when all rows are done, or when that is no longer wanted."""
         state = self._state
         pause_ms = 0
@@ -98,12 +98,12 @@ class _RowWork(ABC):
             yield from state.sleep(pause_ms, self._is_wanted)
         state.report(self._task, "")
 
-    def _visit(self, rows: list[KeyedRow]) -> KeeperTask[None]:
+    def _visit(self, rows: list[KeyedRow]) -> HousekeepingTask[None]:
         return self._do(
             [keyed_row[:2] for keyed_row in rows if self._needs_work(keyed_row[0], keyed_row[2])]
         )
 
-    def _do(self, row_keys: list[RowKey]) -> KeeperTask[None]:
+    def _do(self, row_keys: list[RowKey]) -> HousekeepingTask[None]:
         state = self._state
         waiting = deque(row_keys)
         while waiting and self._is_wanted():
@@ -122,7 +122,7 @@ class _RowWork(ABC):
         if not self._is_wanted():
             raise WorkStopped
 
-    def _next_batch(self, waiting: deque[RowKey]) -> list[tuple[RowKey, bytes, KeeperAction]]:
+    def _next_batch(self, waiting: deque[RowKey]) -> list[tuple[RowKey, bytes, HousekeepingAction]]:
         state = self._state
         settings = self._state.settings
         batch = []
@@ -165,10 +165,10 @@ class _RowWork(ABC):
 class InheritedCopy(_RowWork):
     """Copies the objects of earlier epochs into the folder of this one."""
 
-    def __init__(self, state: KeeperState) -> None:
+    def __init__(self, state: HousekeepingState) -> None:
         super().__init__(state, "the copy of inherited objects", None)
 
-    def run(self) -> KeeperTask[None]:
+    def run(self) -> HousekeepingTask[None]:
         state = self._state
         if self._is_wanted():
             state.counts["copied_objects"] = 0  # those of an earlier leader are counted again
@@ -211,14 +211,14 @@ def moving_namespace(key: bytes, row: bytes) -> StoredNamespace | None:
 class NamespaceMove(_RowWork):
     """Moves the values of a namespace, as one version of its system row demands."""
 
-    def __init__(self, state: KeeperState, namespace: StoredNamespace, row: bytes) -> None:
+    def __init__(self, state: HousekeepingState, namespace: StoredNamespace, row: bytes) -> None:
         super().__init__(state, f"the move of {namespace.namespace.hex()}", namespace.namespace)
         self._stored = namespace
         self._row = row
         self._key = system_rows.namespace_key(namespace.namespace)
         self._has_moved = False
 
-    def run(self) -> KeeperTask[None]:
+    def run(self) -> HousekeepingTask[None]:
         """Return when the system row has changed, by this move or by another write."""
         state = self._state
         yield from self._work()

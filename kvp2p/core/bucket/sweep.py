@@ -23,9 +23,9 @@ from kvp2p.core.archive.objects import FolderListing
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.housekeeping_state import (
     GetList,
-    KeeperAction,
-    KeeperState,
-    KeeperTask,
+    HousekeepingAction,
+    HousekeepingState,
+    HousekeepingTask,
     PutList,
     WorkStopped,
 )
@@ -36,7 +36,7 @@ from kvp2p.core.ids import version_ms
 from kvp2p.core.member.events import Notice
 
 _TASK: Final = "the sweep"
-_SWEEPS_PER_HOLD: Final = 30  # so the row knows about as many names of lists
+_SWEEPS_PER_GRACE_PERIOD: Final = 30  # so the row knows about as many names of lists
 _FOLDER: Final = re.compile(r".*/objects/[0-9a-f]{7}/")
 _OBJECT: Final = re.compile(r".*/objects/([0-9a-f]{7})/(\1[0-9a-f]{25})")
 _LIST: Final = re.compile(r".*/([0-9a-f]{12}-[0-9a-f]{16})-\d+")
@@ -71,17 +71,17 @@ class _IdFilter:
         )
 
 
-def hold_ms_of(state: KeeperState) -> int:
+def grace_period_ms_of(state: HousekeepingState) -> int:
     """Return for how long an object stays after the last row has named it."""
     return 1_000 * state.bucket.keep_s + state.settings.history_ms
 
 
-def sweep_regularly(state: KeeperState) -> KeeperTask[None]:
+def sweep_regularly(state: HousekeepingState) -> HousekeepingTask[None]:
     """Sweep whenever that is due. Repeat a sweep that has stopped."""
     settings = state.settings
     pause_ms = 0
     while True:
-        every_ms = max(hold_ms_of(state) // _SWEEPS_PER_HOLD, settings.sweep_ms_min)
+        every_ms = max(grace_period_ms_of(state) // _SWEEPS_PER_GRACE_PERIOD, settings.sweep_ms_min)
         due_ms = state.progress.last_sweep_ms + min(every_ms, settings.sweep_ms_max)
         if state.progress.swept_ms and state.counted_ms < due_ms:
             yield None
@@ -101,14 +101,14 @@ def _time_of(list_name: str) -> int:
 
 
 class _Sweep:
-    def __init__(self, state: KeeperState) -> None:
+    def __init__(self, state: HousekeepingState) -> None:
         self._state = state
         self._folder = epoch_folder(state.txn.identity.cluster, state.txn.epoch.id)
         self._unused = f"{self._folder}unused/"
         self._list_name = ""  # of the lists of this sweep, once the row knows it
         self._list_count = 0
 
-    def run(self) -> KeeperTask[None]:
+    def run(self) -> HousekeepingTask[None]:
         state = self._state
         # The listing comes before the commit. So the row knows every list of an earlier leader.
         listing: FolderListing = yield from self._request(ListFolder(self._unused))
@@ -123,7 +123,7 @@ class _Sweep:
         row_count = sum(totals.live for _, totals in state.txn.all_totals())
         named = _IdFilter(row_count, state.random.randbytes(8))
 
-        def mark(rows: list[KeyedRow]) -> KeeperTask[None]:
+        def mark(rows: list[KeyedRow]) -> HousekeepingTask[None]:
             named.update([row_object_id(row) for _, _, row in rows if is_object(row)])
             yield from ()
 
@@ -148,12 +148,12 @@ class _Sweep:
         state.report(_TASK, "")
         yield from state.commit(ended)
 
-    def _decide(self) -> KeeperTask[set[str]]:
-        """Commit the removal of the lists that are older than the hold. Return their names."""
+    def _decide(self) -> HousekeepingTask[set[str]]:
+        """Commit the removal of the lists whose grace period is over. Return their names."""
         state = self._state
 
         def old(progress: BucketProgress) -> list[str]:
-            latest_ms = progress.counted_ms - hold_ms_of(state)
+            latest_ms = progress.counted_ms - grace_period_ms_of(state)
             return [list_name for list_name in progress.lists if _time_of(list_name) <= latest_ms]
 
         def decided(progress: BucketProgress) -> dict[str, Any]:
@@ -162,12 +162,12 @@ class _Sweep:
         if not old(state.progress):
             return set()
         progress = yield from state.commit(decided)
-        # The hold may have grown since an earlier decision. So look at it again.
+        # The grace period may have grown since an earlier decision. So look at it again.
         return {
             list_name for list_name in old(progress) if _time_of(list_name) <= progress.removed_ms
         }
 
-    def _remove(self, ids: list[bytes]) -> KeeperTask[None]:
+    def _remove(self, ids: list[bytes]) -> HousekeepingTask[None]:
         if ids:
             txn = self._state.txn
             names = [
@@ -178,14 +178,14 @@ class _Sweep:
 
     def _list_unused(
         self, cutoff_ms: int, named: _IdFilter, listed: _IdFilter
-    ) -> KeeperTask[Counter[str]]:
+    ) -> HousekeepingTask[Counter[str]]:
         """Count all objects. Add the unused ones that no list has yet to new lists."""
         state = self._state
         settings = self._state.settings
         counts = Counter[str]()
         new = []
-        # With a long hold, not each sweep writes lists. So the row stays small.
-        latest_ms = state.counted_ms - hold_ms_of(state) // _SWEEPS_PER_HOLD
+        # With a long grace period, not each sweep writes lists. So the row stays small.
+        latest_ms = state.counted_ms - grace_period_ms_of(state) // _SWEEPS_PER_GRACE_PERIOD
         may_list = all(_time_of(list_name) <= latest_ms for list_name in state.progress.lists)
         listing: FolderListing = yield from self._request(ListFolder(f"{self._folder}objects/"))
         for folder in filter(_FOLDER.fullmatch, listing.folders):
@@ -209,7 +209,7 @@ class _Sweep:
             yield from self._put_list(new)
         return counts
 
-    def _put_list(self, ids: list[bytes]) -> KeeperTask[None]:
+    def _put_list(self, ids: list[bytes]) -> HousekeepingTask[None]:
         """Store a list. First commit the name that the lists of this sweep share [B9]."""
         if not self._list_name:
             random = self._state.random.randbytes(8).hex()
@@ -226,5 +226,5 @@ class _Sweep:
             PutList(f"{self._unused}{self._list_name}-{self._list_count}", ids)
         )
 
-    def _request(self, action: KeeperAction) -> KeeperTask[Any]:
+    def _request(self, action: HousekeepingAction) -> HousekeepingTask[Any]:
         return self._state.request(_TASK, action)

@@ -1,10 +1,14 @@
-"""Hosts the keeper (`core/bucket/housekeeping.py`) in the bucket process, and performs its requests.
+"""Runs the machine of `core/bucket/housekeeping.py` in the bucket process, and does its I/O.
 
-Decides: how often the keeper looks at the store, and how a value comes back from the bucket.
+The machine decides which objects to delete, copy or move. This host calls it at each tick and with
+each result, each time with a new read transaction. It performs requests to the bucket in threads,
+and sends writes to the node process. `run` works until it is cancelled.
+
 Keeps true
-* A miss waits for at most one slice of a scan. No transaction stays open during a request.
-* B6: a value that is moved back matches the hashes in its row. It does not pass the cache.
-In and out: `run` works until it is cancelled. Requests to the bucket run in threads of their own.
+* The same process serves the misses of the cache. A miss waits for at most one slice of a scan.
+* No transaction stays open during a request.
+* A value that moves back into the store is first compared with the hashes in its row, so a damaged
+  object never becomes a local value [B6]. It does not pass through the cache.
 """
 
 import time
@@ -19,16 +23,16 @@ from msgspec import structs
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.housekeeping import (
     ActionResult,
-    BucketKeeper,
-    KeeperRequest,
-    KeeperResults,
-    KeeperTick,
+    BucketHousekeeping,
+    HousekeepingRequest,
+    HousekeepingResults,
+    HousekeepingTick,
 )
 from kvp2p.core.bucket.housekeeping_state import (
     CopyObject,
     GetList,
-    KeeperAction,
-    KeeperSettings,
+    HousekeepingAction,
+    HousekeepingSettings,
     MoveValue,
     PutList,
 )
@@ -56,7 +60,7 @@ _log = log_output.get_logger("kvp2p.bucket")
 
 
 class Housekeeping:
-    """Feeds the keeper with events, and performs its effects. `clock_s` is the leader's clock."""
+    """Feeds the machine with events, and performs its effects. `clock_s` is the leader's clock."""
 
     def __init__(
         self,
@@ -77,40 +81,40 @@ class Housekeeping:
         self._clock_s = clock_s
         self._threads = trio.CapacityLimiter(_THREADS_MAX)
 
-    async def run(self, settings: KeeperSettings) -> None:
-        """Run a keeper. If the store cannot be read, begin with a new one later."""
+    async def run(self, settings: HousekeepingSettings) -> None:
+        """Run the machine. If the store cannot be read, begin with a new one later."""
         while True:
             try:
-                await self._run(BucketKeeper(settings, SystemRandom()))
+                await self._run(BucketHousekeeping(settings, SystemRandom()))
             except* StoreCorrupt:
                 _log.warning("bucket_work_delayed", reason="the store is damaged")
             await trio.sleep(settings.retry_ms_max / 1_000)
 
-    async def _run(self, keeper: BucketKeeper) -> None:
+    async def _run(self, machine: BucketHousekeeping) -> None:
         pause = trio.CancelScope()
 
-        def handle(event: KeeperTick | KeeperResults) -> None:
+        def handle(event: HousekeepingTick | HousekeepingResults) -> None:
             now = Now(time.monotonic_ns(), int(self._clock_s() * 1_000))
             with self._store.read() as txn:
-                effects = keeper.handle(event, now, txn)
+                effects = machine.handle(event, now, txn)
             for effect in effects:
                 if isinstance(effect, Notice):
                     getattr(_log, effect.level)(effect.kind, **effect.fields)
                 else:
                     nursery.start_soon(answer, effect)
-            if keeper.is_busy:
+            if machine.is_busy:
                 pause.deadline = min(pause.deadline, trio.current_time() + BUSY_SECONDS)
 
-        async def answer(request: KeeperRequest) -> None:
-            handle(KeeperResults(request.number, await self._perform_all(request)))
+        async def answer(request: HousekeepingRequest) -> None:
+            handle(HousekeepingResults(request.number, await self._perform_all(request)))
 
         async with trio.open_nursery() as nursery:
             while True:
                 with trio.move_on_at(trio.current_time() + TICK_SECONDS) as pause:
-                    handle(KeeperTick())
+                    handle(HousekeepingTick())
                     await trio.sleep_forever()
 
-    async def _perform_all(self, request: KeeperRequest) -> list[ActionResult]:
+    async def _perform_all(self, request: HousekeepingRequest) -> list[ActionResult]:
         results: list[ActionResult] = [None] * len(request.actions)
 
         async def fill(at: int) -> None:
@@ -126,7 +130,7 @@ class Housekeeping:
                 nursery.start_soon(fill, at)
         return results
 
-    async def _perform(self, url: str, action: KeeperAction) -> ActionResult:
+    async def _perform(self, url: str, action: HousekeepingAction) -> ActionResult:
         if isinstance(action, Put):
             return await self._node.submit([action], WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
         if isinstance(action, MoveValue):

@@ -1,10 +1,13 @@
-"""The bucket process of a member: it uploads values, fills the cache, and hosts the keeper.
+"""The bucket process of a member: it uploads values, fills the cache, and runs housekeeping.
 
-Decides: what a reader learns about a failed download, and when this process ends.
-Keeps true: only this process waits for the bucket. So local namespaces and hits do not notice a
-slow one. It only reads the store, and sends its writes to the node process.
-In and out: the supervisor starts this process when the node process has found a bucket. It keeps
-both listeners open, so requests wait there during a start. `run` returns after SIGTERM.
+An object store can be slow or unreachable. So only this process waits for the bucket, and local
+namespaces and cache hits do not notice a slow one. The process serves two listeners: one for writes
+whose values go to the bucket (`writes.py`), and one for reads that miss the cache. It only reads
+the store, and sends its writes to the node process. If a download fails, the reader gets a reason
+that does not name the bucket.
+
+The supervisor starts this process when the node process has found a bucket. It keeps both listeners
+open, so requests wait there during a start. `run` returns after SIGTERM.
 """
 
 import gc
@@ -16,7 +19,7 @@ from typing import Final
 
 import trio
 
-from kvp2p.core.bucket.housekeeping_state import KeeperSettings
+from kvp2p.core.bucket.housekeeping_state import HousekeepingSettings
 from kvp2p.core.data.row import is_object
 from kvp2p.core.errors import BucketError, ObjectDamaged, ValueUnavailable
 from kvp2p.core.limits import CACHE_FETCHES_MAX
@@ -72,7 +75,7 @@ async def _serve(
         writes = BucketWrites(nursery, node, objects, clock_s)
         nursery.start_soon(writes.serve, write_listener)
         nursery.start_soon(cache.run, read_listener)
-        settings = KeeperSettings(history_ms=config.replication.log_age_ms)
+        settings = HousekeepingSettings(history_ms=config.replication.log_age_ms)
         nursery.start_soon(
             Housekeeping(replica.store, node, objects, writes, clock_s).run, settings
         )

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvp2p.core.bucket.housekeeping_state import CopyObject, KeeperAction, MoveValue
+from kvp2p.core.bucket.housekeeping_state import CopyObject, HousekeepingAction, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
     CreateNamespace,
@@ -50,7 +50,7 @@ def test_write_and_delete_during_a_move_win() -> None:
     for key in (b"a", b"b", b"c", b"d"):
         world.put_object(key)
 
-    def overtake(action: KeeperAction) -> None:
+    def overtake(action: HousekeepingAction) -> None:
         if isinstance(action, MoveValue) and action.put.key == b"a":
             world.log.put(b"a", b"newer")
             world.log.put(b"c", b"newer")

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.housekeeping import ActionResult
-from kvp2p.core.bucket.housekeeping_state import KeeperAction, KeeperSettings, PutList
+from kvp2p.core.bucket.housekeeping_state import HousekeepingAction, HousekeepingSettings, PutList
 from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put
 from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.errors import BucketError
@@ -23,7 +23,7 @@ def seconds_until_gone(world: World, name: str) -> float:
     return world.until(lambda: name not in world.bucket.objects)
 
 
-def test_unused_objects_go_after_the_hold_and_all_others_stay() -> None:
+def test_unused_objects_go_after_the_grace_period_and_all_others_stay() -> None:
     world = World(history_ms=20_000, list_ids_max=2, slice_items=2)
     replaced, deleted = world.put_object(b"a"), world.put_object(b"b")
     world.run(10)
@@ -57,11 +57,11 @@ def test_row_cannot_name_an_upload_that_a_sweep_has_listed() -> None:
     assert world.log.outcome(late).code == "deadline_passed"
 
 
-def test_longer_hold_counts_until_the_decision_is_committed() -> None:
+def test_longer_grace_period_counts_until_the_decision_is_committed() -> None:
     world = World()
     name = world.orphan()
 
-    def before_the_decision(action: KeeperAction) -> None:
+    def before_the_decision(action: HousekeepingAction) -> None:
         if isinstance(action, Put) and b"removed_ms" in action.value:
             world.instead = lambda _: None
             world.set_keep(2 * KEEP_S)
@@ -71,7 +71,7 @@ def test_longer_hold_counts_until_the_decision_is_committed() -> None:
 
 
 @pytest.mark.parametrize("jump_s", [-365 * DAY_S, 365 * DAY_S])
-def test_jump_of_the_clock_does_not_change_the_hold(jump_s: int) -> None:
+def test_jump_of_the_clock_does_not_change_the_grace_period(jump_s: int) -> None:
     world = World()
     name = world.orphan()
     listed_s = world.until(lambda: world.progress.lists)
@@ -149,7 +149,7 @@ def test_write_with_an_unknown_outcome_leaves_one_name_of_lists() -> None:
     world = World()
     world.orphan()
 
-    def once(action: KeeperAction) -> ActionResult:
+    def once(action: HousekeepingAction) -> ActionResult:
         if not (isinstance(action, Put) and b"lists" in action.value):
             return None
         world.instead = lambda _: None
@@ -203,7 +203,7 @@ def test_clone_of_a_store_and_its_original_both_stop_before_either_removes_an_ob
 
 def test_idle_cluster_sweeps_once_a_day_and_writes_its_row_four_times_an_hour() -> None:
     world = World(keep_s=30 * DAY_S)
-    world.settings = KeeperSettings()
+    world.settings = HousekeepingSettings()
     world.restart()
     world.run(2)
     entries, world.sent = len(world.log.entries), []
@@ -238,7 +238,7 @@ def test_large_sweep_works_in_slices_and_writes_lists_of_a_limited_size() -> Non
     world.log.clock_ms += 10_000
     world.log.put(b"later", b"v")
     world.until(lambda: world.row.cutoff_ms)
-    assert world.until(lambda: not world.keeper.is_busy) > 0.6
+    assert world.until(lambda: not world.housekeeping.is_busy) > 0.6
     world.until(lambda: world.progress.swept_ms)
     assert [len(action.ids) for action in world.sent if isinstance(action, PutList)] == [2, 2, 1]
     assert len(world.progress.lists) == 1

@@ -1,4 +1,4 @@
-"""A leader's store with its keeper and a bucket, but no member machine. Time passes in ticks."""
+"""A leader's store with housekeeping and a bucket, but no member machine. Time passes in ticks."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -9,12 +9,12 @@ from msgspec import structs
 
 from kvp2p.core.bucket.housekeeping import (
     ActionResult,
-    BucketKeeper,
-    KeeperRequest,
-    KeeperResults,
-    KeeperTick,
+    BucketHousekeeping,
+    HousekeepingRequest,
+    HousekeepingResults,
+    HousekeepingTick,
 )
-from kvp2p.core.bucket.housekeeping_state import KeeperAction, KeeperSettings, MoveValue
+from kvp2p.core.bucket.housekeeping_state import HousekeepingAction, HousekeepingSettings, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import (
     BUCKET_KEY,
@@ -49,7 +49,9 @@ from tests.simulator.features.bucket.hosts import first_of, perform_in_memory
 KEEP_S = 60
 THRESHOLD = 10
 LARGE = b"more than the threshold"
-SETTINGS = KeeperSettings(history_ms=0, upload_ms=2_000, sweep_ms_min=1_000, retry_ms_max=2_000)
+SETTINGS = HousekeepingSettings(
+    history_ms=0, upload_ms=2_000, sweep_ms_min=1_000, retry_ms_max=2_000
+)
 
 
 class World:
@@ -58,18 +60,18 @@ class World:
     def __init__(self, keep_s: int = KEEP_S, **settings: Any) -> None:
         self.log, self.bucket = Log(), MemoryBucket()
         self.settings, self.mono_ms = replace(SETTINGS, **settings), 0
-        self.instead: Callable[[KeeperAction], ActionResult] = lambda _: None
-        self.sent: list[KeeperAction] = []
+        self.instead: Callable[[HousekeepingAction], ActionResult] = lambda _: None
+        self.sent: list[HousekeepingAction] = []
         self.notices: list[str] = []
         self._random = Random(1)
-        self._open: list[KeeperRequest] = []
+        self._open: list[HousekeepingRequest] = []
         self.restart()
         self.let_lead("a")
         self.log.write(bucket_put(BucketRow(self.bucket.url, keep_s), None))
         self.set_storage(THRESHOLD, is_moving=False)
 
     def restart(self) -> None:
-        self.keeper, self._open = BucketKeeper(self.settings, self._random), []
+        self.housekeeping, self._open = BucketHousekeeping(self.settings, self._random), []
 
     def run(self, seconds: float, tick_ms: int = 100) -> None:
         for _ in range(round(1_000 * seconds / tick_ms)):
@@ -77,8 +79,10 @@ class World:
             self.log.clock_ms += tick_ms
             requests, self._open = self._open, []
             for number, _, actions in requests:
-                self._handle(KeeperResults(number, [self._perform(action) for action in actions]))
-            self._handle(KeeperTick())
+                self._handle(
+                    HousekeepingResults(number, [self._perform(action) for action in actions])
+                )
+            self._handle(HousekeepingTick())
 
     def until(self, is_true: Callable[[], object], seconds: float = 3 * KEEP_S) -> float:
         """Run until a condition holds. Return the seconds that have passed."""
@@ -88,16 +92,16 @@ class World:
             self.run(0.1)
         return (self.mono_ms - began_ms) / 1_000
 
-    def _handle(self, event: KeeperTick | KeeperResults) -> None:
+    def _handle(self, event: HousekeepingTick | HousekeepingResults) -> None:
         with self.log.store.read() as txn:
             now = Now(self.mono_ms * 1_000_000, self.log.clock_ms)
-            for effect in self.keeper.handle(event, now, txn):
+            for effect in self.housekeeping.handle(event, now, txn):
                 if isinstance(effect, Notice):
                     self.notices.append(effect.kind)
                 else:
                     self._open.append(effect)
 
-    def _perform(self, action: KeeperAction) -> ActionResult:
+    def _perform(self, action: HousekeepingAction) -> ActionResult:
         self.sent.append(action)
         if (result := self.instead(action)) is not None:
             return result

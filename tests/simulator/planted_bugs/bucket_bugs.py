@@ -1,4 +1,4 @@
-"""Planted bugs of the bucket. Each changes what a keeper, a leader or a command sees or sends."""
+"""Planted bugs of the bucket. Each changes what a process or a command sees or sends."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -7,8 +7,8 @@ from typing import Any, cast
 from msgspec import structs
 
 from kvp2p.core.archive.uploader import DeleteObjects
-from kvp2p.core.bucket.housekeeping import BucketKeeper
-from kvp2p.core.bucket.housekeeping_state import CopyObject, KeeperAction, MoveValue
+from kvp2p.core.bucket.housekeeping import BucketHousekeeping
+from kvp2p.core.bucket.housekeeping_state import CopyObject, HousekeepingAction, MoveValue
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import BUCKET_KEY, bucket_put, decode_bucket_row
 from kvp2p.core.data.log_entry import KeyedRow, RowKey
@@ -20,7 +20,7 @@ from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.judge import Judgement, WriteGroup
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of
-from tests.simulator.features.bucket.hosts import Answer, KeeperHost
+from tests.simulator.features.bucket.hosts import Answer, HousekeepingHost
 from tests.simulator.features.copies.time_commands import KEEP_S, TimeCommands
 from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import MS
@@ -59,22 +59,22 @@ class CutoffIgnored(Host):
         return super().judge(changed_view(txn, row=row), group)
 
 
-class HistoryForgotten(KeeperHost):
-    """The hold lacks the time for which the history names an object [B3]."""
+class HistoryForgotten(HousekeepingHost):
+    """The grace period lacks the time for which the history names an object [B3]."""
 
-    def new_machine(self) -> BucketKeeper:
-        return BucketKeeper(replace(self.settings, history_ms=0), self.random)
+    def new_machine(self) -> BucketHousekeeping:
+        return BucketHousekeeping(replace(self.settings, history_ms=0), self.random)
 
 
 class RetentionIgnored(TimeCommands):
-    """The hold ignores the retention of the archive [B3]."""
+    """The grace period ignores the retention of the archive [B3]."""
 
     def archive_retention(self, txn: ReadTransaction) -> list[Operation]:
         return super().archive_retention(txn)[1:]
 
 
-class StopShortensHold(TimeCommands):
-    """The hold falls back when the archive stops [B11]."""
+class StopShortensGracePeriod(TimeCommands):
+    """The grace period falls back when the archive stops [B11]."""
 
     def archive_stop(self, txn: ReadTransaction) -> list[Operation]:
         operations = super().archive_stop(txn)
@@ -85,14 +85,14 @@ class StopShortensHold(TimeCommands):
         return operations
 
 
-class HoldByWallClock(KeeperHost):
-    """The keeper counts time with a wall clock, which may jump [B3]."""
+class GracePeriodByWallClock(HousekeepingHost):
+    """Housekeeping counts time with a wall clock, which may jump [B3]."""
 
     def now(self) -> Now:
         return replace(super().now(), mono_ns=self.host.now().wall_ms * MS)
 
 
-class HiddenNamespacesSkipped(KeeperHost):
+class HiddenNamespacesSkipped(HousekeepingHost):
     """The scan skips the namespaces that are deleted, but can come back [B3]."""
 
     def view(self, txn: ReadTransaction) -> ReadTransaction:
@@ -105,7 +105,7 @@ class HiddenNamespacesSkipped(KeeperHost):
         return changed_view(txn, all_rows=all_rows)
 
 
-class StaleStoreScanned(KeeperHost):
+class StaleStoreScanned(HousekeepingHost):
     """The scan reads a state of the store from before the cutoff [B3]."""
 
     _rows: list[KeyedRow] | None = None
@@ -118,10 +118,10 @@ class StaleStoreScanned(KeeperHost):
         )
 
 
-class InheritedObjectRemoved(KeeperHost):
+class InheritedObjectRemoved(HousekeepingHost):
     """A new epoch removes an inherited object from the old folder after its copy [B4]."""
 
-    def perform(self, action: KeeperAction, answer: Answer) -> None:
+    def perform(self, action: HousekeepingAction, answer: Answer) -> None:
         def copied(result: object) -> None:
             if result is None and isinstance(action, CopyObject):
                 self.perform(DeleteObjects(action.sources), lambda _: None)
@@ -130,30 +130,33 @@ class InheritedObjectRemoved(KeeperHost):
         super().perform(action, copied)
 
 
-class MoveWithoutCondition(KeeperHost):
+class MoveWithoutCondition(HousekeepingHost):
     """A move overwrites what a client has written meanwhile [B10]."""
 
-    def perform(self, action: KeeperAction, answer: Answer) -> None:
+    def perform(self, action: HousekeepingAction, answer: Answer) -> None:
         if isinstance(action, MoveValue):
             action = action._replace(put=structs.replace(action.put, condition=Condition.ALWAYS))
         super().perform(action, answer)
 
 
-class MoveDropsExpiry(KeeperHost):
+class MoveDropsExpiry(HousekeepingHost):
     """A value that is moved loses its expiry [B10]."""
 
-    def perform(self, action: KeeperAction, answer: Answer) -> None:
+    def perform(self, action: HousekeepingAction, answer: Answer) -> None:
         if isinstance(action, MoveValue):
             action = action._replace(put=structs.replace(action.put, expires_at=0))
         super().perform(action, answer)
 
 
-class FailedMoveIgnored(KeeperHost):
+class FailedMoveIgnored(HousekeepingHost):
     """A value counts as moved back although its download has failed [B10]."""
 
-    def perform(self, action: KeeperAction, answer: Answer) -> None:
+    def perform(self, action: HousekeepingAction, answer: Answer) -> None:
         def ended(result: object) -> None:
             is_hidden = isinstance(action, MoveValue) and isinstance(result, BucketError)
             answer(Outcome(Ending.ACKED) if is_hidden else result)
 
         super().perform(action, ended)
+
+
+StopShortensHold, HoldByWallClock = StopShortensGracePeriod, GracePeriodByWallClock

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from kvp2p import Client
-from kvp2p.core.bucket.housekeeping_state import KeeperSettings
+from kvp2p.core.bucket.housekeeping_state import HousekeepingSettings
 from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
 from kvp2p.core.data.row import Kind, decode_row
 from kvp2p.core.data.system_rows import namespace_key
@@ -82,16 +82,16 @@ def test_values_move_there_and_back_although_the_bucket_fails_and_the_leader_cha
 
 
 async def keep_in_haste(directory: Path, is_done: Callable[[], object]) -> None:
-    """Run a second keeper beside that of a node. It adds nothing to the time to keep."""
-    settings = KeeperSettings(history_ms=0, upload_ms=0, sweep_ms_min=100)
+    """Run housekeeping beside that of a node, with a grace period of only `keep_s`."""
+    settings = HousekeepingSettings(history_ms=0, upload_ms=0, sweep_ms_min=100)
     node = NodeClient(str(directory / SOCKET_FILE), "bucket")
     with Replica(directory) as replica:
         objects = BucketObjects(replica.store)
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run)
             writes = BucketWrites(nursery, node, objects, time.time)
-            keeper = Housekeeping(replica.store, node, objects, writes, time.time)
-            nursery.start_soon(keeper.run, settings)
+            housekeeping = Housekeeping(replica.store, node, objects, writes, time.time)
+            nursery.start_soon(housekeeping.run, settings)
             await until(is_done)
             nursery.cancel_scope.cancel()
 
@@ -99,7 +99,7 @@ async def keep_in_haste(directory: Path, is_done: Callable[[], object]) -> None:
 def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_folder(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    directory = tmp_path_factory.mktemp("keeper")
+    directory = tmp_path_factory.mktemp("housekeeping")
     (bucket := directory / "bucket").mkdir()
     with edge_cluster() as cluster:
         member, admin = cluster.member, cluster.admin

@@ -1,1 +1,1 @@
-"""Runs with values in a bucket: a keeper at each member, writers of objects, and their checks."""
+"""Runs with values in a bucket: housekeeping, writers of objects, and their checks."""

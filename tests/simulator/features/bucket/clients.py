@@ -28,7 +28,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of
 from tests.simulator.faults.all_faults import FAULTS
-from tests.simulator.features.bucket.hosts import KeeperHost
+from tests.simulator.features.bucket.hosts import HousekeepingHost
 from tests.simulator.features.feature import Stage
 from tests.simulator.observers.store_inspection import namespaces_in
 from tests.simulator.verdicts import Verdict
@@ -49,16 +49,16 @@ def storage_put(txn: ReadTransaction, namespace: StoredNamespace, threshold: int
 
 
 class BucketClients:
-    """Writes through the members of `keepers`."""
+    """Writes through the members that run the given bucket processes."""
 
-    def __init__(self, stage: Stage, keepers: list[KeeperHost], random: Random) -> None:
+    def __init__(self, stage: Stage, processes: list[HousekeepingHost], random: Random) -> None:
         self.is_stopped = False
-        self._keepers = keepers
+        self._processes = processes
         self._random = random
         # No fault of the bucket may fail a local write.
-        self._expects_acks = len(keepers) == 1 and stage.drawn.isdisjoint((*FAULTS, "quotas"))
-        self._cluster = keepers[0].cluster
-        self._promises = keepers[0].promises
+        self._expects_acks = len(processes) == 1 and stage.drawn.isdisjoint((*FAULTS, "quotas"))
+        self._cluster = processes[0].cluster
+        self._promises = processes[0].promises
         self._after = self._cluster.schedule.after
         self._numbers = count()
 
@@ -68,8 +68,8 @@ class BucketClients:
             return
         random = self._random
         self._after(random.uniform(0, 0.25) * SECOND, self.act)
-        keeper = random.choice(self._keepers)
-        with keeper.host.disk.store.read() as txn:
+        process = random.choice(self._processes)
+        with process.host.disk.store.read() as txn:
             namespaces = namespaces_in(txn)
             if not namespaces or bucket_of(txn) is None:
                 return
@@ -81,9 +81,9 @@ class BucketClients:
             is_command = namespace.namespace != LOCAL and random.random() < 0.12
             operation = self._command(txn, namespace) if is_command else None
         if operation is not None or random.random() < 0.15:
-            self._write(keeper, operation or Delete(namespace.namespace, key))
+            self._write(process, operation or Delete(namespace.namespace, key))
         else:
-            self._put(keeper, namespace, key)
+            self._put(process, namespace, key)
 
     def _command(self, txn: ReadTransaction, namespace: StoredNamespace) -> Operation:
         random = self._random
@@ -95,34 +95,34 @@ class BucketClients:
             return DeleteNamespace(namespace.namespace, is_undoable=True)
         return storage_put(txn, namespace, random.choice(_THRESHOLDS))
 
-    def _put(self, keeper: KeeperHost, namespace: StoredNamespace, key: bytes) -> None:
+    def _put(self, process: HousekeepingHost, namespace: StoredNamespace, key: bytes) -> None:
         random = self._random
         number = b"%d" % next(self._numbers)
         value = number.ljust(random.choice(_SIZES))
         metadata = random.choice((None, number))
         expires_at = 0
         if random.random() < 0.1:
-            clock_s = self._cluster.estimated_clock_ms(keeper.host) // 1_000
+            clock_s = self._cluster.estimated_clock_ms(process.host) // 1_000
             expires_at = clock_s + random.choice((15, 10_000))
         put = Put(namespace.namespace, key, value, metadata, expires_at)
         delay_s = random.choice((0, 0, 0, 0, 0, random.uniform(0, 12), None))
 
         def commit(naming: Put | BucketError) -> None:
             if isinstance(naming, Put) and delay_s is not None:
-                self._after(delay_s * SECOND, lambda: self._write(keeper, naming))
+                self._after(delay_s * SECOND, lambda: self._write(process, naming))
 
         if 0 < namespace.bucket_threshold < len(value):
-            keeper.upload(put, commit)
+            process.upload(put, commit)
         else:
-            self._write(keeper, put)
+            self._write(process, put)
 
-    def _write(self, keeper: KeeperHost, operation: Operation) -> None:
+    def _write(self, process: HousekeepingHost, operation: Operation) -> None:
         def ended(outcome: Outcome) -> None:
             self._promises.counts["writes"] += outcome.ending is Ending.ACKED
             if self._expects_acks and operation.namespace == LOCAL and outcome.code:
                 text = f"a local write ends as {outcome}"
-                self._cluster.recorder.alarm(keeper.host, "L", text, Verdict.STUCK)
+                self._cluster.recorder.alarm(process.host, "L", text, Verdict.STUCK)
 
         if not self.is_stopped:
-            keeper.host.note(f"client sends {str(operation)[:200]}")
-            keeper.write(operation, ended)
+            process.host.note(f"client sends {str(operation)[:200]}")
+            process.write(operation, ended)

@@ -1,6 +1,6 @@
-"""Values in a bucket as a feature of a run: a keeper at each member, and a bucket with faults.
+"""Values in a bucket as a feature of a run: housekeeping at each member, and a faulty bucket.
 
-Decides: the settings of the keepers, and what the operator does after the faults.
+Decides: the settings of housekeeping, and what the operator does after the faults.
 Keeps true: it reports a violation of L unless, after the faults, all moves and the copy end, and
 the epoch's folder has just the objects that rows name. `promises.py` judges all steps before.
 """
@@ -8,7 +8,7 @@ the epoch's folder has just the objects that rows name. `promises.py` judges all
 from dataclasses import replace
 from typing import Final
 
-from kvp2p.core.bucket.housekeeping_state import KeeperSettings
+from kvp2p.core.bucket.housekeeping_state import HousekeepingSettings
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.bucket_row import BucketRow, bucket_put, epoch_folder, object_names
 from kvp2p.core.data.operations import (
@@ -35,7 +35,7 @@ from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
 from tests.simulator.exemptions import Exemption
 from tests.simulator.features.archive.weather import BucketWeather, weather_kinds
 from tests.simulator.features.bucket.clients import LOCAL, MOVED, BucketClients, storage_put
-from tests.simulator.features.bucket.hosts import KeeperHost, first_of
+from tests.simulator.features.bucket.hosts import HousekeepingHost, first_of
 from tests.simulator.features.bucket.promises import BucketPromises
 from tests.simulator.features.copies.time_commands import ARCHIVE_COMMANDS, KEEP_S, TimeCommands
 from tests.simulator.features.feature import Feature, Stage
@@ -43,7 +43,7 @@ from tests.simulator.observers.store_inspection import namespaces_in
 from tests.simulator.seeds import Seeds
 from tests.simulator.world.host import Host
 
-TIDY_S_MAX: Final = 240.0  # enough for late requests, an expiry and two holds; guess
+TIDY_S_MAX: Final = 240.0  # enough for late requests, an expiry and two grace periods; guess
 
 
 class Bucket(Feature):
@@ -52,13 +52,13 @@ class Bucket(Feature):
     NAME = "bucket"
     CHANCE = 0.2
     KINDS = weather_kinds(NAME)
-    HOST_TYPES = (KeeperHost,)
+    HOST_TYPES = (HousekeepingHost,)
 
     def __init__(self, stage: Stage, seeds: Seeds) -> None:
         super().__init__(stage, seeds)
         random = seeds.random("plan")
         # Short times and small pieces, so that a run has many sweeps, each with many steps.
-        self._settings = KeeperSettings(
+        self._settings = HousekeepingSettings(
             history_ms=2_000,
             upload_ms=random.choice((200, 1_500)),
             sweep_ms_min=random.choice((500, 2_000)),
@@ -75,20 +75,20 @@ class Bucket(Feature):
         self.weather = BucketWeather(self.cluster, seeds.random("weather"))
         self.promises = BucketPromises(stage, self._settings.history_ms)
         self.counts = self.promises.counts
-        self.keepers: list[KeeperHost] = []
-        self.cluster.for_each_host(self._add_keeper)
-        self.clients = BucketClients(stage, self.keepers, seeds.random("clients"))
+        self.processes: list[HousekeepingHost] = []
+        self.cluster.for_each_host(self._add_process)
+        self.clients = BucketClients(stage, self.processes, seeds.random("clients"))
         self._operator = stage.class_of(TimeCommands)(self.cluster, seeds.random("operator"))
 
-    def _add_keeper(self, host: Host) -> None:
+    def _add_process(self, host: Host) -> None:
         def look(_batch: Batch) -> None:
             with host.disk.store.read() as txn:
                 self.promises.on_applied(host, txn)
 
-        keeper_type = self.stage.class_of(KeeperHost)
+        process_type = self.stage.class_of(HousekeepingHost)
         random = self.seeds.random(f"keeper {host.name}")
-        self.keepers.append(
-            keeper_type(self.cluster, host, self.weather, self.promises, self._settings, random)
+        self.processes.append(
+            process_type(self.cluster, host, self.weather, self.promises, self._settings, random)
         )
         host.after_each_batch(look)
 
@@ -117,7 +117,7 @@ class Bucket(Feature):
         self.weather.stop()
 
     def is_idle(self) -> bool:
-        return not self._operator.waiting and not any(keeper.waiting for keeper in self.keepers)
+        return not self._operator.waiting and not any(process.waiting for process in self.processes)
 
     def recover(self) -> None:
         cluster = self.cluster
@@ -137,8 +137,8 @@ class Bucket(Feature):
             return operations == [] and cluster.are_equal(cluster.hosts)
 
         cluster.reach("the bucket is tidy", TIDY_S_MAX, is_tidy)
-        for keeper in self.keepers:
-            keeper.rest()
+        for process in self.processes:
+            process.rest()
 
     def _remove_lists_of_copy(self, txn: ReadTransaction) -> None:
         """Do what the status advises after a disk was put back by hand [B9]."""
@@ -155,7 +155,7 @@ class Bucket(Feature):
         }
 
     def _commands(self, txn: ReadTransaction, clock_ms: int) -> list[Operation] | None:
-        """Return what an operator must do for a tidy bucket, or None if the keeper has work."""
+        """Return what an operator must do for a tidy bucket, or None if housekeeping has work."""
         bucket = self.promises.bucket
         named = set()
         commands: list[Operation] = []

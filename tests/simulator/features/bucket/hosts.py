@@ -1,8 +1,8 @@
-"""The bucket process of a simulated member: its keeper, and its uploads.
+"""The bucket process of a simulated member: its housekeeping, and its uploads.
 
-Decides: how the requests of the keeper reach the bucket and the member's process.
-Keeps true: the contract of `kvp2p/core/bucket/housekeeping.py`. A request that is on its way may still
-take effect after the process has ended.
+Decides: how the requests of housekeeping reach the bucket and the member's process.
+Keeps true: the contract of `kvp2p/core/bucket/housekeeping.py`. A request that is on its way may
+still take effect after the process has ended.
 An object has the plain value here, and a value moves back without chunks. Tests with real nodes
 cover encryption and chunks.
 """
@@ -16,16 +16,16 @@ from msgspec import structs
 from kvp2p.core.archive.uploader import DeleteObjects, ListFolder
 from kvp2p.core.bucket.housekeeping import (
     ActionResult,
-    BucketKeeper,
-    KeeperRequest,
-    KeeperResults,
-    KeeperTick,
+    BucketHousekeeping,
+    HousekeepingRequest,
+    HousekeepingResults,
+    HousekeepingTick,
 )
 from kvp2p.core.bucket.housekeeping_state import (
     CopyObject,
     GetList,
-    KeeperAction,
-    KeeperSettings,
+    HousekeepingAction,
+    HousekeepingSettings,
     MoveValue,
     PutList,
 )
@@ -53,7 +53,7 @@ Answer = Callable[[Any], None]
 def perform_in_memory(
     bucket: MemoryBucket, action: ListFolder | DeleteObjects | PutList | GetList | CopyObject
 ) -> ActionResult:
-    """Perform a request of the keeper, and return its result."""
+    """Perform a request of housekeeping, and return its result."""
     if not isinstance(action, CopyObject):
         return perform_for_sweep(bucket, KEY, action)
     content = first_of(bucket, [action.name, *action.sources])
@@ -69,7 +69,7 @@ def first_of(bucket: MemoryBucket, names: list[str]) -> bytes | ObjectDamaged:
     return next(found, ObjectDamaged("is missing"))
 
 
-class KeeperHost:
+class HousekeepingHost:
     """The bucket process of a member. It runs and pauses with the member's process."""
 
     def __init__(
@@ -78,7 +78,7 @@ class KeeperHost:
         host: Host,
         weather: BucketWeather,
         promises: BucketPromises,
-        settings: KeeperSettings,
+        settings: HousekeepingSettings,
         random: Random,
     ) -> None:
         self.cluster = cluster
@@ -87,25 +87,25 @@ class KeeperHost:
         self.promises = promises
         self.settings = settings
         self.random = random
-        self.machine: BucketKeeper | None = None
+        self.machine: BucketHousekeeping | None = None
         self.waiting = 0  # writes without an outcome
         self._life = 0  # of the member's process
         self._after = cluster.schedule.after
         self._tick()
 
-    def new_machine(self) -> BucketKeeper:
-        return BucketKeeper(self.settings, self.random)
+    def new_machine(self) -> BucketHousekeeping:
+        return BucketHousekeeping(self.settings, self.random)
 
     def rest(self) -> None:
         """Restart with the settings of a real node. So the next sweep comes after the run."""
-        self.settings = KeeperSettings()
+        self.settings = HousekeepingSettings()
         self.machine = None
 
     def now(self) -> Now:
         return Now(self.host.now().mono_ns, self.cluster.estimated_clock_ms(self.host))
 
     def view(self, txn: ReadTransaction) -> ReadTransaction:
-        """Return the store as the keeper sees it. Planted bugs override this."""
+        """Return the store as housekeeping sees it. Planted bugs override this."""
         return txn
 
     def _tick(self) -> None:
@@ -118,12 +118,14 @@ class KeeperHost:
         if host.is_alive and not host.is_paused and not is_down:
             self.machine = self.machine or self.new_machine()
             machine = self.machine  # damage may end it
-            self._handle(machine, KeeperTick())
+            self._handle(machine, HousekeepingTick())
             is_busy = machine.is_busy
         idle_s = TICK_SECONDS if host is self.cluster.recorder.last_leader else IDLE_TICK_S
         self._after((10 * BUSY_SECONDS if is_busy else idle_s) * SECOND, self._tick)
 
-    def _handle(self, machine: BucketKeeper, event: KeeperTick | KeeperResults) -> None:
+    def _handle(
+        self, machine: BucketHousekeeping, event: HousekeepingTick | HousekeepingResults
+    ) -> None:
         host = self.host
         if machine is not self.machine or not host.is_alive or host.life != self._life:
             return
@@ -136,7 +138,7 @@ class KeeperHost:
             with on_damage(self._end_process), host.disk.store.read_as_node() as txn:
                 effects = machine.handle(event, now, self.view(txn))
         except Exception as error:
-            raise MachineFailed(f"the keeper of {host.name}: {error!r}") from error
+            raise MachineFailed(f"the housekeeping of {host.name}: {error!r}") from error
         for effect in effects:
             if isinstance(effect, Notice):
                 host.note(f"> Notice {effect.kind} {effect.fields}")
@@ -146,14 +148,14 @@ class KeeperHost:
     def _end_process(self) -> None:
         self.machine = None
 
-    def _begin(self, machine: BucketKeeper, request: KeeperRequest) -> None:
+    def _begin(self, machine: BucketHousekeeping, request: HousekeepingRequest) -> None:
         results: dict[int, ActionResult] = {}
 
         def answer_at(at: int) -> Answer:
             def answer(result: ActionResult) -> None:
                 results[at] = result
                 if len(results) == len(request.actions):
-                    event = KeeperResults(
+                    event = HousekeepingResults(
                         request.number, [results[index] for index in sorted(results)]
                     )
                     self._after(0, lambda: self._handle(machine, event))
@@ -164,8 +166,8 @@ class KeeperHost:
             self.host.note(f"keeper sends {type(action).__name__} {str(action)[:400]}")
             self.perform(action, answer_at(at))
 
-    def perform(self, action: KeeperAction, answer: Answer) -> None:
-        """Begin an action of the keeper."""
+    def perform(self, action: HousekeepingAction, answer: Answer) -> None:
+        """Begin an action of housekeeping."""
         if isinstance(action, Put):
             self.write(action, answer)
         elif isinstance(action, MoveValue):
@@ -240,3 +242,6 @@ class KeeperHost:
 
         self.waiting += 1
         self.cluster.write(host, operation, on_outcome=ended)
+
+
+KeeperHost = HousekeepingHost

@@ -1,8 +1,8 @@
-"""Judges a run by `explanation/object-stores.md`. It uses none of the keeper's state.
+"""Judges a run by `explanation/object-stores.md`. It uses no state of the housekeeping machine.
 
 Keeps true: it reports a violation unless all of this holds.
 * B2: the bucket has the object of each row when that row is committed.
-* B3: an object is deleted only after no row has named it for the whole hold, in true time.
+* B3: an object is deleted only after no row has named it for the whole grace period, in true time.
 * B4: an epoch changes only its own folder. Once it shows `is_copied`, the folder has all its
   objects.
 * B10: a move keeps the value, the metadata and the expiry that its key has at that moment. A local
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvp2p.core.archive.uploader import DeleteObjects
-from kvp2p.core.bucket.housekeeping_state import CopyObject, KeeperAction, PutList
+from kvp2p.core.bucket.housekeeping_state import CopyObject, HousekeepingAction, PutList
 from kvp2p.core.bucket.promised_times import values_kept_until_ms
 from kvp2p.core.data.bucket_row import epoch_folder, object_name
 from kvp2p.core.data.log_entry import RowKey
@@ -71,8 +71,8 @@ class _EpochState:
     rows: dict[RowKey, bytes] = field(default_factory=dict)  # without tombstones
     named: set[bytes] = field(default_factory=set)
     named_until_ns: dict[bytes, int] = field(default_factory=dict)
-    hold_ns: int = 0
-    held_until_ns: dict[int, int] = field(default_factory=dict)  # each earlier hold, and its end
+    grace_ns: int = 0  # the grace period
+    grace_until_ns: dict[int, int] = field(default_factory=dict)  # the end of each earlier one
     promised: dict[bytes, list[_CopyPromise]] = field(default_factory=dict)  # by object
     retention_ns: int = 0
     consents: dict[str, tuple[Version, int]] = field(default_factory=dict)  # to a time, by marker
@@ -91,12 +91,12 @@ class BucketPromises:
         self._cluster = stage.cluster
         self._chunks = stage.uploaded
         self._history_ms = history_ms
-        self._moves: set[tuple[RowKey, bytes]] = set()  # the values that keepers have sent
+        self._moves: set[tuple[RowKey, bytes]] = set()  # the values that housekeeping has moved
         self._uploaded_ns: dict[bytes, int] = {}  # by id
         self._epochs: dict[str, _EpochState] = {}  # by folder
 
     def on_move(self, put: Put) -> None:
-        """Note a put of a keeper. No client writes a value that is this long twice."""
+        """Note the put of a move. No client writes a value that is this long twice."""
         self._moves.add((put.row_key, put.value))
 
     def on_upload(self, object_id: bytes, chunks: list[bytes]) -> None:
@@ -112,7 +112,7 @@ class BucketPromises:
             promise = _CopyPromise("a backup", txn.position, now_ns, keep_ns)
             epoch.promise(map(row_object_id, filter(is_object, rows)), promise)
 
-    def on_request(self, host: Host, folder: str, action: KeeperAction) -> None:
+    def on_request(self, host: Host, folder: str, action: HousekeepingAction) -> None:
         """Look at a request that arrives at the bucket. `folder` is that of the sender's epoch."""
         names = action.names if isinstance(action, DeleteObjects) else []
         for name in [action.name] if isinstance(action, PutList | CopyObject) else names:
@@ -130,10 +130,10 @@ class BucketPromises:
         now_ns = self._cluster.schedule.now_ns
         since_ns = epoch.named_until_ns.get(object_id, self._uploaded_ns[object_id])
         unused_ns = -math.inf if object_id in epoch.named else now_ns - since_ns
-        # A longer hold comes too late for an object whose time had come before.
-        earlier = [until_ns - since_ns >= hold for hold, until_ns in epoch.held_until_ns.items()]
-        if unused_ns < 0 or not (unused_ns >= epoch.hold_ns or any(earlier)):
-            times = f"unused for {unused_ns / SECOND} s of {epoch.hold_ns / SECOND} s"
+        # A longer grace period comes too late for an object whose time had come before.
+        earlier = [until_ns - since_ns >= grace for grace, until_ns in epoch.grace_until_ns.items()]
+        if unused_ns < 0 or not (unused_ns >= epoch.grace_ns or any(earlier)):
+            times = f"unused for {unused_ns / SECOND} s of {epoch.grace_ns / SECOND} s"
             self._alarm(host, "B3", f"deletes {object_id.hex()}, which was {times}")
         for promise in epoch.promised.get(object_id, ()):
             allowed = [
@@ -163,8 +163,8 @@ class BucketPromises:
         epoch.retention_ns = archive.retention_s * SECOND if archive else 0
         epoch.consents.setdefault(bucket.marker, (txn.position, keep_s * SECOND))
         if has_past:
-            epoch.held_until_ns[epoch.hold_ns] = now_ns
-        epoch.position, epoch.hold_ns = txn.position, keep_s * SECOND + self._history_ms * MS
+            epoch.grace_until_ns[epoch.grace_ns] = now_ns
+        epoch.position, epoch.grace_ns = txn.position, keep_s * SECOND + self._history_ms * MS
         rows = {
             (stored.namespace, key): row
             for stored in namespaces
