@@ -475,17 +475,16 @@ class SettingsInfo(Struct, kw_only=True):
     """The settings of the cluster. `voters` is their number, or their ids.
 
     `idempotency_keep_s` is how long the cluster remembers the idempotency key of a queued write.
-    The two fields after it are the shares of each account and site. Releases before 0.3 lack all
-    three.
+    The two fields after it are the shares of each account and site.
     """
 
     voters: int | list[str]
     acknowledge: str
     replace_after_s: int
     keep_deleted_s: int
-    idempotency_keep_s: int | None = None
-    idempotency_direct_max: int | None = None
-    idempotency_queued_max: int | None = None
+    idempotency_keep_s: int
+    idempotency_direct_max: int
+    idempotency_queued_max: int
 
 
 class Finalization(Struct, kw_only=True):

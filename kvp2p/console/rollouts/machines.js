@@ -11,7 +11,6 @@ const REPORT_PAGES_MAX = 64; // of 1 MiB each; a rollout reads no more
 const MESSAGE_CHARS_MAX = 1_500;
 const SITE_OF_KEY = /^([A-Za-z0-9][A-Za-z0-9._-]{0,62})\//;
 const WITH_CHANGE = ["baking", "passed", "done"];
-const CANNOT_ANSWER = ["route_not_found", "member_required"]; // a member of 0.2, or an edge
 
 const isOptionalText = (value) => value == null || isText(value);
 const isMapOf = (value, isItem) => isObject(value) && Object.values(value).every(isItem);
@@ -53,7 +52,7 @@ export async function readSites(id, signal) {
   try {
     return (await request("GET", `/sites?namespace=${id}`, options)).sites;
   } catch (error) {
-    if (!CANNOT_ANSWER.includes(error.code)) throw error;
+    if (error.code !== "member_required") throw error;
     return null;
   }
 }

@@ -429,7 +429,6 @@ METRIC_HELP: Final = {
     TOKEN_EXPIRY: (
         "When the next token or trust rule expires that members have seen within 35 days, or 0."
         " In a cluster with edges, each token counts. Those that live for at most a day never do."
-        " Missing before cluster version 3."
     ),
     "kvp2p_audit_lines_total": "Lines written to the audit log.",
     "kvp2p_audit_dropped_lines_total": "Lines missing in the audit log, because it was full.",

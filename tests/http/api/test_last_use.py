@@ -121,13 +121,9 @@ async def test_wrong_clock_of_a_gateway_hides_no_later_use(short_tmp_path: Path)
         assert await days.stored("web") == 5
 
 
-async def test_use_is_unknown_until_the_cluster_counts(short_tmp_path: Path) -> None:
+async def test_use_of_a_token_from_before_the_count_is_unknown(short_tmp_path: Path) -> None:
     async with calendar(short_tmp_path) as days:
         token = (await days.create("old"))["token"]
-        days.rest.writer.write(Put(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, b"2"))
-        days.rest.gateway.used_tokens._waiting.clear()
-        await days.use(token)
-        assert (await days.stored("old"), days.rows()) == ("unknown", {})
         days.go_to(2)
         days.rest.writer.write(Put(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, b"3"))
         assert await days.stored("old") == "unknown"

@@ -5,12 +5,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
-from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
+from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import TOKEN_PREFIXES_MAX, TOKEN_WRITE_PREFIXES_MAX
 from kvp2p.runtime.ipc import node_client
-from tests.http.api.cloudflare_rest.rig import NAMESPACE, TITLE, Rest, serving_rest
+from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
 from tests.http.api.every_route import every_route
 from tests.http.api.test_token_prefixes import TOKENS, new_token, status_of
 from tests.http.gateway.rig import request
@@ -112,24 +111,3 @@ async def test_site_keeps_its_prefixes_until_a_request_names_others(short_tmp_pa
         for invalid, message in (({"a": ["{site}"]}, "end with /"), ({"b": ["c"]}, "no right")):
             answer = await rest.client.put(SITE, json={"write": ["a"], "write_prefixes": invalid})
             assert (answer.status_code, message in answer.text) == (400, True)
-
-
-async def test_prefixes_quotas_and_grants_wait_for_finalize(short_tmp_path: Path) -> None:
-    async with serving_rest(short_tmp_path) as rest:
-        rest.writer.write(Put(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, encode_cluster_version(2)))
-        token = {"name": "a", "permissions": ["write"]}
-        made = (await rest.client.post(TOKENS, json=token)).json()
-        (await rest.client.put(SITE, json={"write": [TITLE]})).raise_for_status()
-        written_keys(rest)
-        prefixes = {"write_prefixes": {TITLE: ["a/"]}}
-        for method, path, body in (
-            ("POST", TOKENS, token | prefixes),
-            ("PUT", SITE, {"write": [TITLE], **prefixes}),
-            ("POST", f"{SITE}/grant", prefixes),
-            ("POST", f"{TOKENS}/{made['id']}/grant", {"permissions": ["read"]}),
-            ("PUT", f"/admin/v1/namespaces/{NAMESPACE.hex()}/quota", {"keys": 1}),
-            ("PUT", "/admin/v1/settings", {"idempotency_keep_s": 60}),
-        ):
-            answer = await rest.client.request(method, path, json=body)
-            assert answer.json()["error"]["code"] == "upgrade_incomplete", path
-        assert not written_keys(rest)

@@ -17,7 +17,6 @@ from starlette.responses import Response
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import admitted_key, admitted_with
 from kvp2p.core.data.idempotency import (
-    IDEMPOTENCY_CLUSTER_VERSION,
     IDEMPOTENCY_SETTINGS_KEY,
     IdempotencySettings,
     settings_in,
@@ -38,7 +37,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NodeId, version_term
 from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import no_vote_members_of, require_cluster_version, settings_of
+from kvp2p.core.state.system_state import no_vote_members_of, settings_of
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
@@ -144,9 +143,6 @@ class AdminCluster:
             puts = [_replacement(view, SETTINGS_KEY, system_rows.encode_settings(settings))]
             idempotency = _idempotency_of(txn)
             if any(name.startswith("idempotency_") for name in asked.changes()):
-                require_cluster_version(
-                    txn, IDEMPOTENCY_CLUSTER_VERSION, "a setting of idempotency keys"
-                )
                 clock_ms = int(self._permissions.replica.now() * 1_000)
                 idempotency = _changed_idempotency(idempotency, asked, clock_ms)
                 value = system_rows.encode_value(idempotency)

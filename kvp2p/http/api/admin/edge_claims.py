@@ -15,7 +15,7 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.connection import SILENT_MS
 from kvp2p.core.edges.contacts import ContactPage, LastReport
-from kvp2p.core.edges.messages import BEYOND_FORK, DISK_FULL, OutboxReason
+from kvp2p.core.edges.messages import BEYOND_FORK, DISK_FULL
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.streams import Holding
 from kvp2p.core.ids import VERSION_ZERO, Version, version_epoch
@@ -50,7 +50,6 @@ class ClusterFacts(NamedTuple):
     txn: ReadTransaction
     judge: ArrivalJudge
     position: Version | None
-    obstacles: Mapping[str, OutboxReason]  # of edges that report none
 
 
 def known_keys(signing: SigningRow | None, pages: Iterable[ContactPage]) -> dict[KeyId | None, str]:

@@ -12,12 +12,9 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
-from kvp2p.core.data.edges import sessions_key
-from kvp2p.core.data.outbox_sessions import sessions_in
 from kvp2p.core.edges.connection import SILENT_MS
 from kvp2p.core.edges.contacts import LastReport
 from kvp2p.core.edges.messages import LONG_WAITS, OutboxReason
-from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import COUNTER_MAX
 from kvp2p.http.api.admin.edge_claims import ClusterFacts
 from kvp2p.schema.admin_documents import EdgeInfo, EdgeTotals, QueueReason
@@ -39,11 +36,11 @@ def add_outbox(edge: EdgeInfo, report: LastReport | None, facts: ClusterFacts) -
     # A new epoch may have lost writes that had arrived.
     if edge.may_queue and report.shown.epoch == facts.epoch.id and not edge.beyond_fork:
         edge.arrived_until_ms = max(0, facts.clock_ms - report.silent_ms(facts.clock_ms) - age_ms)
-    if waiting and (obstacle := report.obstacle or facts.obstacles.get(edge.name)):
+    if waiting and (obstacle := report.obstacle):
         edge.wait_reason = QueueReason(code=obstacle.code, message=obstacle.message)
         verb = "waits" if _has_recent_report(edge) else "waited"
         edge.problems.append(f"its queue {verb}: {_quoted(obstacle)}")
-    if failed and (failure := report.failure or _last_refusal(edge.name, facts)):
+    if failed and (failure := report.failure):
         edge.last_failure = QueueReason(code=failure.code, message=failure.message)
         edge.problems.append(f"its last failed write: {_quoted(failure)}")
 
@@ -54,15 +51,6 @@ def _has_recent_report(edge: EdgeInfo) -> bool:
 
 def _quoted(reason: OutboxReason) -> str:
     return " ".join(filter(None, [reason.code, reason.message and repr(reason.message)]))
-
-
-def _last_refusal(name: str, facts: ClusterFacts) -> OutboxReason | None:
-    """Return what the leader has last refused. An edge of 0.2 reports no reason."""
-    row = facts.txn.row(SYSTEM_NAMESPACE, sessions_key(name))
-    runs = sessions_in(row, facts.edges[name].row.public_key).refusals
-    if not runs:
-        return None
-    return OutboxReason.of(runs[-1].code, runs[-1].message.decode(errors="ignore"))
 
 
 def add_outbox_totals(totals: EdgeTotals, edges: Sequence[EdgeInfo], names_max: int) -> None:

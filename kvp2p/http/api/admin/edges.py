@@ -37,9 +37,7 @@ from kvp2p.core.data.edges import (
     sessions_key,
     sessions_removal,
 )
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Outcome, Put
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.edges.arrival import ArrivalJudge
@@ -56,7 +54,6 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import cluster_version_of, require_cluster_version
 from kvp2p.http.api.admin.bodies import parse_request, read_request
 from kvp2p.http.api.admin.cluster import empty_response, last_leader
 from kvp2p.http.api.admin.edge_claims import ClusterFacts, add_claims, known_keys
@@ -114,15 +111,6 @@ class EdgeSurvey:
             self._judge.update(view.transaction)
         return self._directory
 
-    def has_outboxes(self) -> bool:
-        """Return whether the cluster has the version that lets edges queue writes [I13]."""
-        with self._replica.view() as view:
-            return cluster_version_of(view.transaction) >= OUTBOX_CLUSTER_VERSION
-
-    def sessions_removals(self, names: Iterable[str]) -> list[Delete]:
-        """Return the operations that remove the sessions of these edges."""
-        return [*map(sessions_removal, names)] if self.has_outboxes() else []
-
     async def survey(self, *, waits: bool = True) -> tuple[list[EdgeInfo], EdgeTotals]:
         """Return all edges, ordered by name, and their summary.
 
@@ -171,7 +159,6 @@ class EdgeSurvey:
                 txn=txn,
                 judge=self._judge,
                 position=position,
-                obstacles=dict(pair for page in pages for pair in page.obstacles),
             )
             edges = [
                 _describe(name, rows[name].row, reports.get(name), listened_ms, facts)
@@ -254,7 +241,7 @@ class EdgeSurvey:
                 for name in some
                 for operation in edge_change(name, None, rows[name].version)
             ]
-            writes += self.sessions_removals(some)
+            writes += map(sessions_removal, some)
             outcome = await self._node.submit(writes, WRITE_DEADLINE_MS, Acknowledge.MAJORITY)
             if outcome.ending is Ending.REFUSED:
                 return  # the next round decides again
@@ -462,7 +449,7 @@ class AdminEdges:
         writes = (
             revocation,
             structs.replace(removal, condition=Condition.PRESENT, if_version=None),
-            *self._survey.sessions_removals([name]),
+            sessions_removal(name),
         )
         return empty_response(await self._write(request, writes))
 
@@ -493,10 +480,6 @@ class AdminEdges:
         wanted = await read_request(request, EpochRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id
-            if not wanted.resend:
-                require_cluster_version(
-                    view.transaction, IDEMPOTENCY_CLUSTER_VERSION, "--no-resend"
-                )
         if wanted.epoch != epoch.hex():
             raise RequestError(
                 "bad_request",

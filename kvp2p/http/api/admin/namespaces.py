@@ -17,7 +17,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.operations import (
     DeleteNamespace,
     Operation,
@@ -38,7 +37,6 @@ from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId, Version, ver
 from kvp2p.core.limits import LISTED_NAMESPACES_MAX
 from kvp2p.core.state.quotas import usage_of_totals
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_under
-from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
@@ -154,7 +152,6 @@ class AdminNamespaces:
         )
 
         def changed(txn: ReadTransaction) -> list[Operation]:
-            require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "the quota of a namespace")
             stored, version = _stored(txn, found.namespace)
             return [system_rows.namespace_put(with_values(stored, **fields), version)]
 

@@ -20,10 +20,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms
-from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Outcome, Put, write_bytes
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.data.provenance import Provenance
 from kvp2p.core.data.row import row_expires_at, row_version
 from kvp2p.core.data.sites import (
@@ -41,7 +39,6 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, SITES_MAX
 from kvp2p.core.state.store_port import system_rows_under
-from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response
 from kvp2p.http.api.admin.edges import EdgeSurvey
@@ -127,7 +124,7 @@ class AdminSites:
             named = {name: _named_rights(rights) for name, rights in wanted.items()}
             guarded(request).subject = json.dumps(named)  # `site.set` names all rights
         for name, rights in wanted.items():
-            self._require_valid(name, rights)
+            _require_valid(name, rights)
             if asked[name].queue is UNSET:
                 _require_no_withdrawal(name, directory.rights_of(name), rights)
         if len(directory.sites) + sum(name not in directory.sites for name in wanted) > SITES_MAX:
@@ -144,16 +141,6 @@ class AdminSites:
         if writes:
             require_acked(await self._write(request, writes))
         return [_describe(name, rights, directory) for name, rights in wanted.items()]
-
-    def _require_valid(self, name: str, rights: Rights) -> None:
-        if reason := rights.why_invalid():
-            raise RequestError("bad_request", f"the site {name} is invalid: {reason}")
-        with self._permissions.replica.view() as view:
-            txn = view.transaction
-            if rights.queue:
-                require_cluster_version(txn, OUTBOX_CLUSTER_VERSION, "the right to queue writes")
-            if rights.write_prefixes:
-                require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "a write prefix")
 
     async def remove(self, request: Request) -> Response:
         """Remove a site that has no edges, and revoke its join tokens."""
@@ -203,6 +190,11 @@ def _named_rights(rights: Rights) -> dict[str, object]:
     return {name: patterns for name, patterns in structs.asdict(rights).items() if patterns}
 
 
+def _require_valid(name: str, rights: Rights) -> None:
+    if reason := rights.why_invalid():
+        raise RequestError("bad_request", f"the site {name} is invalid: {reason}")
+
+
 def _require_no_withdrawal(name: str, before: Rights, after: Rights) -> None:
     """Refuse to withdraw a pattern from a site that may queue, for a request without `queue`.
 
@@ -217,8 +209,7 @@ def _require_no_withdrawal(name: str, before: Rights, after: Rights) -> None:
         raise RequestError(
             "bad_request",
             f"the site {name} would keep its right to queue writes, so its edges might still read "
-            "and write what this request withdraws; nothing was changed. Send `queue` too, with a "
-            "client of 0.2.0 or later",
+            "and write what this request withdraws; nothing was changed. Send `queue` too",
         )
 
 

@@ -23,7 +23,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.core.data import system_rows
-from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import EDGE_PREFIX
 from kvp2p.core.data.operations import Acknowledge, Condition, Operation, Outcome, Put
 from kvp2p.core.data.row import is_value, row_body, row_version
@@ -41,7 +40,6 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.accounts import account_info, find_account
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
@@ -136,7 +134,6 @@ class AdminTokens:
         changed: list[Token] = []
 
         def change(txn: ReadTransaction) -> list[Operation]:
-            require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "adding rights to a token")
             token, version = _administered_token(txn, caller, token_id)
             if token.rule:  # `kvp2p access` shows only the rights of the rule
                 message = f"this token is from the trust rule {token.rule}; add another rule"
@@ -232,8 +229,6 @@ def new_token(
     `system_rows.Token` explains the parameters. Raises RequestError if the name or the rights are
     invalid, or the token would have more than `parent`. The leader checks the number of tokens.
     """
-    if rights.write_prefixes:
-        require_cluster_version(view.transaction, ACCESS_CLUSTER_VERSION, "a write prefix")
     text = f"kv_{secrets.token_urlsafe(32)}"
     token_hash = system_rows.hash_token(text)
     without_rights = Token(

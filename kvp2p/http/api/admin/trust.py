@@ -19,7 +19,6 @@ from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION
 from kvp2p.core.data.edges import NAME_PATTERN, matches_title, normal_pattern
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put, unknown
 from kvp2p.core.data.system_rows import Permission, Token, token_key
@@ -28,7 +27,6 @@ from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import ID_BYTES, LOOKS_LIKE_ID, SYSTEM_NAMESPACE, NamespaceId, Version
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TRUST_RULES_MAX
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import require_cluster_version
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response
 from kvp2p.http.api.admin.permissions import ClusterPermissions
@@ -84,7 +82,6 @@ class AdminTrust:
         require_acked(await self._node.read_index())  # this node may lack the latest rules
         with self._permissions.view(request, Permission.ADMIN) as (view, creator):
             txn = view.transaction
-            require_cluster_version(txn, ACCESS_CLUSTER_VERSION, "a trust rule")
             account = requested_account(view, creator, asked.account)
             _, child = new_token(view, creator, asked.name, account, TokenRights({}), 0)
             anchor = structs.replace(child, rule=asked.name, subject="")  # it keeps the names

@@ -9,10 +9,7 @@ from unittest.mock import patch
 from jwt.algorithms import RSAAlgorithm
 from msgspec import structs
 
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY
-from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.http.api.admin import revocation
 from kvp2p.runtime.tokens.token_check import _no_right
 from tests.core.data.test_system_rows import token as example_token
@@ -47,14 +44,12 @@ async def test_unsafe_or_useless_rule_is_refused(short_tmp_path: Path) -> None:
         assert code_of(await member.add()) == "rule_exists"
 
 
-async def test_only_an_admin_of_a_finalized_cluster_adds_a_rule(short_tmp_path: Path) -> None:
+async def test_only_an_admin_of_the_whole_cluster_adds_a_rule(short_tmp_path: Path) -> None:
     async with running_member(short_tmp_path) as member:
         account = (await member.client.post("/admin/v1/accounts", json={"name": "a"})).json()["id"]
         for fields in ({"account": account}, {"namespaces": ["words"]}):
             token = (await member.create_token("", **fields)).json()["token"]
             assert code_of(await member.add(token=token)) == "forbidden"
-        member.rest.writer.write(Put(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY, b"2"))
-        assert code_of(await member.add()) == "upgrade_incomplete"
 
 
 async def test_audience_defaults_to_the_cluster_and_no_secret_is_shown(
