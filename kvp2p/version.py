@@ -23,6 +23,7 @@ class VersionRange(NamedTuple):
 
 
 # The cluster version covers the rows, the messages between members, and the format of a store.
-CLUSTER_VERSIONS: Final = VersionRange(1, 4)
+# A release runs on its own version, and on that of the release before. It opens stores of all.
+CLUSTER_VERSIONS: Final = VersionRange(3, 4)
 # The edge protocol covers the links of edges, and the documents that members and edges sign.
 EDGE_PROTOCOLS: Final = VersionRange(1, 3)

@@ -458,7 +458,7 @@ def _open_tables(environment: Environment) -> None:
             found = environment.stored_format(transaction)
         # `LmdbStore` makes the stricter check for those readers that are no `Replica`.
         readonly = environment.is_readonly
-        check_format(found, where, readonly=readonly, is_replica=readonly)
+        check_format(found, where, is_replica=readonly)
         environment.open_tables(known_tables(found.version))
     except lmdb.Error as error:
         raise translate(error, environment.directory) from error

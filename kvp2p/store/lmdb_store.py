@@ -182,8 +182,7 @@ class LmdbStore:
             if not self._usable_format:
                 raise
             raise StoreBeyondRepair("the record of its format") from error  # it was intact before
-        readonly = environment.is_readonly
-        check_format(found, self.directory, readonly=readonly, is_replica=self._is_replica)
+        check_format(found, self.directory, is_replica=self._is_replica)
         missing = [name for name in known_tables(found.version) if name not in environment.tables]
         if stored and not missing:
             self._usable_format = bytes(stored)

@@ -10,11 +10,9 @@ from kvp2p.core.data.admission import Credentials
 from kvp2p.core.data.cluster_version import SHARES_CLUSTER_VERSION
 from kvp2p.core.data.edges import EdgeProgress, Enrolment
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, RowKey, Tail
 from kvp2p.core.data.messages import Member
 from kvp2p.core.data.outbox import (
-    OUTBOX_CLUSTER_VERSION,
     WRITE_ID_BYTES,
     OutboxTable,
     OutboxTotals,
@@ -51,6 +49,7 @@ from kvp2p.store.tables.history_shares import Share, stored_share
 from kvp2p.store.tables.layout import MARKER_BYTES, META, ROWS, ReadableTables, scan_rows, split_key
 from kvp2p.store.tables.meta import Decoded, Field, cached_field
 from kvp2p.store.tables.store_format import format_in
+from kvp2p.store.tables.upgrade_steps import added_tables
 
 
 class StoreReadTransaction:
@@ -292,11 +291,16 @@ class StoreReadTransaction:
 
     @property
     def has_outbox(self) -> bool:
-        return format_in(self.tables).version >= OUTBOX_CLUSTER_VERSION
+        """False only in a store of format 1, which no node of this release has run on."""
+        return self._has_table(OutboxTable.WAITING)
 
     @property
     def keeps_applied(self) -> bool:
-        return format_in(self.tables).version >= IDEMPOTENCY_CLUSTER_VERSION
+        """False only in a store below format 3, which no node of this release has run on."""
+        return self._has_table(OutboxTable.KEPT)
+
+    def _has_table(self, table: OutboxTable) -> bool:
+        return table in added_tables(format_in(self.tables).version)
 
     @property
     def outbox_totals(self) -> OutboxTotals:

@@ -1,12 +1,12 @@
-"""Upgrades an open store to the cluster version that its row `_version` names.
+"""Brings an open store to the format that its cluster version needs: a schema migration.
 
-Decides: whether a node may run on a store, and which transactions an upgrade takes.
-Keeps true
-* I13: a member does not run on a cluster version that its release lacks. An edge runs on a newer
-  one, and keeps the newest format of its release.
-* After a kill or a full disk, the same calls continue the work.
-In and out: a store that is open for writing. `tables/store_format.py` has the record, and the write
-transaction itself begins an upgrade when it stores a higher version.
+A store of any earlier release runs the steps that it lacks (`tables/upgrade_steps.py`). The first
+transaction raises the record `format` and creates the tables. Later ones rewrite records, and store
+their progress. So after a kill or a full disk, the same calls continue the work. A running node
+needs no call to begin: the transaction that stores a higher version does that itself.
+
+A member does not run on a cluster version that is newer than its release [I13]. An edge does, and
+keeps the newest format of its release.
 """
 
 from kvp2p.core.errors import StoreVersionError
@@ -19,7 +19,6 @@ from kvp2p.store.tables.store_format import (
     format_for,
     format_in,
     too_new,
-    too_old,
 )
 from kvp2p.version import CLUSTER_VERSIONS
 
@@ -39,17 +38,23 @@ def require_runnable(store: LmdbStore) -> None:
         _, enrolment, _ = reader.identity, reader.enrolment, reader.edge_progress
         if version > CLUSTER_VERSIONS.newest and enrolment is None:
             raise StoreVersionError(too_new(what, version))
-        if version < CLUSTER_VERSIONS.oldest and reader.bootstrapped:
-            raise StoreVersionError(too_old(what, version))
+
+
+def is_outdated_member(store: LmdbStore) -> bool:
+    """Return whether this is a member with data in a format on which this release does not run."""
+    with store.read() as reader:
+        is_old = format_in(reader.tables).version < CLUSTER_VERSIONS.oldest
+        return is_old and reader.bootstrapped and reader.enrolment is None
 
 
 def begin_due_upgrade(store: LmdbStore) -> None:
-    """Begin the upgrade for a cluster version that an older release has stored, as on an edge.
-
-    Raises StoreFull.
-    """
+    """Begin the upgrade of a store that an older release has left. Raises StoreFull."""
     with store.read() as reader:
         version = cluster_version_of(reader.ignoring_losses())
+    if is_outdated_member(store):
+        # The release before would take its row `_version` literally, and so use other rules than
+        # this one. The newest format keeps that release out.
+        version = CLUSTER_VERSIONS.newest
     if format_for(version) > format_of(store).version:
         with store.write(may_use_reserve=True) as writer:
             begin_upgrade(writer.tables, version)

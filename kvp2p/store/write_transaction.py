@@ -661,7 +661,7 @@ class StoreWriteTransaction(StoreReadTransaction):
         is_steady = self._are_changes_steady == {True}
         self._are_changes_steady.clear()
         was_steady = self.tables.get(META, name) is not None
-        if is_steady and not was_steady and self.has_outbox:
+        if is_steady and not was_steady:
             totals = self.tables.get(layout.HASHES, SYSTEM_NAMESPACE) or b""
             self.tables.put(META, name, short_hash(totals))
         elif was_steady and not is_steady:

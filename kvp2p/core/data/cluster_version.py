@@ -1,10 +1,13 @@
 """The cluster version: the one committed number that says which formats and rules are in force.
 
-Decides: its system row. A new cluster begins with the newest version of its release. After that,
-only `kvp2p cluster finalize` raises it.
-Keeps true: I13. A member writes no row, field or message of a version above the committed one. So
-each member can go back to the release before, until the version rises.
-In and out: a number in, a write out; a row in, a number out.
+During a rolling upgrade, members of two releases share a cluster. So a member writes no row, field
+or message of a version above the committed one, and can go back to the release before [I13]. A new
+cluster begins with the newest version of its release. Only `kvp2p cluster finalize` raises it.
+
+Data from an earlier release may have a version on which this release does not run. It counts as
+the oldest supported one. The row itself stays until `finalize`: a node that changed it alone would
+have another state hash than its peers, and an edge has only rows that a member has signed.
+
 Source: the cluster versions of etcd (2.1, 2015) and CockroachDB (1.1, 2017).
 
     _version    the number, in decimal digits. Members and edges have this row. Its key is the
@@ -28,11 +31,16 @@ SHARES_CLUSTER_VERSION: Final = 4
 _DIGITS_MAX: Final = 9
 
 
-def decode_cluster_version(row: bytes | None) -> int:
-    """Return the version in a row. A missing or invalid row counts as the first version."""
+def stored_cluster_version(row: bytes | None) -> int:
+    """Return the number in a row. A missing or invalid row counts as the first version."""
     digits = row_body(row) if row is not None and is_value(row) else b""
     is_valid = digits.isdigit() and len(digits) <= _DIGITS_MAX
     return max(int(digits) if is_valid else 0, FIRST_CLUSTER_VERSION)
+
+
+def decode_cluster_version(row: bytes | None) -> int:
+    """Return the version that is in force with a row: at least the oldest supported one."""
+    return max(stored_cluster_version(row), CLUSTER_VERSIONS.oldest)
 
 
 def encode_cluster_version(version: int) -> bytes:

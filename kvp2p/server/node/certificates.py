@@ -33,6 +33,7 @@ from kvp2p.core.data.admission import (
     decode_authority,
     key_hash,
 )
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, stored_cluster_version
 from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value
 from kvp2p.core.data.operations import (
     Acknowledge,
@@ -71,6 +72,7 @@ from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.server.node.admissions import Admissions
 from kvp2p.server.node.member_driver import MS, MemberDriver
 from kvp2p.store.lmdb_store import LmdbStore
+from kvp2p.version import CLUSTER_VERSIONS
 
 # How often the node looks whether it must renew its certificate, or ask for its admission.
 CHECK_SECONDS: Final = 1.0
@@ -227,6 +229,13 @@ class Certificates:
         """The cluster version that this member has applied."""
         with self._store.read() as txn:
             return cluster_version_of(txn.ignoring_losses())
+
+    @property
+    def is_finalized(self) -> bool:
+        """Whether the stored row has a version on which this release runs."""
+        with self._store.read() as txn:
+            row = txn.ignoring_losses().row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
+            return stored_cluster_version(row) >= CLUSTER_VERSIONS.oldest
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext:
         """Return the settings for a link to a member."""

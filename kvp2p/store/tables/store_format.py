@@ -66,30 +66,18 @@ def format_in(tables: ReadableTables) -> StoreFormat:
     return msgspec.json.decode(tables.get(META, FORMAT_KEY) or b"", type=StoreFormat)
 
 
-def check_format(found: StoreFormat, where: object, *, readonly: bool, is_replica: bool) -> None:
-    """Raise StoreVersionError unless this release can use the store.
-
-    No format is too old for a writer, because it can upgrade the store.
-    """
-    what = f"the store in {where}"
+def check_format(found: StoreFormat, where: object, *, is_replica: bool) -> None:
+    """Raise StoreVersionError if the store is too new for this release. None is too old."""
     if (found.oldest_reader if is_replica else found.version) > CLUSTER_VERSIONS.newest:
-        raise StoreVersionError(too_new(what, found.version, found.made_by))
-    if readonly and found.version < CLUSTER_VERSIONS.oldest:
-        raise StoreVersionError(too_old(what, found.version))
+        raise StoreVersionError(too_new(f"the store in {where}", found.version, found.made_by))
 
 
 def too_new(what: str, version: int, made_by: str = "") -> str:
     """Return the message for a store, a backup or an object of a later cluster version."""
     wanted = f"kvp2p {made_by} or newer" if made_by else "a newer kvp2p"
-    return f"{_both_versions(what, version)}. Upgrade to {wanted}; nothing was changed"
-
-
-def too_old(what: str, version: int) -> str:
-    """Return the message for a store of a cluster version on which this release does not run."""
     return (
-        f"{_both_versions(what, version)}. First run its node with a release that supports both"
-        f" {version} and {CLUSTER_VERSIONS.oldest}, and run `kvp2p cluster finalize`; nothing was"
-        " changed"
+        f"{what} has cluster version {version}, but kvp2p {__version__} supports only"
+        f" {CLUSTER_VERSIONS}. Upgrade to {wanted}; nothing was changed"
     )
 
 
@@ -99,13 +87,6 @@ def unreleased(what: str) -> str:
         f"{what} is from a development version before kvp2p 0.1.0, which kvp2p {__version__} cannot"
         " read. Export its keys with the version that made it, and import them into a new cluster;"
         " nothing was changed"
-    )
-
-
-def _both_versions(what: str, version: int) -> str:
-    return (
-        f"{what} has cluster version {version}, but kvp2p {__version__} supports only"
-        f" {CLUSTER_VERSIONS}"
     )
 
 

@@ -9,8 +9,8 @@ In and out: `store_format.py` runs the steps. `store/DESIGN.md` says how to writ
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION, SHARES_CLUSTER_VERSION
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable
+from kvp2p.core.data.cluster_version import SHARES_CLUSTER_VERSION
+from kvp2p.core.data.outbox import OutboxTable
 from kvp2p.store.tables.layout import TABLE_NAMES, WritableTables
 
 
@@ -32,11 +32,11 @@ class UpgradeStep(NamedTuple):
 
 
 UPGRADE_STEPS: Final[dict[int, UpgradeStep]] = {
-    OUTBOX_CLUSTER_VERSION: UpgradeStep(
+    2: UpgradeStep(
         oldest_reader=1,
         tables=tuple(map(str, (OutboxTable.WAITING, OutboxTable.FAILED, OutboxTable.APPLIED))),
     ),
-    ACCESS_CLUSTER_VERSION: UpgradeStep(oldest_reader=1, tables=(str(OutboxTable.KEPT),)),
+    3: UpgradeStep(oldest_reader=1, tables=(str(OutboxTable.KEPT),)),
     # The rows that the history has stay where they are (`history_shares.py`).
     SHARES_CLUSTER_VERSION: UpgradeStep(oldest_reader=1),
 }
