@@ -294,9 +294,12 @@ class OutboxImportRequest(AdminRequest, frozen=True):
     The first four fields are from the `origin` of the export. Only an edge that the cluster does
     not know needs a `site`. With `by_title`, a write goes to the namespace that has its title now.
     Without `force`, the request fails if writes are missing, or if a right or a namespace is.
+
+    Without `public_key`, the member finds the edge by the ids of the writes, or else needs a
+    `site`. Send the `origin` of its answer with all further writes of the export.
     """
 
-    public_key: Annotated[str, _hex_digits(64)] = field(name="public_key")
+    public_key: Annotated[str, _hex_digits(64)] | None = field(name="public_key", default=None)
     cluster_id: _Id | None = field(name="cluster_id", default=None)
     contact_ms: _Milliseconds = field(name="contact_ms", default=0)
     store_format: Annotated[int, between(0, 255)] = field(name="store_format", default=0)

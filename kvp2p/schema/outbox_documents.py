@@ -76,9 +76,9 @@ class OutboxPage(Struct, kw_only=True):
 
 
 class OutboxExport(Struct, kw_only=True):
-    """The file of `kvp2p outbox export`. That of 0.2 has only `edge` and `writes`.
+    """The file of `kvp2p outbox export`.
 
-    The `applied` writes are apart, because programs for 0.2 take all `writes` for not applied.
+    A file of kvp2p 0.2 has only `edge` and `writes`, and its writes have no `namespace_id`.
     """
 
     edge: str
@@ -104,12 +104,15 @@ class OutboxImportResult(Struct, kw_only=True):
     """What became of each write of an import. `code` and `message` say why some still wait.
 
     Before the import, `missing` writes were neither in the request nor known to the cluster, and
-    the leader would have rejected some for these `problems`.
+    the leader would have rejected some for these `problems`. `caveats` say what the cluster cannot
+    judge. `origin` is the edge that the member has assumed, if the request had no `public_key`.
     """
 
     writes: list[ImportedWrite]
     missing: int
     problems: list[str]
+    caveats: list[str] = []
+    origin: OutboxOrigin | None = None
     code: str = ""
     message: str = ""
 

@@ -113,7 +113,7 @@ def export(
     else:
         _save(found, output)
     if found.origin is None and found.writes:
-        say("Warning: an import needs the key of the edge, which this export lacks. Try --dir.")
+        say("Warning: this export lacks the key of the edge, so its import may need --site.")
     if not session.as_json:
         applied = f", and {len(found.applied)} applied" if found.applied else ""
         say(f"Exported {counted(len(found.writes), 'write')} of {found.edge}{applied}.")
@@ -224,7 +224,7 @@ def _fetch_export(session: Session, state: str | None) -> OutboxExport:
     """Read the applied writes last. So a write that is applied meanwhile is not left out."""
     found = _fetch(session, state, needs_all=state is None)
     writes = {write.id: write for write in found.writes}
-    if found.origin is not None and state is None:  # an edge of 0.2 has neither
+    if state is None:
         with session.client(_RETRY_S) as client:
             for page in client.outbox(state="applied"):
                 if page.edge != found.edge:

@@ -18,17 +18,19 @@ from msgspec import structs
 from kvp2p.cli.options.files import file_or_dash, open_input
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, report, with_session
+from kvp2p.core.ids import ID_BYTES
 from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
 from kvp2p.schema.admin_requests import ExportedWriteRequest, OutboxImportRequest
 from kvp2p.schema.outbox_documents import (
     ImportedWrite,
     OutboxExport,
     OutboxImportResult,
+    OutboxOrigin,
     QueuedWrite,
 )
 from kvp2p.schema.status.lost_edges import KEEP_EXPORT_NOTE
 from kvp2p.schema.status.wording import counted
-from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
+from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.tools.output import count_progress, escaped, print_table, say
 
 _RESULTS: Final = {
@@ -71,34 +73,43 @@ def import_writes(
     later import can apply these writes. The exit code is 0 only if the whole file is in,
     and no write is missing.
 
+    An export of kvp2p 0.2 lacks the key of its edge. It needs --site if the cluster knows none
+    of its writes. The cluster then cannot judge whether it has applied them before.
+
     Examples:
       kvp2p outbox import till-1 outbox.json
       kvp2p outbox import till-9 outbox.json --site berlin
     """
     export = _read_export(file, edge)
-    assert export.origin is not None, "`_read_export` has checked that"
+    writes = sorted([*export.applied, *export.writes], key=lambda write: write.id)
+    path = f"/edges/{quote(edge, safe='')}/import"
+    origin, caveats = export.origin, list[str]()
+    if origin is None:
+        origin, caveats = _find_origin(session, path, writes, site, file)
     common = OutboxImportRequest(
-        public_key=export.origin.public_key,
-        cluster_id=export.origin.cluster_id or None,
-        contact_ms=export.origin.contact_ms,
-        store_format=export.origin.store_format,
+        public_key=origin.public_key,
+        cluster_id=origin.cluster_id or None,
+        contact_ms=origin.contact_ms,
+        store_format=origin.store_format,
         site=site,
         by_title=by_title,
         force=force,
     )
-    writes = sorted([*export.applied, *export.writes], key=lambda write: write.id)
-    path = f"/edges/{quote(edge, safe='')}/import"
     requests = list(_requests(common, writes, file))
     checks = [structs.replace(request, dry_run=True) for request in requests]
     checked = list(_send(session, path, checks, "checking"))
     missing = sum(check.missing for check in checked)
+    caveats += [caveat for check in checked for caveat in check.caveats]
+    caveats = list(dict.fromkeys(caveats))
+    for caveat in caveats:
+        say(f"Warning: {escaped(caveat)}.")
     _require_sound(checked, missing, force=force)
     try:
         answers = list(_send(session, path, requests, "importing"))
     except Failure as failure:
         failure.advice = f"A part may be done. {_AGAIN}"
         raise
-    _report(session, edge, writes, answers, missing)
+    _report(session, edge, writes, answers, missing=missing, caveats=caveats)
 
 
 def _read_export(file: Path, edge: str) -> OutboxExport:
@@ -110,12 +121,24 @@ def _read_export(file: Path, edge: str) -> OutboxExport:
             usage(f"{file} is not the output of `kvp2p outbox export`: {error}")
     if export.edge != edge:
         usage(f"{file} is the export of {export.edge[:80]!r}, not of {edge}; nothing was sent")
-    if export.origin is None:
-        usage(
-            f"{file} lacks the key of its edge, as each export of kvp2p 0.2 does. Run `kvp2p "
-            "outbox export --dir DIR` with this release, which also reads the stores of 0.2"
-        )
     return export
+
+
+def _find_origin(
+    session: Session, path: str, writes: list[QueuedWrite], site: str | None, file: Path
+) -> tuple[OutboxOrigin, list[str]]:
+    """Ask a member which edge has written an export without an origin. Also return the caveats.
+
+    The member recognizes the edge by a session, which is the first part of an id. So one request
+    has an id of each session, and all parts of the file then count for the same edge.
+    """
+    last_ids = {write.id[: 2 * ID_BYTES]: write.id for write in writes}
+    samples = [QueuedWrite(id=last, state="unknown") for last in last_ids.values()]
+    question = next(_requests(OutboxImportRequest(site=site, dry_run=True), samples, file))
+    answer = session.ask(OutboxImportResult, "POST", path, question)
+    if answer.origin is None:
+        raise refused("refused", f"the member has not found the edge of {file}; nothing was sent")
+    return answer.origin, answer.caveats
 
 
 def _requests(
@@ -183,7 +206,9 @@ def _report(
     edge: str,
     writes: list[QueuedWrite],
     answers: list[OutboxImportResult],
+    *,
     missing: int,
+    caveats: list[str],
 ) -> None:
     results = [result for answer in answers for result in answer.writes]
     failed = [
@@ -198,6 +223,7 @@ def _report(
         **{name: counts[name] for name in _RESULTS},
         "missing": missing,
         "failed": failed,
+        "caveats": caveats,
     }
     parts = [f"{counts[name]} {text}" for name, text in _RESULTS.items() if counts[name]]
     summary = f"{counted(len(writes), 'write')} of {edge}{': ' * bool(parts)}{', '.join(parts)}"

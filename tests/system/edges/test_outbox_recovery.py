@@ -435,7 +435,6 @@ def test_import_checks_the_whole_file_before_it_uses_any_id(
 
     elsewhere = document["origin"] | {"cluster_id": "ab" * 16}
     moved = last | {"namespace_id": "ab" * 16}
-    assert "export of kvp2p 0.2" in send(first, origin=None, status=2)
     assert "another cluster" in send(first, origin=elsewhere)
     assert "lacks 1 write " in send([*first[:-1], last])
     assert "add --by-title" in send([*first, moved])
@@ -449,6 +448,24 @@ def test_import_checks_the_whole_file_before_it_uses_any_id(
     assert f"{count - 3} applied now, 1 rejected" in said
     assert (sold(member), member.ask("GET", "/v1/secrets/sold").status) == (count - 3, 404)
     assert "1 cannot be judged" in send(first[:1], status=4)
+
+
+def test_export_of_0_2_counts_once_and_says_what_cannot_be_judged(
+    cluster: EdgeCluster, tmp_path: Path
+) -> None:
+    member, file = cluster.member, tmp_path / "outbox.json"
+    sale = {"state": "waiting", "operations": json.loads(SALE), "queued_at_ms": 1}
+    writes = [
+        sale | {"id": f"{'01' * 16}{number:016x}", "namespace": namespace}
+        for number, namespace in enumerate(("menu", cluster.menu), 1)
+    ]
+    file.write_text(json.dumps({"edge": "till", "writes": writes}))
+    assert "--site" in imported(member, "till", file, status=3)
+    assert sold(member) == 0
+    said = imported(member, "till", file, "--site", "shop")
+    assert re.search("(?s)cannot judge whether it has applied.*their titles.*2 applied now", said)
+    assert "2 already applied" in imported(member, "till", file)
+    assert sold(member) == 2
 
 
 @pytest.mark.exhaustive

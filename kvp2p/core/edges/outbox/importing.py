@@ -3,7 +3,8 @@
 Decides: which writes of an export are sent, what became of each, and what speaks against an import.
 Keeps true
 * O2: only the leader's sessions decide whether a write is new. So an import may be repeated, and
-  the edge may send the same writes.
+  the edge may send the same writes. If the cluster may have lost the sessions, the operator must
+  name the site, and gets a caveat.
 * O3: a write counts as applied only if a committed row proves that.
 * A write that has failed at its edge is not sent, because its caller may have acted on that.
 In and out: the host calls `check` once. Then it repeats `settle` and `next_batch`, and submits each
@@ -12,6 +13,7 @@ batch, until none is left or the leader refuses one.
 
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
+from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from msgspec import structs
@@ -24,7 +26,6 @@ from kvp2p.core.data.edges import (
     sessions_key,
 )
 from kvp2p.core.data.idempotency import (
-    IDEMPOTENCY_CLUSTER_VERSION,
     IdempotencyRecord,
     decode_record,
     fingerprint_of,
@@ -48,17 +49,39 @@ from kvp2p.core.data.outbox_sessions import SessionsRow, sessions_in
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import FIRST_EPOCH, IDEMPOTENCY_NAMESPACE, SYSTEM_NAMESPACE, VERSION_ZERO
+from kvp2p.core.ids import (
+    FIRST_EPOCH,
+    IDEMPOTENCY_NAMESPACE,
+    SYSTEM_NAMESPACE,
+    VERSION_ZERO,
+    NamespaceId,
+)
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX, OUTBOX_REMOVED_S
 from kvp2p.core.state.judge_queued import site_refusal
-from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import cluster_version_of, require_cluster_version
+from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
+from kvp2p.core.state.system_state import cluster_version_of
 
 _FORGOTTEN: Final = "the cluster no longer knows whether it was applied. It is not sent again"
+# Stands for the namespace of a write whose export has only a title. No namespace has this id.
+KNOWN_BY_TITLE: Final = NamespaceId(b"known by a title")
+# An edge with an older store may have been removed by a cluster that did not keep its sessions.
+_KEPT_SESSIONS_FORMAT: Final = 3
+_MAY_COUNT_TWICE: Final = (
+    "the cluster has no record of these writes, so it cannot judge whether it has applied some "
+    "before. They count twice if their edge had sent them without getting an answer, and was then "
+    f"removed or replaced under kvp2p 0.2, or over {OUTBOX_REMOVED_S // 86_400} days ago"
+)
+_TITLES_ASSUMED: Final = (
+    "the export names namespaces only by their titles, so the cluster cannot judge whether a title "
+    "has passed to another namespace. The writes go to those that have the titles now"
+)
 
 
 class ExportedEdge(NamedTuple):
-    """The edge of an export. The operator names a `site` if the cluster lacks the edge."""
+    """The edge of an export. The operator names a `site` if the cluster lacks the edge.
+
+    `public_key` is empty if the export has no origin: it is from kvp2p 0.2, or from a damaged disk.
+    """
 
     name: str
     public_key: bytes
@@ -93,7 +116,10 @@ class Objections(NamedTuple):
 
 
 class OutboxImport:
-    """The import of some writes of one edge. `results` has them in the order of their ids."""
+    """The import of some writes of one edge. `results` has them in the order of their ids.
+
+    After `check`, `edge` has a key, and `caveats` says what the cluster cannot judge.
+    """
 
     def __init__(
         self, edge: ExportedEdge, entries: Mapping[WriteId, OutboxEntry], directory: Directory
@@ -102,9 +128,10 @@ class OutboxImport:
         self._directory = directory
         self.entries = dict(sorted(entries.items()))
         self.results = dict.fromkeys(self.entries, ImportResult(Result.WAITING))
-        self._edge = edge
+        self.caveats: list[str] = []
+        self.edge = edge
         self._epoch = FIRST_EPOCH
-        self._cluster_version = IDEMPOTENCY_CLUSTER_VERSION
+        self._cluster_version = 0  # until `settle` reads it
         self._sent: set[WriteId] = set()
 
     def _waiting(self) -> list[WriteId]:
@@ -112,13 +139,74 @@ class OutboxImport:
 
     def _sessions(self, txn: ReadTransaction) -> SessionsRow | None:
         """Return the sessions that the leader will use, with the site of the edge."""
-        name, public_key = self._edge.name, self._edge.public_key
+        name, public_key = self.edge.name, self.edge.public_key
         edge = decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(name)), EdgeRow)
         if edge is not None and edge.public_key == public_key:
             row = sessions_in(txn.row(SYSTEM_NAMESPACE, sessions_key(name)), public_key)
             return structs.replace(row, site=edge.site)
         removed = txn.row(SYSTEM_NAMESPACE, removed_sessions_key(name, public_key))
         return decode_row_value(removed, SessionsRow)
+
+    def _find_edge(self, txn: ReadTransaction, clock_ms: int) -> ExportedEdge:
+        """Return the edge of an export that lacks its key. Raises RequestError.
+
+        Several machines may have had the name. A session id is random, so a row that has a session
+        of the export proves which one it was. Otherwise the operator must name the site.
+        """
+        edge = self.edge
+        machines = list(_machines_named(txn, edge.name))
+        sessions = {split_write_id(write)[0] for write in self.entries}
+        for row in machines:
+            if any(known.session in sessions for known in row.sessions):
+                return edge._replace(public_key=row.public_key)
+        if not edge.site:
+            sites = " or ".join(sorted({row.site for row in machines}))
+            raise self._needs_site(f" ({edge.name} has belonged to {sites})" if sites else "")
+        self.caveats.append(_MAY_COUNT_TWICE)
+        # First comes a machine that may have dropped a session: those writes are then not sent.
+        # Next comes the present edge, because only that can still send the same writes itself.
+        machines.sort(key=lambda row: (all(map(row.progress_of, sessions)), row.site != edge.site))
+        if machines:
+            return edge._replace(public_key=machines[0].public_key)
+        # The key only names the row of the sessions. A repeated import finds that row above.
+        stand_in = blake2b(edge.name.encode(), digest_size=32).digest()
+        return edge._replace(public_key=stand_in, contact_ms=clock_ms)
+
+    def _needs_site(self, hint: str = "") -> RequestError:
+        return RequestError(
+            "edge_not_found",
+            f"{_MAY_COUNT_TWICE}. To import them all the same, name the site with --site{hint}",
+        )
+
+    def _find_namespaces(self, txn: ReadTransaction, site: str) -> None:
+        """Address the writes that have only a title. Raises RequestError if that is ambiguous."""
+        untargeted = {
+            write: entry
+            for write, entry in self.entries.items()
+            if entry.operations and entry.operations[0].namespace == KNOWN_BY_TITLE
+        }
+        if not untargeted:
+            return
+        self.caveats.append(_TITLES_ASSUMED)
+        titles = {entry.operations[0].by_title for entry in untargeted.values()}
+        found = {title: self._namespace_titled(txn, title, site) for title in sorted(titles)}
+        for write, entry in untargeted.items():
+            self.entries[write] = _moved(entry, found[entry.operations[0].by_title])
+
+    def _namespace_titled(self, txn: ReadTransaction, title: str, site: str) -> NamespaceId:
+        """Each account has its own titles. So prefer the namespace that the site may queue to."""
+        directory = self._directory
+        directory.update(txn)
+        rights = directory.rights_of(site)
+        titled = [stored for stored in directory.namespaces.values() if stored.title == title]
+        granted = [stored for stored in titled if rights.may_queue(stored, txn.identity.account)]
+        if len(granted) > 1:
+            raise RequestError(
+                "bad_request",
+                f"the site {site} may queue to {len(granted)} namespaces with the title "
+                f"{title[:80]!r}. Add the right `namespace_id` to each such write in the file",
+            )
+        return next((stored.namespace for stored in granted or titled), KNOWN_BY_TITLE)
 
     def follow_titles(self, txn: ReadTransaction) -> None:
         """Address each write that has a title to the namespace that has this title now."""
@@ -132,8 +220,7 @@ class OutboxImport:
             account = accounts.get(entry.operations[0].namespace, txn.identity.account)
             namespace = by_title.get((account, entry.operations[0].by_title))
             if namespace and not _has_applied_copy(txn, entry):
-                moved = (structs.replace(part, namespace=namespace) for part in entry.operations)
-                self.entries[write] = structs.replace(entry, operations=tuple(moved))
+                self.entries[write] = _moved(entry, namespace)
 
     def check(
         self, txn: ReadTransaction, clock_ms: int, after: WriteId = NO_WRITE_ID
@@ -142,11 +229,13 @@ class OutboxImport:
 
         Raises RequestError if the cluster cannot judge the writes of this edge.
         """
-        require_cluster_version(txn, IDEMPOTENCY_CLUSTER_VERSION, "the import of an outbox")
+        if not self.edge.public_key:
+            self.edge = self._find_edge(txn, clock_ms)
         row = self._sessions(txn) or self._first_sessions(clock_ms)
-        if self._edge.site not in ("", row.site):
-            message = f"{self._edge.name} belongs to the site {row.site}; do not name a site"
+        if self.edge.site not in ("", row.site):
+            message = f"{self.edge.name} belongs to the site {row.site}; do not name a site"
             raise RequestError("bad_request", message)
+        self._find_namespaces(txn, row.site)
         missing = 0
         for write, entry in self.entries.items():
             session, number = split_write_id(write)
@@ -162,10 +251,13 @@ class OutboxImport:
 
     def _first_sessions(self, clock_ms: int) -> SessionsRow:
         """Return the sessions of an edge that this log never had. Raises RequestError."""
-        edge = self._edge
-        is_recent = clock_ms < edge.contact_ms + 1_000 * OUTBOX_REMOVED_S
-        if edge.store_format < IDEMPOTENCY_CLUSTER_VERSION or not is_recent:
+        edge = self.edge
+        if clock_ms >= edge.contact_ms + 1_000 * OUTBOX_REMOVED_S:
             raise self._too_late()
+        if edge.store_format < _KEPT_SESSIONS_FORMAT:
+            if not edge.site:
+                raise self._needs_site()
+            self.caveats.append(_MAY_COUNT_TWICE)
         if not edge.site:
             raise RequestError(
                 "edge_not_found",
@@ -177,9 +269,9 @@ class OutboxImport:
     def _too_late(self) -> RequestError:
         return RequestError(
             "edge_not_found",
-            f"the cluster cannot judge which writes of {self._edge.name} it has applied. It knows "
-            f"that for {OUTBOX_REMOVED_S // 86_400} days after the removal of an edge, and only "
-            "from cluster version 3 on. Check their keys, and repeat the missing ones by hand",
+            f"the cluster cannot judge which writes of {self.edge.name} it has applied. It knows "
+            f"that for {OUTBOX_REMOVED_S // 86_400} days after the removal of an edge. Check "
+            "their keys, and repeat the missing ones by hand",
         )
 
     def _problems(self, txn: ReadTransaction, site: str) -> Iterator[str]:
@@ -210,7 +302,7 @@ class OutboxImport:
     def settle(self, txn: ReadTransaction) -> list[WriteId]:
         """Note the results that a store proves. Return the sent writes that have got theirs."""
         self._epoch, self._cluster_version = txn.epoch.id, cluster_version_of(txn)
-        row = self._sessions(txn) or SessionsRow(self._edge.public_key)
+        row = self._sessions(txn) or SessionsRow(self.edge.public_key)
         waiting = self._waiting()
         for write in waiting:
             end = self._result_by_id(txn, row, write)
@@ -254,7 +346,7 @@ class OutboxImport:
                 break
             entries.append(self.entries[write])
             self._sent.add(write)
-        edge = self._edge
+        edge = self.edge
         head = OutboxHeadV3(
             edge=edge.name,
             public_key=edge.public_key,
@@ -268,6 +360,20 @@ class OutboxImport:
         times_ms = [entry.first_commit_ms for entry in entries]
         head = with_first_commits(head, times_ms, self._cluster_version)
         return head, *(operation for entry in entries for operation in entry.operations)
+
+
+def _machines_named(txn: ReadTransaction, name: str) -> Iterator[SessionsRow]:
+    """Yield the sessions and the site of the edge with a name, and then those of earlier ones."""
+    if (edge := decode_row_value(txn.row(SYSTEM_NAMESPACE, edge_key(name)), EdgeRow)) is not None:
+        present = sessions_in(txn.row(SYSTEM_NAMESPACE, sessions_key(name)), edge.public_key)
+        yield structs.replace(present, site=edge.site)
+    removed = system_rows_under(txn, removed_sessions_key(name, b""))
+    yield from filter(None, (decode_row_value(row, SessionsRow) for _, row in removed))
+
+
+def _moved(entry: OutboxEntry, namespace: NamespaceId) -> OutboxEntry:
+    operations = (structs.replace(part, namespace=namespace) for part in entry.operations)
+    return structs.replace(entry, operations=tuple(operations))
 
 
 def _has_applied_copy(txn: ReadTransaction, entry: OutboxEntry) -> bool:

@@ -24,7 +24,7 @@ from kvp2p.core.data.outbox import (
     split_write_id,
 )
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.edges.outbox.importing import ExportedEdge, OutboxImport
+from kvp2p.core.edges.outbox.importing import KNOWN_BY_TITLE, ExportedEdge, OutboxImport
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import AccountId, NamespaceId, Version
@@ -37,7 +37,7 @@ from kvp2p.http.json_operations import atomic_operations
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_requests import ExportedWriteRequest, OutboxImportRequest
 from kvp2p.schema.error_statuses import ERROR_STATUSES
-from kvp2p.schema.outbox_documents import ImportedWrite, OutboxImportResult
+from kvp2p.schema.outbox_documents import ImportedWrite, OutboxImportResult, OutboxOrigin
 
 _CODE_OF_STATE = {"rejected": "rejected", "unknown": UNKNOWN_CODE}
 
@@ -74,7 +74,7 @@ class AdminOutboxImport:
                 raise RequestError("bad_request", "the export is from another cluster")
             edge = ExportedEdge(
                 name=name,
-                public_key=bytes.fromhex(asked.public_key),
+                public_key=bytes.fromhex(asked.public_key or ""),
                 contact_ms=asked.contact_ms,
                 store_format=asked.store_format,
                 site=asked.site or "",
@@ -88,6 +88,13 @@ class AdminOutboxImport:
             if asked.by_title:
                 work.follow_titles(txn)
             missing, problems = work.check(txn, int(self._permissions.replica.now() * 1_000), after)
+            origin = OutboxOrigin(
+                cluster_id=txn.identity.cluster.hex(),
+                site=work.edge.site,
+                public_key=work.edge.public_key.hex(),
+                contact_ms=work.edge.contact_ms,
+                store_format=work.edge.store_format,
+            )
         if (missing or problems) and not (asked.force or asked.dry_run):
             problem = problems[0] if problems else "earlier writes of the edge are missing"
             raise RequestError("bad_request", f"{problem}; nothing was sent. Mend it, or use force")
@@ -104,6 +111,8 @@ class AdminOutboxImport:
                 writes=writes,
                 missing=missing,
                 problems=problems,
+                caveats=work.caveats,
+                origin=None if asked.public_key else origin,
                 code=end.code,
                 message=end.message,
             )
@@ -129,22 +138,30 @@ class AdminOutboxImport:
                 return Outcome(Ending.REFUSED, "not_caught_up", "this member is behind the leader")
 
 
+def _namespace_of(write: ExportedWriteRequest) -> tuple[NamespaceId, str]:
+    """Return the id of the namespace, and its title if the caller has named that."""
+    named = write.namespace or ""
+    digits = write.namespace_id or (named if re.fullmatch("[0-9a-f]{32}", named) else None)
+    if digits is None:
+        return KNOWN_BY_TITLE, named
+    return NamespaceId(bytes.fromhex(digits)), "" if named == digits else named
+
+
 def _entry(write: ExportedWriteRequest, account: AccountId) -> OutboxEntry:
     """Return the entry that the edge had. A failed one is not sent, but it may have a copy."""
     code, queued = _CODE_OF_STATE.get(write.state, ""), WriteId(bytes.fromhex(write.id))
     try:
         if not 1 <= split_write_id(queued)[1] <= COUNTER_MAX - OUTBOX_BATCH_WRITES_MAX:
             raise RequestError("bad_request", "no edge gives such an id")
-        if write.namespace_id is None or not write.operations:
-            raise RequestError("bad_request", "it needs namespace_id and operations")
-        namespace = NamespaceId(bytes.fromhex(write.namespace_id))
+        if not (write.namespace_id or write.namespace) or not write.operations:
+            raise RequestError("bad_request", "it needs a namespace and operations")
+        namespace, title = _namespace_of(write)
         first, *others = atomic_operations(namespace, write.operations)
     except RequestError as error:
         if code:  # damage may have destroyed its operations
             return OutboxEntry((), account, "", code=code)
         message = f"the write {write.id} is invalid: {error.message}; nothing was sent"
         raise RequestError("bad_request", message) from error
-    title = "" if write.namespace == write.namespace_id else write.namespace or ""
     key = IdempotencyKey(
         write.idempotency_key.encode(), since_ms=write.since_ms, is_retry=write.is_retry
     )

@@ -8,6 +8,7 @@ from msgspec import structs
 from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.edges import EdgeRow, edge_key, edge_put, sessions_removal
 from kvp2p.core.data.operations import (
+    CreateNamespace,
     Delete,
     Ending,
     IdempotencyKey,
@@ -17,15 +18,23 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, WriteId, write_id
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.edges.outbox.importing import ExportedEdge, Objections, OutboxImport
+from kvp2p.core.edges.outbox.importing import KNOWN_BY_TITLE, ExportedEdge, Objections, OutboxImport
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import RequestError
-from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, NamespaceId, first_stamp_at, make_version
+from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
+    AccountId,
+    EpochId,
+    NamespaceId,
+    first_stamp_at,
+    make_version,
+)
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_REMOVED_S, OUTBOX_SESSIONS_MAX
 from tests.core.edges.outbox.test_leader import KEY, SALE, LeaderOfTill, doomed, session_id
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS
 
 LOST = make_version(1, first_stamp_at(1), EpochId(b"lost"))
+NO_ORIGIN: dict[str, Any] = {"public_key": b"", "contact_ms": 0, "store_format": 0}
 Export = dict[WriteId, OutboxEntry]
 
 
@@ -165,13 +174,13 @@ def test_check_names_missing_rights_and_namespaces(office: Office) -> None:
     assert office.finish(work) == ["applied", "rejected", "rejected", "rejected"]
 
 
-def test_unknown_edge_needs_a_site_a_recent_contact_and_a_new_store(office: Office) -> None:
+def test_unknown_edge_needs_a_site_and_a_recent_contact(office: Office) -> None:
     office.set_site("other", Rights(queue=("menu",)))
     late: dict[str, Any] = {"name": "late", "site": "shop"}
     too_old_ms = office.now().wall_ms - 1_000 * OUTBOX_REMOVED_S
     for change, message in (
         ({"site": ""}, "name its site"),
-        ({"store_format": 2}, "cannot judge"),
+        ({"store_format": 2, "site": ""}, "cannot judge .* --site"),
         ({"contact_ms": too_old_ms}, "cannot judge"),
         ({"name": "till", "site": "other"}, "belongs to the site shop"),
     ):
@@ -181,9 +190,72 @@ def test_unknown_edge_needs_a_site_a_recent_contact_and_a_new_store(office: Offi
     assert office.run_import(export(entry()), name="late") == ["already_applied"]
 
 
-def test_import_waits_for_finalize() -> None:
-    with pytest.raises(RequestError, match="cluster version 3"):
-        Office().run_import(export(entry()))
+def test_unknown_edge_with_a_store_of_0_2_is_imported_with_a_caveat(office: Office) -> None:
+    work = office.begin(export(entry()), name="late", site="shop", store_format=2)
+    assert office.finish(work) == ["applied"]
+    assert "cannot judge whether it has applied" in work.caveats[0]
+
+
+@pytest.mark.parametrize("fate", ["stays", "removed", "replaced"])
+def test_export_without_a_key_is_recognized_by_a_session(office: Office, fate: str) -> None:
+    office.send(1, SALE)
+    if fate != "stays":
+        office.remove_till()
+    if fate == "replaced":
+        office.write(edge_put("till", EdgeRow(b"n" * 32, "other"), None))
+    work = office.begin(export(entry(), entry()) | export(entry(), session=2), **NO_ORIGIN)
+    assert office.finish(work) == ["already_applied", "applied", "applied"]
+    assert (work.caveats, work.edge.public_key, office.sold()) == ([], KEY, 3)
+
+
+@pytest.mark.parametrize("name", ["till", "forgotten"])
+def test_export_without_a_key_or_a_known_session_needs_a_site(office: Office, name: str) -> None:
+    entries = export(entry())
+    with pytest.raises(RequestError, match=r"cannot judge .* --site"):
+        office.run_import(entries, name=name, **NO_ORIGIN)
+    work = office.begin(entries, name=name, site="shop", **NO_ORIGIN)
+    assert office.finish(work) == ["applied"]
+    assert "cannot judge whether it has applied" in work.caveats[0]
+    assert office.run_import(entries, name=name, **NO_ORIGIN) == ["already_applied"]
+    assert office.sold() == 1
+
+
+def test_edge_that_returns_does_not_repeat_its_export_without_a_key(office: Office) -> None:
+    with pytest.raises(RequestError, match="belongs to the site shop"):
+        office.run_import(export(entry()), site="other", **NO_ORIGIN)
+    office.run_import(export(entry()), site="shop", **NO_ORIGIN)
+    office.send(1, SALE)
+    assert office.sold() == 1
+
+
+def test_export_without_a_key_is_not_sent_if_its_session_may_be_dropped(office: Office) -> None:
+    for session in range(1, OUTBOX_SESSIONS_MAX + 2):
+        office.run_import(export(entry(), session=session))
+    office.remove_till()
+    office.write(edge_put("till", EdgeRow(b"n" * 32, "shop"), None))
+    assert office.run_import(export(entry()), site="shop", **NO_ORIGIN) == ["unknown"]
+
+
+def titled(title: str) -> OutboxEntry:
+    return entry(structs.replace(SALE, namespace=KNOWN_BY_TITLE, by_title=title))
+
+
+def test_write_with_only_a_title_gets_only_the_rights_of_its_site(office: Office) -> None:
+    work = office.begin(export(titled("menu"), titled("secrets"), titled("gone")))
+    right, gone = office.check(work).problems
+    assert ("lacks a right" in right, "'gone' is missing" in gone) == (True, True)
+    assert "only by their titles" in work.caveats[0]
+    assert office.finish(work) == ["applied", "rejected", "rejected"]
+
+
+def test_title_that_the_site_may_use_in_two_accounts_is_refused(office: Office) -> None:
+    second = NamespaceId(b"2" * 16)
+    office.write(CreateNamespace(second, AccountId(b"o" * 16), "menu"))
+    assert office.run_import(export(titled("menu"))) == ["applied"]
+    office.set_site("shop", Rights(queue=("menu", second.hex())))
+    with pytest.raises(RequestError, match="2 namespaces with the title 'menu'"):
+        office.run_import(export(titled("menu"), first=2))
+    assert office.sold() == 1
 
 
 def test_write_whose_copy_was_applied_does_not_follow_its_title(office: Office) -> None:
