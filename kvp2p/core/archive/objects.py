@@ -1,5 +1,9 @@
 """The objects of an archive: their names, their contents, and how they are read from a store.
 
+An archive has *segments*, which are pieces of the committed log, and snapshots of all rows. A
+snapshot consists of *parts*, and of a *manifest* that lists them. Objects are immutable, and there
+is no index: each name has the positions of its object, so a restore can plan from listings alone.
+
     {cluster}-{epoch}/log/{hour}/{position}-{after}-{random}     a segment: (after, position]
     {cluster}-{epoch}/parts/{hour}/{after}-{after}-{random}      a part of a snapshot
     {cluster}-{epoch}/snapshots/{position}-{after}-{random}      the manifest of a snapshot
@@ -8,11 +12,13 @@ Ids and positions are in hex. `hour` counts the hours from 1970 to the first pos
 So no folder has many more than 3 600 objects. A snapshot was read while the store went from `after`
 to `position`.
 
-Decides: this layout, and where a segment or a part ends.
 Keeps true
-* A1: each name has 64 random bits, so no two PUTs use the same one.
-* A2: a segment has the written rows of consecutive positions, and all their chunks.
-* I9: an object has `bytes_max` of rows and chunks, plus one entry or one large value.
+* Each name has 64 random bits. So no two PUTs use the same one, and several members may upload at
+  once [A1].
+* A segment has the written rows of consecutive positions, and all their chunks. So a restore can
+  end at any write in it [A2].
+* An object has at most `bytes_max` of rows and chunks, plus one entry or one large value [I9].
+
 In and out: a read transaction in, contents out. The host encodes them with MessagePack.
 """
 

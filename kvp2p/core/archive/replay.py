@@ -1,8 +1,15 @@
-"""Choose the objects for a restore, and apply them to a new store.
+"""Point-in-time restore: choose the objects of an archive, and apply them to a new store.
 
-Decides: which snapshot and segments lead to a time, and at which position the replay ends.
-Keeps true: A7. The store gets the state at one position of the log, or an error is raised. Rows
-enter it through `apply_batch`, as they do from a peer.
+`plan_restore` takes the newest snapshot that is not later than the wanted time, and follows the
+names of the segments from there. If they do not lead to that time, it returns which times are
+missing. `Replay` then loads the snapshot, and replays the log up to the last write of that time.
+
+The snapshot is *fuzzy*: its parts were read at different positions, while clients wrote. So the
+replay begins at the position at which the snapshot began. Rows enter the store through
+`apply_batch`, as they do from a peer, and the newest version of each key wins.
+
+Keeps true: the store gets the state at one position of the log, or an error is raised. `Replay`
+checks this against the state hashes that the uploader has recorded [A7].
 In and out: listings in, a `RestorePlan` out. Then the contents of its objects in, in order.
 """
 

@@ -1,12 +1,25 @@
 """The machine with which a member uploads the archive, or waits to take that role over.
 
-Decides: which member uploads, when a segment or a snapshot is due, and what retention removes.
+The archive allows a point-in-time restore, even after the loss of all machines. The technique is
+log shipping with base snapshots. One member, the *uploader*, puts the newly committed entries into
+an object store about once a second, as a *segment*. It uploads a snapshot of all rows when the log
+since the last one has a gap, or costs more to replay than that snapshot. And it removes what is
+older than the retention.
+
+The system row `archive` names the uploader, and records its progress. If this row stands still
+while writes wait, another member claims the role by compare-and-swap. Two uploaders at once do no
+harm, because no object is ever overwritten.
+
 Keeps true (`DESIGN.md` has the rules)
-* A1: a PUT that has failed is repeated under a new name.
-* A3: the manifest of a snapshot follows its parts, and the log up to its end.
-* A4: progress is recorded only after the PUT has succeeded.
-* A6: objects are removed only below a floor that the leader has committed.
-* A8: an append-only archive gets no request to delete.
+* A PUT that has failed may still be stored later. So it is repeated under a new name [A1].
+* A restore relies on each manifest that it finds. So the manifest of a snapshot is uploaded after
+  its parts, and after the log up to its end [A3].
+* Members drop the entries that the row reports as uploaded. So progress is recorded only after the
+  PUT has succeeded [A4].
+* Objects are removed only below the *floor*: the start of a snapshot that is older than the
+  retention. The floor is committed first, and the leader's clock must agree with it [A6].
+* An append-only archive gets no request to delete [A8].
+
 In and out: `handle(event, now, txn)` returns effects. The host sends `UploaderTick` several times a
 second. It answers each request exactly once, in any order and within a time limit.
 
@@ -497,7 +510,8 @@ class ArchiveUploader:
                 self._advance(gap_since_ms=since_ms, gaps=(), earliest_ms=0, snapshot="")
             elif newest:
                 yield from self._raise_floor(snapshots)
-            floor = self._archive.progress.floor  # only a committed floor counts [A6]
+            # Use the committed floor, because the status and the next uploader know no other [A6].
+            floor = self._archive.progress.floor
             if floor and not self._archive.is_append_only:
                 yield from self._remove_before(Version(bytes.fromhex(floor)), snapshots)
             yield from self._sleep(self.settings.check_ms, is_hurried=False)

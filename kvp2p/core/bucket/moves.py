@@ -1,13 +1,19 @@
-"""Puts values where they belong: the move of a namespace, and the copy of inherited objects.
+"""Moves the values of a namespace to or from the bucket, and copies the objects of earlier epochs.
 
-Decides: which rows need work, what is repeated after a failure, and when the work is finished.
+Both are online migrations: they run in the background while clients write. When an operator changes
+the storage of a namespace, its existing values are in the wrong place (`NamespaceMove`). After a
+restore or a forced leader, rows name objects in the folders of earlier epochs, which the new epoch
+only inherits (`InheritedCopy`). Each migration scans the rows, handles those that need it in
+batches, and retries the failed ones after a pause. So a row that fails delays no other one.
+
 Keeps true
-* B10: a move is an ordinary put on the condition of the row's version. So it changes no value, no
-  metadata and no expiry, and a concurrent write or delete always wins.
-* B4: a copy only reads the folders of earlier epochs.
-* Work is finished only after a scan of a whole store, and after each row that it has found was
-  done or replaced. A row that fails delays no other one.
-* I9: one batch runs at a time, with a limited number of values and bytes.
+* A move writes the value again by compare-and-swap on the row's version. So it changes no value, no
+  metadata and no expiry, and a concurrent write or delete always wins [B10].
+* A copy only reads the folders of earlier epochs, because these epochs may still be in use [B4].
+* A migration ends only after a scan of a store that lacks no rows, and after each row that it has
+  found was done or replaced.
+* One batch runs at a time, with a limited number of values and bytes [I9].
+
 In and out: tasks of `housekeeping.py`. A new leader begins with a new scan.
 """
 

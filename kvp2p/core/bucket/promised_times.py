@@ -1,9 +1,14 @@
 """For how long backups and the archive can be restored, and the writes that change these times.
 
-Decides: which changes need the operator's consent, and the date that a backup states.
-Keeps true: B11. The bucket's `keep_s` is at least the archive's retention, and neither falls
-without consent. Each write here has conditions on both rows, so two commands at once keep this too.
-The end of an archive only deletes its row, and leaves `keep_s` as it is.
+A backup or an archive has only the rows of the values in the bucket, and not their objects. So it
+can be restored only while the bucket keeps these objects: for `keep_s` after they became unused.
+The date that a backup states follows from this time.
+
+Two rules protect what was promised. `keep_s` is at least the archive's retention, and neither falls
+without the operator's consent [B11]. The two settings are in different system rows. So each write
+here has conditions on both rows, and two commands at once cannot break the rules. The end of an
+archive only deletes its row, and leaves `keep_s` as it is.
+
 In and out: a transaction and the wanted row in; the operations of one write out, or RequestError.
 """
 

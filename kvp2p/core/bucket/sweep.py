@@ -1,13 +1,24 @@
-"""The sweep: it finds the objects that no row names, and removes them when their time has come.
+"""Removes unused objects from the bucket by mark and sweep, with a grace period.
 
-Decides: when a sweep is due, which objects are unused, and when they go.
+When a key is overwritten or deleted, its object stays in the bucket, because the history, a backup
+or the archive may still name it. So the leader regularly scans all rows, and marks their objects in
+a Bloom filter. It then lists the bucket, and stores the ids of the unmarked objects there, in lists
+under `unused/`. A later sweep deletes these objects, once their list is older than the grace
+period. `DESIGN.md` has the steps. A sweep may end at any of them; the next one begins anew.
+
 Keeps true
-* B2: the scan begins after the cutoff is committed, so no row can name an older object anew.
-* B3: a list gets its time after the scan that has filled it. Its objects go only after the hold,
-  after a committed decision, and if one more scan finds no row for them.
-* B4: only names in the folder of the store's epoch are written and deleted.
-* B9: a list that the row does not know stops all sweeps.
-In and out: a task of `housekeeping.py`. A sweep may end at any step. The next one begins anew.
+* An upload whose write is still on its way has no row yet, and must not be deleted. So a sweep
+  first commits a *cutoff* time, and only older objects can count as unused. From then on, the
+  leader refuses new rows that name such an object [B2].
+* The grace period of a list begins after the scan that has filled it, so it is never too short. Its
+  objects are deleted only after a committed decision, and if a new scan still finds them unused
+  [B3].
+* Another epoch may still need its objects. So a sweep writes and deletes only in the folder of its
+  own epoch [B4].
+* The name of a list is committed before the list is stored. So an unknown list shows that a copy of
+  this cluster uses the same folder. Each would delete the other's objects, so all sweeps stop [B9].
+
+In and out: a task of `housekeeping.py`.
 Source: Bloom, *Space/time trade-offs in hash coding with allowable errors* (1970).
 """
 
@@ -210,7 +221,11 @@ class _Sweep:
         return counts
 
     def _put_list(self, ids: list[bytes]) -> HousekeepingTask[None]:
-        """Store a list. First commit the name that the lists of this sweep share [B9]."""
+        """Store a list.
+
+        First commit the name that the lists of this sweep share. A list with an unknown name would
+        look like the work of a copied cluster, and stop all sweeps [B9].
+        """
         if not self._list_name:
             random = self._state.random.randbytes(8).hex()
 

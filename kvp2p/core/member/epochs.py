@@ -1,12 +1,22 @@
 """Epochs: leading without a majority, and the way back to one cluster.
 
-Decides: when this node starts a new epoch, and when it changes to the epoch of a peer.
-Keeps true: I11.
+Raft stops when a majority of the voters is lost for good. An operator can then force one node to
+lead: an *unclean leader election*. That node may lack committed writes, and the old cluster may
+still run behind a partition. So the node starts a new log with a random id, an *epoch*. The *fork*
+is the last position that both logs share. Before it forks, the node fetches what its peers have,
+their tails included. The only voter does the same by itself if its disk was replaced by an older
+copy.
+
+Two epochs are never merged. A split brain ends when the nodes of one side *rejoin*: they change to
+the other epoch. A node first saves the rows that it loses in its *journal*, for the operator.
+
+Keeps true [I11]
 * Nodes of different epochs exchange neither rows nor terms. A node closes all its links before it
   changes its epoch, so both ends of a link keep their epochs while it lasts.
 * A node changes to another epoch by itself only if it has no leader, and no data that the other
-  epoch lacks. Otherwise an operator must say so, and the journal keeps what the node loses.
+  epoch lacks. Otherwise it needs an operator's command.
 * A node takes a new disk id with each epoch, because it forgets its term and its tail.
+
 In and out: digests and admin commands in; `ForkBatch`, `JournalBatch` and `EpochBatch` out.
 """
 
@@ -353,7 +363,8 @@ class Epochs:
         return EpochId(self.shared.random.randbytes(EPOCH_BYTES))
 
     def _fork(self) -> None:
-        clock = self.shared.clock_for_fork()  # first: open links show the peers' clocks [C22]
+        # Do this while the links are open: the peers' clocks may show that this one is wrong [C22].
+        clock = self.shared.clock_for_fork()
         self._change(partial(self._store_fork, clock))
 
     def _store_fork(self, clock: LeaderClock) -> None:

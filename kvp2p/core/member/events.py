@@ -1,9 +1,11 @@
 """Events that go into a member machine, and effects that come out of it.
 
-Decides: the contract between the machine and its host: a node, the simulator or a test.
-Keeps true: I5. The host performs effects in order. The machine sends a vote or an ack only when it
-handles `Persisted`, so what it promises is durable.
-In and out: `machine.handle(event, now) -> list[Effect]`.
+The machine does no I/O itself. Its *host* does: a node, the simulator or a test. The host calls
+`machine.handle(event, now)`, and performs the returned effects in order. This module is the
+contract between the two.
+
+A vote or an ack is a promise that must survive a crash. So the machine first asks the host to
+`Persist`, and sends the promise only when it handles `Persisted` [I5].
 
 What the host promises
 * It applies `Persist` batches in order, each in one transaction, with

@@ -1,10 +1,19 @@
-"""The member machine: all its parts behind one `handle(event, now) -> list[Effect]`.
+"""The member machine: all that a member decides, behind one `handle(event, now) -> list[Effect]`.
 
-Decides: which part handles an event. Afterwards, each part may take the steps that have become
-possible (`advance`).
+A member elects a leader and commits writes by Raft, and catches up and repairs its store by gossip.
+To make that testable, the protocol is a *sans-IO* state machine: it does no I/O, and reads no
+clock. Its *host*, a node or the simulator, passes in events such as a message or a timer. It then
+performs the effects that come back, such as sending a message or storing a batch.
+
+This module only builds the parts of the machine, and routes each event to the part that handles it.
+Afterwards, each part may take the steps that have become possible (`advance`). The parts share one
+`SharedState`. `core/DESIGN.md` has a map of them.
+
 Keeps true
 * No message that `wire` has accepted makes the machine raise an exception.
-* I11. Of a peer with another epoch, only digests, rosters, questions and answers are read.
+* A peer of another epoch has another log, so its rows and terms must not get in. Of its messages,
+  only digests, rosters, questions and answers are read [I11].
+
 In and out: `events.py` describes the contract. The host calls `handle` from one task, for one event
 at a time.
 """
@@ -290,7 +299,7 @@ class MemberMachine:
             self.questions.on_answer(peer, message.number, message.document)
         elif isinstance(message, messages.LaneFragment):
             state.on_fragment(message, self.shared.now)
-        elif state.digest is not None:  # the peer has shown that it has this node's epoch
+        elif state.digest is not None:  # the peer's digest has this node's epoch
             self._on_vote_or_append(peer, message)
         elif isinstance(message, messages.ChunkPull):  # it is never repeated without an answer
             self.shared.send(peer, messages.ChunkMissing(message.chunk))

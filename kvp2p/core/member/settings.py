@@ -35,7 +35,7 @@ class ReplicaSettings:
     pull_timeout_ms: int = 5_000
     #: After this time without the requested part, a snapshot starts over.
     snapshot_timeout_ms: int = 10_000
-    #: After this time without an answer from a peer, a starting node relies on its own store [I2].
+    #: After this time without an answer from a peer, a starting node relies on its own store.
     first_contact_ms: int = 3_000
     #: A node without news from its leader waits this long, or up to two thirds longer, before it
     #: takes part in an election. A leader sends six heartbeats in this time. Use the same value on

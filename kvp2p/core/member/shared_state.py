@@ -1,10 +1,13 @@
 """State that all parts of a member machine share: clocks, timers, effects, peers and the store.
 
-Decides: how effects are collected, which timer a token belongs to, and which callback is called
-when a batch ends. This module has no rules of the protocol.
+The machine does no I/O. So a part that wants to send a message, set a timer or store a batch calls
+`SharedState`, which collects these requests as effects for the host. A timer gets a token, and a
+batch gets a ticket. When the host reports one of them back, `SharedState` finds its timer, or calls
+the callback of its batch. This module has no rules of the protocol.
+
 Keeps true
 * Effects leave in the order in which they were made.
-* Setting a timer again makes its old token invalid.
+* Setting a timer again makes its old token invalid, so the host need not cancel timers.
 * `store` and `position` describe what is durable.
 """
 
@@ -40,7 +43,7 @@ class Timer(Enum):
     FORK = auto()  # stop waiting for what peers have, and start a new epoch
     DIGEST = auto()
     ROUTE = auto()  # choose a transit peer again
-    GRACE = auto()  # pull what a peer has shown, unless it has arrived
+    GRACE = auto()  # pull what a peer has reported, unless it has arrived
     PULL = auto()  # ask another peer
     SNAPSHOT = auto()  # start over
     REPAIR = auto()  # end a round of a repair, or give up its source

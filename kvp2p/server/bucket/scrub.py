@@ -1,11 +1,16 @@
 """`kvp2p scrub --bucket`: compares the rows of a member with the objects in the bucket.
 
-Decides: what counts as damage. An *orphan*, an object that no row names, is not damage: it may
-belong to the history or to a backup, and the sweep removes it when it is no longer needed.
+Without a scrub, a lost or changed object is noticed only when it is needed. The scrub downloads the
+object of each row, decrypts it, and compares its chunks with the hashes in the row. It then lists
+the bucket to count *orphans*, objects that no row names. An orphan is not damage: it may belong to
+the history or to a backup, and the sweep removes it when it is no longer needed.
+
 Keeps true
 * Nothing is written to the bucket, and no transaction is open during a request.
-* A key that is replaced meanwhile is not reported. A recent upload is not an orphan.
-* I9: memory does not grow with the number of objects. Their ids are in a temporary file.
+* Clients may write meanwhile. A key that is replaced is not reported, and a recent upload is not an
+  orphan.
+* The ids of the objects are in a temporary file, so memory does not grow with their number [I9].
+
 In and out: a store in, a `Finding` for each damaged value and a summary out. Raises BucketError.
 """
 

@@ -1,11 +1,17 @@
 """Writes whose values go to the bucket: it uploads each value, and then passes the write on.
 
-Decides: when a value is uploaded, and when an upload is removed again.
+A committed row must never name an object that does not exist. So such a write takes a detour
+through the bucket process. The process uploads the values, replaces each by a reference to its
+object, and sends the write to the node process only after the bucket has confirmed all of these
+objects [B1].
+
 Keeps true
-* B1: a write is sent to the node process only after the bucket has confirmed all its objects.
-* I10: the write keeps its deadline. It is sent again only after the leader has refused it.
-* An object is removed here only if its write was refused. All others are left to the sweep.
-* I9: the waiting writes, the requests and their bytes are limited.
+* The write keeps its deadline, and is sent again only after the leader has refused it. So it is
+  never applied late or twice [I10].
+* An object is removed here only if its write was refused. If the outcome is unknown, a row may name
+  the object, so it is left to the sweep.
+* The waiting writes, the requests and their bytes are limited [I9].
+
 In and out: `SubmitWrite` in and `LocalOutcome` out, as on the socket of the node process. The
 sender keeps the chunks of a large value staged until it has the outcome.
 """

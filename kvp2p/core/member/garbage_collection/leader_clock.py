@@ -1,22 +1,17 @@
 """The leader's clock, which decides when values expire. Each member estimates it.
 
-Decides: the time that counts for expiry.
-Keeps true: I7. A replica never hides a value before its leader would.
-* A reading is the estimate of the leader's clock that a digest contains. The digest takes time to
-  arrive, so each reading is behind the leader's clock. The greatest of the latest readings is used,
-  because it is the least behind.
-* Between readings the estimate runs a little slower than this node's monotonic clock. It loses at
-  least as much time as two clocks drift apart, so it does not overtake the leader's clock.
-* Within a term, the estimate never steps back, so an expired value stays hidden. At the leader, the
-  estimate is the wall clock. It ignores backward steps of that clock.
-* A forward jump would hide and purge values too early, and for good. So a leader uses its wall
-  clock only within `leader_skew_ms_max` of the time that a majority of the voters has reached.
-  Otherwise it uses that time. The only voter follows a jump after CLOCK_JUMP_WAIT_MS without peers.
-  Lifetimes that it gives meanwhile count from the end of the jump, which would otherwise skip them.
-In and out: readings from digests, and this node's wall clock and monotonic clock, in; milliseconds
-since 1970 out.
-Source: Cristian, *Probabilistic clock synchronization* (1989). kvp2p uses only the lower bound of
-that method.
+If each replica used its own wall clock, one with a fast clock would hide values too early. So only
+the leader's clock counts. Each digest has its sender's estimate of that clock, a *reading*. A
+digest takes time to arrive, so a reading is a lower bound, and a member uses the greatest of the
+latest ones. Between readings, the estimate runs a little slower than the monotonic clock: it loses
+at least as much time as two clocks drift apart. So a replica never hides a value before its leader
+would [I7]. Within a term, the estimate never steps back, so an expired value stays hidden.
+
+At the leader, the estimate is the wall clock, without its backward steps. A forward jump would hide
+and purge values too early, and for good. So a leader uses its wall clock only within
+`leader_skew_ms_max` of the time that a majority of the voters has reached. Otherwise it uses that
+time. The only voter without peers follows a jump after CLOCK_JUMP_WAIT_MS. Lifetimes that it gives
+meanwhile count from the end of the jump, which would otherwise skip them.
 
 Why slower: each node sends its estimate to all peers, so readings also come from followers. If the
 estimates ran at full speed, two followers with fast clocks could push each other further and
@@ -33,6 +28,11 @@ A leader may have missed the jump of its predecessor. Its followers must not kee
 would hide new values for good. So each estimate has the term of the leader from which it comes. It
 steps back if it is far ahead of both a later term's reading and this node's wall clock. A reading
 of an earlier term causes no jump.
+
+In and out: readings from digests, and this node's wall clock and monotonic clock, in; milliseconds
+since 1970 out.
+Source: Cristian, *Probabilistic clock synchronization* (1989). kvp2p uses only the lower bound of
+that method.
 """
 
 from collections import deque
@@ -62,8 +62,8 @@ def majority_time_ms(
 ) -> int:
     """Return the latest time that the wall clocks of a majority of each group have reached.
 
-    `past_ms` is a time that the cluster's clock has shown, or 0. It stands in for each absent node,
-    and breaks a tie. So one clock that is behind cannot pull the result below it.
+    `past_ms` is a time that the cluster's clock has reached, or 0. It stands in for each absent
+    node, and breaks a tie. So one clock that is behind cannot pull the result below it.
     """
     past_ms = min(past_ms, max(walls_ms.values()))  # all clocks may have been corrected since
     medians_ms = []

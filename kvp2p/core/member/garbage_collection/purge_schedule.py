@@ -1,12 +1,18 @@
 """The purge schedule: when a leader removes tombstones and expired rows, and nodes trim their logs.
 
-Decides: the time of the next Purge, and how much of the log a node keeps.
+A delete leaves a tombstone, and an expired row is only hidden. Both are garbage that must be
+collected. On a timer, the leader looks for garbage that is older than `purge_after_ms`, and writes
+a *Purge* into the log. So all replicas remove the same rows at the same position. On the same
+timer, each node *trims* the oldest positions of its own log and history.
+
 Keeps true
-* I8. A Purge is an entry like any other, so it waits for no node. A node that has missed a purged
-  delete takes a snapshot. To make that rare, garbage stays for `purge_after_ms`.
+* A Purge is an entry like any other, so it waits for no node. A node that has missed a purged
+  delete takes a snapshot [I8]. `purge_after_ms` makes that rare.
 * A trim keeps the positions that a connected voter lacks.
-* Nothing counts as old by this node's own wall clock, or by a jump that has not settled.
-* I9. One Purge removes about PURGE_ROWS_MAX rows. If more is left, the next one follows soon.
+* A wrong clock must not remove data. So nothing counts as old by this node's own wall clock, or by
+  a recent jump of the only voter's clock (`settled_time.py`).
+* One Purge removes about PURGE_ROWS_MAX rows [I9]. If more is left, the next one follows soon.
+
 In and out: the garbage of the store in; `PurgeLimits` and `LogTrim` out.
 """
 

@@ -1,10 +1,13 @@
 """The age of writes, for Purges and for trims of the log and the history.
 
-Decides: below which stamp all writes have a given age.
-Keeps true: no write counts as older than it is. Stamps never fall [I2], so they stay ahead of a
-cluster's clock that was corrected. Their age then counts from the moment at which this process has
-seen them, by the monotonic clock. A restart begins that count again.
-In and out: the store's position and the clocks in; a stamp out.
+Each write has a *stamp* of a hybrid logical clock, so its age is usually the cluster's clock minus
+its stamp. But stamps never fall [I2]. After a clock that was far ahead is corrected, they stay in
+the future, and no write would grow old. So this module also samples the newest stamp, and counts
+its age by the monotonic clock from the moment at which this process has seen it. A restart begins
+that count again.
+
+Keeps true: no write counts as older than it is.
+In and out: the store's position and the clocks in; a stamp out, below which all writes are old.
 """
 
 from collections import deque

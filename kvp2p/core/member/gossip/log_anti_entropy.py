@@ -1,11 +1,18 @@
 """Anti-entropy: get the committed entries that this replica lacks, from any peer.
 
-Decides: when a gap is pulled, from which peer, and when only a snapshot can close it.
+New entries are pushed to each member, but a member misses some when it is down, cut off or slow. So
+members regularly exchange *digests*, short summaries with the position of their store
+(`DigestSender`). If a digest shows a later position, the member waits a moment, because the entry
+may be on its way. It then *pulls* the missing entries from a peer that has them, and asks another
+peer if that one is silent. If no peer's log reaches back far enough, it takes a snapshot
+(`snapshot_receiver.py`).
+
 Keeps true
-* I9. One pull or one snapshot is in progress at a time.
+* One pull or one snapshot is in progress at a time [I9].
 * Entries that are waiting for a slow line are not asked for again.
-In and out: digests, committed entries and PullEnd in; Pull and this node's digests out. `log.py`
-applies the entries.
+
+In and out: digests, committed entries and PullEnd in; Pull and this node's digests out.
+`raft/log.py` applies the entries.
 Source: Demers et al., *Epidemic Algorithms* (1987). Digests announce new entries, like the "I have"
 messages of Plumtree (Leitao et al. 2007). One position stands for all of them.
 """
@@ -89,7 +96,7 @@ class AntiEntropy:
         began_ns = shared.now.mono_ns - grace_ms * MS
         is_quiet = peer is None or peer.silent_ms(Lane.DATA, began_ns, shared.now) >= grace_ms
         if peer is not None and peer.committed == self.log.applying:
-            # Only other peers have shown the position. On a thin line, their short digests can
+            # Only other peers have reported the position. On a thin line, their short digests can
             # arrive well before the first fragment from the upstream.
             is_quiet = is_quiet and shared.now.mono_ns >= self._missing_ns + _FRAGMENT_MS * MS
         if self.log.applying < self._awaited and is_quiet:
@@ -98,7 +105,7 @@ class AntiEntropy:
     def pull(self, prefer: NodeId | None = None, avoid: NodeId | None = None) -> None:
         """Pull the log from where this replica's copy ends, or else start a snapshot.
 
-        The peer `prefer` is asked if it can serve the log: its latest entry has shown a gap.
+        The peer `prefer` is asked if it can serve the log: its latest entry has revealed a gap.
         `avoid` is asked only if no other can.
         """
         shared = self.shared
@@ -181,7 +188,9 @@ class AntiEntropy:
 
 
 class DigestSender:
-    """Tells the peers the state of this node. The positions of a digest are durable [I5].
+    """Tells the peers the state of this node.
+
+    A peer takes the position of a digest as committed, so a digest has only durable positions [I5].
 
     The peers that depend on it (`_depends`) get a digest every `digest_busy_ms` while data changes,
     and every `digest_idle_ms` otherwise. The others take turns, GOSSIP_PEERS in each

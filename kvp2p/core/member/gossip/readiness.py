@@ -1,12 +1,16 @@
 """Readiness: whether this replica is up to date, and how far it is behind.
 
-Decides: when a node is ready.
-* After a start it becomes ready when it has everything that its peers had at first contact, chunks
-  included, and no peer's state hash differs. If no peer answers within `first_contact_ms`, it
-  relies on its own store.
+A member answers reads from its own store, which may be far behind after a start. `/readyz` tells a
+load balancer when the member has caught up. This module decides that from the digests of peers. It
+also measures the replication lag, and the skew between this node's clock and the leader's.
+
+* After a start, a node becomes ready when it has everything that its peers had at first contact,
+  chunks included, and no peer's state hash differs. If no peer answers within `first_contact_ms`,
+  it relies on its own store.
 * After that it stays ready, even without a leader. There are two exceptions. A node whose full disk
   has no room for its peers' entries is unready until it has stored them. A node that peers refuse
   because another process has its id is unready until a peer accepts it and it has caught up.
+
 In and out: digests and positions in; results for `status` and `/readyz`, and log lines, out.
 """
 
@@ -37,7 +41,7 @@ class Readiness:
         # peers whose first digest since the start is included in `_target`
         self._counted_peers: set[NodeId] = set()
         # What this node must have to be ready: everything that its peers had at first contact, or
-        # have shown while its disk was full.
+        # have reported while its disk was full.
         self._target = VERSION_ZERO
         self._leader_position: Version | None = None
         self._current_ms = current_ms

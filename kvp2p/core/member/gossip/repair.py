@@ -1,21 +1,27 @@
 """Repair: make a damaged store equal to those of the majority, while the log goes on.
 
-A repair begins when a state hash differs, when a salvage has removed rows or chunks, or when
-`kvp2p scrub` asks for it. It works in rounds. Each round asks the peers for digests, waits, and
-then does the first step that applies:
+A disk can lose or change rows that were applied long ago, and the log does not send them again. So
+the node copies them from a peer, by anti-entropy over ranges of keys: it sends the hashes of its
+rows, and the peer answers with the ranges that differ. The state hash that a majority of the
+members has decides which store is right (`state_hashes.py`).
 
-1. *Recount*, unless the majority has this node's hash and no damage is known. The stored hash
-   covers the rows as they were written, and a recount those that exist now.
+A repair begins when a state hash differs, when a *salvage* has removed unreadable rows or chunks,
+or when `kvp2p scrub` asks for it. It works in rounds. Each round asks the peers for digests, waits,
+and then does the first step that applies:
+
+1. *Recount*: compute the state hash from the rows again, unless the majority has this node's hash
+   and no damage is known. The stored hash covers the rows as they were written, and a recount those
+   that exist now.
 2. *Copy* the lost rows from any peer, or those that differ from one with the majority's hash. Then
    recount.
 3. *End*, if no damage is left and no hash differs.
 
-Decides: when a node distrusts its store, and from which peer it takes rows.
 Keeps true
-* A node takes rows only from a peer with the majority's hash, and only if its own hash differs.
-  The exception are lost rows, which replace nothing.
+* Damage does not spread: a node takes rows only from a peer with the majority's hash, and only if
+  its own hash differs. The exception are lost rows, which replace nothing.
 * No part is applied during a snapshot, which relies on the rows that it has hashed [I6].
-* I9. One batch or one request is under way at a time.
+* One batch or one request is under way at a time [I9].
+
 In and out: `RepairStore`, digests and SnapshotPart in; DigestRequest, SnapshotRequest and batches
 out. `state/repair_rows.py` applies the batches.
 """

@@ -1,16 +1,23 @@
 """Snapshots: copies of all rows of a peer, for a node that no log can bring up to date.
 
-Decides: from which peer a snapshot is taken, and when it starts over.
+A new node, or one that was away for longer than the log reaches back, needs a state transfer. It
+asks one peer for all rows, in key order and in parts. To save traffic, each request has the hashes
+of this store's next *runs* of rows, and the peer leaves out the runs that are equal. If the peer
+falls silent or disconnects, the snapshot starts over.
+
+The snapshot is *fuzzy*: the peer goes on applying writes while it sends. So this store gets the
+position that the peer had at the *first* part. Later parts may have newer rows. These are
+*uncovered* until the log has brought the store to their position.
+
 Keeps true
-* I6. The position rises only when the last part is stored, which happens after all earlier parts
-  are durable. It becomes the peer's position at the *first* part, and not more: the peer may have
-  changed rows after it had sent them. Rows of later parts stay uncovered until the log has them.
-* I6. The peer's position is not below any row of this store, and no entry is applied meanwhile. So
-  a snapshot never brings back an older value or a deleted key.
-* I6. Each request has the hashes of this store's next rows, and the peer leaves out equal runs.
-  These rows do not change meanwhile: earlier parts change only earlier keys, or delete whole
-  namespaces. So an equal run is as good as its rows.
-* I9. The next parts are requested only when the disk keeps up.
+* The position rises only when the last part is stored, after all earlier parts are durable. So a
+  crash cannot leave a store that lacks rows of its position [I6].
+* The peer's position is not below any row of this store, and no entry is applied meanwhile. So a
+  snapshot never brings back an older value or a deleted key [I6].
+* The hashed rows do not change before the answer arrives: earlier parts change only earlier keys,
+  or delete whole namespaces. So it is safe to skip an equal run [I6].
+* The next parts are requested only when the disk keeps up [I9].
+
 In and out: SnapshotPart in; SnapshotRequest, `HashBatch` and `SnapshotBatch` out.
 """
 

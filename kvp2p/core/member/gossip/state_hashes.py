@@ -1,14 +1,16 @@
 """Compare this node's state hash with those of its peers, and find the hash of the majority.
 
-Decides: which peers have other data than this node, and which data the majority has.
-Keeps true: I7. Hashes are compared only at equal positions, and only of covered stores.
-In and out: digests and changes of the store in; `Peer.diverged` and the majority out.
+The *state hash* is the sum of the hashes of all rows, and each digest has it. Only the log changes
+rows, so two stores at the same position must have the same hash [I7]. If they differ, one is
+damaged, and `repair.py` needs to know which. A store with rows beyond its position is not compared.
 
 While clients write, a digest seldom has this node's position. So the node remembers its latest
 hashes, and keeps a digest that is ahead until its store has got there. The result is the *offset*
-of the peer: its hash minus this node's. A state hash is a sum, so a write adds the same number on
-all nodes and leaves the offsets alone. Peers with equal offsets have equal data, although they were
-compared at different positions.
+of the peer: its hash minus this node's. A write adds the same number to the sum on all nodes, and
+leaves the offsets alone. So peers with equal offsets have equal data, although they were compared
+at different positions.
+
+In and out: digests and changes of the store in; `Peer.diverged` and the majority out.
 """
 
 from collections import Counter

@@ -1,20 +1,9 @@
 """Chunk pulls: fetch missing chunks from peers, for rows and for writes in progress.
 
-Decides: which peer is asked for a chunk, and when a second peer is asked. Pulled and uploaded
-chunks reach the store through one queue (`ChunkDiskQueue`).
-Keeps true
-* I9. At most CHUNK_PULLS_MAX chunks are pulled at a time for rows, and WRITE_CHUNK_PULLS_MAX from
-  each peer for writes. So memory is limited, and the slow link of one node does not delay the
-  writes of others.
-* A peer is not asked for a chunk again while a request for it is open. Each request ends with an
-  answer, or when the link closes. No second peer is asked while bytes of the first are arriving.
-* A chunk is stored only if the hash of its content is its id. The store's thread checks that. A
-  peer that sent wrong parts, or lacks the chunk, is not asked for it again for `pull_timeout_ms`.
-* Pulling continues after a restart, because the store reports which chunks are missing
-  (`PendingSummary.wanted`). Only the parts of unfinished chunks are lost.
-* Chunks that are no longer needed are not pulled. The parts of the last few unfinished chunks stay
-  in memory. So a pull goes on after a link was lost, or when a row needs the chunk of a write.
-In and out: missing chunks and parts in; ChunkPull, and chunks for the disk queue, out.
+The row of a large value only lists its chunks, and no peer pushes them. So a node pulls those that
+it lacks, a few at a time. The id of a chunk is the hash of its content. So any peer can serve it,
+and a second peer can continue where a silent one has stopped. Pulled and uploaded chunks reach the
+store through one queue (`ChunkDiskQueue`).
 
 For rows, this node first asks its next hop. The leader has every chunk of its own writes. If that
 is not possible, it asks any bootstrapped peer. A transit peer pushes a row before it has the
@@ -25,6 +14,21 @@ Chunks for rows give way to other work. If other entries arrived while a chunk w
 chunks are pulled at a time, and each pull is followed by a pause of the same length. So chunks use
 about half of the time of a processor, disk or link. A pause is never longer than
 CHUNK_PAUSE_MS_MAX, so a busy cluster delays large values but never stops them.
+
+Keeps true
+* At most CHUNK_PULLS_MAX chunks are pulled at a time for rows, and WRITE_CHUNK_PULLS_MAX from each
+  peer for writes. So memory is limited, and the slow link of one node does not delay the writes of
+  others [I9].
+* A peer is not asked for a chunk again while a request for it is open. Each request ends with an
+  answer, or when the link closes. No second peer is asked while bytes of the first are arriving.
+* A chunk is stored only if the hash of its content is its id. The store's thread checks that. A
+  peer that sent wrong parts, or lacks the chunk, is not asked for it again for `pull_timeout_ms`.
+* Pulling continues after a restart, because the store reports which chunks are missing
+  (`PendingSummary.wanted`). Only the parts of unfinished chunks are lost.
+* Chunks that are no longer needed are not pulled. The parts of the last few unfinished chunks stay
+  in memory. So a pull goes on after a link was lost, or when a row needs the chunk of a write.
+
+In and out: missing chunks and parts in; ChunkPull, and chunks for the disk queue, out.
 """
 
 from collections import deque

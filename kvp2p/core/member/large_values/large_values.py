@@ -1,5 +1,11 @@
 """Large values: the uploads of local clients, and the writes that wait for their chunks.
 
+A large value inside a log entry would delay all writes behind it. So the value is split into
+content-addressed *chunks*, and its row only lists their hashes. The chunks travel beside the log. A
+client first uploads them to its own node, and then sends the write. The leader pulls the chunks
+from that node, and the voters pull them from the leader. The write enters the log only when a
+majority has them. Other members get the row first, and pull its chunks afterwards.
+
 `LargeValues` holds all parts of the machine that handle chunks:
 
     Uploads, LargeWrites         in this file
@@ -84,11 +90,11 @@ class Uploads:
 
     The host chooses a number for each upload. Each StageChunk gets one Reply.
 
-    * I5. A chunk is acknowledged only when it is durable here. The write that lists the chunks is
-      sent only after that.
-    * I9. The number of uploads, their chunks and the bytes that are queued for fsync have limits.
-    * I4. An upload keeps its chunks only until it ends. After an acknowledged write, the row of the
-      written value keeps the chunks.
+    * A chunk is acknowledged only when it is durable here. The write that lists the chunks is sent
+      only after that [I5].
+    * The number of uploads, their chunks and the bytes that are queued for fsync have limits [I9].
+    * An upload keeps its chunks only until it ends. After an acknowledged write, the row of the
+      written value keeps the chunks [I4].
     """
 
     def __init__(
@@ -175,9 +181,9 @@ class LargeWrites:
 
     * Small writes do not wait for large ones: a voter appends an entry only when it has its chunks,
       and by then a majority has them, and those of all earlier entries.
-    * I10. A waiting write is dropped when its deadline passes, its link closes or this node stops
-      leading. It is never applied later.
-    * I9. At most LARGE_WRITES_MAX writes wait, each with at most CHUNKS_PER_WRITE_MAX chunks.
+    * A waiting write is dropped when its deadline passes, its link closes or this node stops
+      leading. It is never applied later [I10].
+    * At most LARGE_WRITES_MAX writes wait, each with at most CHUNKS_PER_WRITE_MAX chunks [I9].
 
     Small writes can overtake a large write that waits for its chunks. So a program that promises to
     keep the order of writes must not send the next write before a large write has ended. The

@@ -1,13 +1,17 @@
 """Staging: get all chunks of a write onto this node's disk, and keep them until the write ends.
 
-The leader stages the chunks from the node that has the upload, and each voter from the leader.
+The store frees a chunk that no row lists. But the chunks of a large value arrive before its row. So
+they are *staged*: pinned in the store, with reference counts in memory (`ChunkReferences`). A
+`Staging` pins the chunks of one write, pulls the missing ones, and reports when all are stored. The
+leader stages them from the node that has the upload, and each voter from the leader. After the last
+reference, a chunk is released. The store then frees its content, unless a row lists it.
 
-Decides: when all chunks of a write are stored, which stagings a voter keeps for its leader, and
-when a staged chunk is released. The store then frees its content, unless a row lists it.
 Keeps true
-* I4. Staged chunks are kept even if the only row that lists them is deleted meanwhile.
-* I9. A node keeps a limited number of stagings for its peers, and only while their links last. What
-  has arrived of an upload stays a little longer, so that it need not cross a thin line again.
+* Two values may share a chunk. A staged chunk is kept even if the only row that lists it is deleted
+  meanwhile [I4].
+* A node keeps a limited number of stagings for its peers, and only while their links last [I9].
+  What has arrived of an upload stays a little longer, so that it need not cross a thin line again.
+
 In and out: lists of chunks, StageChunks and ReleaseChunks in; chunk pulls and ChunksStaged out.
 """
 
@@ -40,8 +44,8 @@ class ChunkReferences:
       only the tail is left, so all other staged chunks are released.
     * Each upload or write stages all its chunks, even those that are staged already. Batches are
       applied in order, so a release that is already on its way to the store cannot undo this.
-    * I9. Releases go out one batch at a time, with at most CHUNK_REFERENCES_RELEASED_MAX chunks. A
-      release may use the reserve of a full disk.
+    * Releases go out one batch at a time, with at most CHUNK_REFERENCES_RELEASED_MAX chunks. A
+      release may use the reserve of a full disk [I9].
     """
 
     def __init__(self, shared: SharedState) -> None:

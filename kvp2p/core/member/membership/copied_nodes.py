@@ -1,11 +1,13 @@
 """Copied nodes: two processes run with the same node id, because a data directory was copied.
 
-Decides: what this node reports about copied nodes, and whether it must stop serving writes itself.
-Keeps true: I2. While a peer refuses this node because another process has its id, this node does
-not lead and takes no writes. It also takes a new disk id, because its store may be the older copy.
+Raft counts each voter once, but two such processes could vote twice in one term. A peer keeps its
+link to one of them, and refuses the other. This module reports that to the operator, and *fences*
+the refused process: while a peer refuses this node, it does not lead and takes no writes. It also
+takes a new disk id, because its store may be the older copy, which lacks votes and acks [I2].
+
 In and out: `CopyFound` in, each time that the refused process tries to open a link. Notices and
-texts for `status` and `/readyz` out. A report ends when the peer in question opens a new link,
-or after COPY_REPORT_MS without another event.
+texts for `status` and `/readyz` out. A report ends when the peer in question opens a new link, or
+after COPY_REPORT_MS without another event.
 """
 
 from typing import Final

@@ -1,16 +1,22 @@
 """Which peers this node dials: all members on the roster, which spreads by gossip.
 
-Decides: which row of a member is current, and when a row is passed on to peers.
+Members must find each other before they can elect a leader, and their addresses may change. So the
+*roster*, the list of all members with their addresses, is gossiped outside the log. A node sends
+its whole roster over each new link, and passes on each row that is news to it. So a new node needs
+to reach only one member.
+
+Each member issues its own row, with an *incarnation* number that rises at each start. The row with
+the greatest incarnation wins. If a member receives a different row of itself that is at least as
+new, it soon raises its incarnation above that of the received row.
+
 Keeps true
-* The row with the greatest incarnation wins. Each member issues its own row. If a member receives a
-  different row of itself, it soon raises its incarnation above that of the received row.
-* I9. A roster has at most ROSTER_ROWS_MAX rows and ROSTER_BYTES_MAX bytes, so it fits into one
-  message.
+* A roster has at most ROSTER_ROWS_MAX rows and ROSTER_BYTES_MAX bytes, because it must fit into one
+  message [I9].
 * A member that an operator has removed is never added again. If it connects, it gets a roster that
   says so. A removed voter stays a member until the voters have changed.
 * A node that learns of its own removal stores that. Its readers then refuse, also after a restart.
-In and out: rosters in; Connect, rosters and NodeStateBatch out. A new node needs to reach only one
-member, which sends it the whole roster.
+
+In and out: rosters in; Connect, rosters and NodeStateBatch out.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,15 +1,19 @@
 """Questions to one member, such as for its status, over any chain of links.
 
-Decides: to which peers a question goes, and when the search for the member is over.
+An operator may ask any node about a member to which that node has no link. So a question searches
+for its member by flooding. A node with a link to the member asks only the member. Otherwise it asks
+each peer that the question has not reached yet, and these do the same. So each path of links is
+found. The answer, a *document*, travels back on the same path.
+
 Keeps true
-* A node with a link to the member asks only the member. Otherwise it asks each peer that the
-  question has not reached yet, and these do the same. So each path of links is found.
 * No question travels in a loop. Its list `asked` grows with each link, up to ROSTER_ROWS_MAX nodes.
   A node that gets it again over another path answers that it has nothing.
 * Each question gets one answer: the first document, or none when all peers have answered or
   QUESTION_MS_MAX is over. So a search for a dead member ends at once.
-* I9. A node remembers at most QUESTIONS_MAX questions. An idle cluster sends none.
-* I11. Questions pass between epochs, because operators must see both. They change no state.
+* A node remembers at most QUESTIONS_MAX questions [I9]. An idle cluster sends none.
+* Questions pass between epochs, because operators must see both. That is safe, because they change
+  no state [I11].
+
 In and out: `AskMember`, `DocumentMade`, questions and answers in; `MakeDocument`, `DocumentFound`,
 questions and answers out. The machine does not read the documents.
 Source: the echo algorithm, Chang (1982). Here a node passes on the first document at once.

@@ -9,7 +9,7 @@ Decides: this node's transit peer, and which peers get the entries that this nod
 Keeps true
 * A route has no loop, because a node takes no route that contains itself.
 * A node has one transit peer at a time, so each entry is pushed to it once.
-* I9. A route has at most TRANSIT_HOPS_MAX transit members.
+* A route has at most TRANSIT_HOPS_MAX transit members [I9].
 In and out: digests and applied entries in; `shared.transit_peer`, `shared.route` and entries out.
 Source: path vectors, as in BGP (RFC 4271). When a leader dies, nodes that tried each other's old
 routes would send very many digests (Labovitz et al. 2000). So a node that loses its route forgets

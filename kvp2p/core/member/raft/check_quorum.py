@@ -1,9 +1,13 @@
 """Check-quorum: whether a majority still answers the leader, and which voters keep up.
 
-Decides
+A leader that is cut off from the majority can commit nothing, and its clients would wait in vain.
+So it checks that the voters still answer its *rounds*, the numbers in its messages that acks repeat
+(`read_index.py`).
+
 1. A leader is *healthy* while a majority has answered a round of the last 1.2 s, and its own disk
    works. Otherwise it takes no writes, and the voters may elect another leader.
 2. An entry is *overdue* after six heartbeats. A voter *keeps up* if it has acked all such entries.
+
 Keeps true: these times decide only availability. No commit and no read relies on them.
 In and out: confirmed rounds and the progress of the voters in; the health of each out.
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.2. There, the leader

@@ -1,5 +1,10 @@
 """Elections: the states of a voter, and all transitions between them.
 
+This is Raft's leader election, with pre-vote. A voter that hears no healthy leader for a random
+time first asks the others whether they would vote for it. Only if a majority would, does it begin a
+new term and ask for votes. So a node that was cut off cannot depose a working leader when it
+returns.
+
     FOLLOWER       --- hears no healthy leader for 1.5 to 2.5 s ---------->  PRE_CANDIDATE
     PRE_CANDIDATE  --- a majority would vote for it ---------------------->  CANDIDATE
     FOLLOWER       --- TimeoutNow, or it is the only voter --------------->  CANDIDATE
@@ -9,9 +14,10 @@
     any state      --- a later term, or another leader of this term ------>  FOLLOWER
 
 Keeps true
-* I2. A node votes once in a term, and answers only when its vote is durable. It votes only for a
-  candidate whose last position is at least its own. So the winner has every committed entry.
-* I2. Votes are counted by voter id. So a node with another disk does not count.
+* A node votes once in a term, and answers only when its vote is durable. It votes only for a
+  candidate whose last position is at least its own. So the winner has every committed entry [I2].
+* A replaced disk has forgotten its votes. So votes are counted by *voter id*, the node with its
+  disk id, and a node with another disk does not count [I2].
 * A node starts an election only if its store is exactly the state of its log, with all chunks.
 * A leader that a majority hears is not replaced: nodes that hear it grant no pre-vote.
 In and out: RequestVote, Vote, TimeoutNow and digests in; a `Leader` out. Append, Heartbeat and Ack

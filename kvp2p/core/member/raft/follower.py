@@ -1,13 +1,18 @@
 """A voter that follows: it appends the leader's entries to its tail, and acks them.
 
-Decides: when an entry is appended, and what an ack says.
+This is the receiving side of Raft's log replication. The *tail* has the entries that are on disk,
+but not yet applied. The follower appends an entry only after the position that the entry names, and
+acks it when it is durable: the leader commits by these acks [I5]. An entry that cannot be appended
+yet waits in memory, for earlier entries, for its chunks, or for room on the disk.
+
 Keeps true
-* I5. An entry is appended only after the position that it names, and acked when it is durable.
-* I3. An entry is appended only when its chunks are stored here. So a committed value is on a
-  majority with all its chunks, and no entry of a tail can keep its node from being elected.
-* I6. A node acks nothing while it has rows beyond its position (*uncovered* rows), and nothing
-  beyond a row that lacks its chunks (a *pending* row).
-* I9. The tail and the entries that wait for it have limits.
+* An entry is appended only when its chunks are stored here. So a committed value is on a majority
+  with all its chunks, and no entry of a tail can keep its node from being elected [I3].
+* An ack promises that this disk has the exact log up to a position. So a node acks nothing while it
+  has rows beyond its position (*uncovered* rows), and nothing beyond a row that lacks its chunks (a
+  *pending* row) [I3, I6].
+* The tail and the entries that wait for it have limits [I9].
+
 In and out: Append and Heartbeat of the current term in; `AppendBatch` and Ack out.
 Source: Ongaro and Ousterhout, *Raft* (2014), section 5.3. There, the leader looks for the position
 at which the logs agree. Here, a follower pulls committed entries from any peer.

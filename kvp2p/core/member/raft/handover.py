@@ -5,8 +5,8 @@
 3. The successor asks for votes at once, without a pre-vote (`election.py`).
 
 Decides: when a leader hands over, to which voter, and what an operator gets as the answer.
-Keeps true: I10. Writes that arrive meanwhile are not applied, so their nodes can send them to the
-successor.
+Keeps true: writes that arrive meanwhile are not applied, so their nodes can send them to the
+successor [I10].
 In and out: `MoveLeader` and the state of the leader in; TimeoutNow and a reply out.
 Source: leadership transfer, Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.10.
 """

@@ -1,8 +1,8 @@
 """A leader: the parts of the machine that exist for one term, and the first entry of this term.
 
 Decides: whether the leader takes writes.
-Keeps true: I5. A new leader does not know which entries of its tail are committed. So it first adds
-an entry of its own term, which commits them all (`commit.py`). Only then does it take writes.
+Keeps true: a new leader does not know which entries of its tail are committed. So it first adds an
+entry of its own term, which commits them all (`commit.py`). Only then does it take writes [I5].
 In and out: the heartbeat timer in; the first entry out. `election.py` creates and ends a `Leader`.
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4. There, the first
 entry is empty. Here it writes the system row that names the leader.

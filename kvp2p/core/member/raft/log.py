@@ -11,10 +11,11 @@ exactly the same, so both use the value `Tail` of `data/log_entry.py`.
 
 Decides: when entries are appended to the tail, and when they move on to the store.
 Keeps true
-* I5. Only committed entries are applied, from this node's tail or from a peer.
-* I2. The voters are those of the newest entry in store or tail.
-* I3. The chunks of an entry stay staged while the entry is in the tail, also across restarts.
-* I9. When too many entries are queued for fsync, further ones are dropped, and pulled later.
+* Only committed entries are applied, from this node's tail or from a peer [I5].
+* A change of the voters counts as soon as it is appended: the voters are those of the newest entry
+  in store or tail [I2].
+* The chunks of an entry stay staged while the entry is in the tail, also across restarts [I3].
+* When too many entries are queued for fsync, further ones are dropped, and pulled later [I9].
 In and out: entries and committed positions in; `AppendBatch` and `ApplyBatch` out.
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.5.
 """
@@ -124,7 +125,9 @@ class Log:
             for entry in due:  # one by one, so that each may fit into the reserve of a full disk
                 self.apply((entry,), self._pause_if_full, may_use_reserve=True)
         elif upto >= store.uncovered:
-            self.apply(due, self._pause_if_full, may_use_reserve=True)  # all at once [I6]
+            # All at once: an older entry alone could bring back a key that a snapshot has removed,
+            # and whose tombstone is purged [I6].
+            self.apply(due, self._pause_if_full, may_use_reserve=True)
 
     def on_digest(self, digest: Digest) -> None:
         """Learn a commit position from any peer: a store has only committed entries."""

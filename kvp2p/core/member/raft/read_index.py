@@ -8,8 +8,8 @@ Decides: when the leader may answer. A linearizable read is a write without oper
 2. The leader notes the end of its log, the *read index*, and begins a round.
 3. The leader answers with that position when it is applied, and the round is confirmed.
 4. The client's node reads from its own store, once that store has reached the position.
-Keeps true: I10. A read sees each write that was acknowledged before the read began. The outcome of
-a write waits in the same way, because a condition is a read too.
+Keeps true: a read sees each write that was acknowledged before the read began. The outcome of a
+write waits in the same way, because a condition is a read too [I10].
 In and out: the rounds of acks in; `may_answer` out. The requests wait in `writes/write_queue.py`.
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.4. There is no lease.
 """

@@ -1,10 +1,15 @@
 """Replication: the leader adds entries to its log, sends them, and handles the acks.
 
+This is the sending side of Raft's log replication. The leader sends each new entry to the voters
+while its own disk syncs, and does not wait for the acks of earlier ones. If a voter reports a gap,
+the leader sends its *tail* again: the entries that it has not applied yet. The voter pulls older
+ones by itself. `commit.py` decides from the acks what is committed, and the leader announces that
+position in a Heartbeat or in the next Append.
+
 An entry passes `append`, then `follower.py` at each other voter, then `on_ack` and `_count_acks`.
 
-Decides: which entries each peer gets, when the tail is sent again, and when the voters learn the
-commit position. `commit.py` decides what is committed.
-Keeps true: I5. The leader only appends to its log. Non-voters get only committed entries.
+Keeps true: the leader only appends to its log. Non-voters apply an entry at once, so they get only
+committed ones [I5].
 In and out: entries and acks in; Append, Heartbeat and committed entries out.
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014): replication (3.5), and sending
 while the leader's own disk syncs (10.2.1).
@@ -123,7 +128,7 @@ class Replication:
     def push_applied(self) -> None:
         """Send the entries that this node has applied to the peers that do not vote."""
         shared, unpushed = self.shared, self._unpushed
-        # A digest may have shown that entries of earlier terms are committed.
+        # A digest may have revealed that entries of earlier terms are committed.
         self.commit.position = max(self.commit.position, shared.position)
         while unpushed and unpushed[0].position <= shared.position:
             entry = unpushed.popleft()

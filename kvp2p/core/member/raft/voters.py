@@ -1,12 +1,13 @@
 """Joint consensus: the leader adds new voters, and replaces those that are gone.
 
-Decides: which nodes should be voters, and when the leader changes them.
-Keeps true
-* I2. The voters change in two steps. First the leader writes the old and the new ones into the row,
-  and from then on a majority of both is needed. When this entry is committed, it writes the new
-  ones alone. So no old majority can elect another leader without knowing of the change.
-* A change does not stop writes. It adds only nodes whose digests say that they can ack. If one of
-  them does not ack the first step in time, the leader takes that step back.
+Only a few members vote. The leader chooses them by the settings of the cluster, and writes them
+into the system row `voters`. If they changed in one step, a majority of the old voters and one of
+the new voters could each elect a leader. So a change has two steps. First the leader writes the old
+and the new voters into the row, and from then on a majority of both is needed. When this entry is
+committed, it writes the new ones alone [I2].
+
+Keeps true: a change does not stop writes. It adds only nodes whose digests say that they can ack.
+If one of them does not ack the first step in time, the leader takes that step back.
 In and out: digests and the settings of the cluster in; the row `voters` out. The value `Voters` of
 `data/voters.py` is the content of this row, and counts the majorities.
 Source: joint consensus, Ongaro and Ousterhout, *Raft* (2014).

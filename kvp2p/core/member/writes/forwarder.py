@@ -1,20 +1,21 @@
 """Forwarding: a follower sends the writes and linearizable reads of its clients to the leader.
 
-Decides: which writes are sent, which wait for a leader, and which are refused.
-Keeps true
-* I9. The number of unanswered writes has a limit.
-* I10. A write is sent again only after a refusal that applied nothing. Without an answer, its
-  outcome is `unknown`. The client learns that only when the write can no longer enter a tail: its
-  deadline has passed, or an entry of a later term is committed.
+A client may write at any member, but only the leader orders writes. So the member is a proxy: it
+sends the write to the leader, and passes the outcome back. A node without a link to the leader
+sends it to its transit peer (`transit.py`). While the leadership moves from one node to another,
+writes wait here. So their clients notice a delay, but no error.
+
+A write is applied at most once. It is sent again only after a refusal that applied nothing. Without
+an answer, its outcome is `unknown`. The client learns that only when the write can no longer enter
+a tail: its deadline has passed, or an entry of a later term is committed. So it cannot overwrite
+the client's next write [I10].
+
+Writes keep their order, which is that of their request numbers. So they wait while earlier ones are
+on another route, and a refused write is not sent again if a later one was accepted. Only a large
+write, or one whose outcome is unknown, can be overtaken.
+
+Keeps true: the number of unanswered writes has a limit [I9].
 In and out: `Write` events and outcomes from the leader in; forwards and replies out.
-
-While the leadership moves from one node to another, writes wait here. So their clients notice a
-delay, but no error. A node without a link to the leader sends them to its transit peer
-(`transit.py`).
-
-Writes keep their order, which is that of their request numbers. So they wait while earlier ones
-are on another route, and a refused write is not sent again if a later one was accepted. Only a
-large write, or one whose outcome is unknown, can be overtaken.
 """
 
 from collections.abc import Set as AbstractSet
@@ -226,8 +227,8 @@ class Forwarder:
             deadline_ns = min(
                 shared.now.mono_ns + hold_ms * MS, write.deadline_ns + HELD_REPLY_MS * MS
             )
-            shown = outcome if outcome.visible else structs.replace(outcome, visible=True)
-            self.held_replies.hold_writer(write.request, shown, write.operations, deadline_ns)
+            visible = outcome if outcome.visible else structs.replace(outcome, visible=True)
+            self.held_replies.hold_writer(write.request, visible, write.operations, deadline_ns)
 
     def _refuse_overtaken(self, later: int) -> None:
         for request, write in list(self._waiting.items()):

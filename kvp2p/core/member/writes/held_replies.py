@@ -1,6 +1,11 @@
 """Read-your-writes: a reply is held until the store of this member shows the write.
 
-Decides: when a held reply is sent, and what it says if its deadline passes first.
+The leader may acknowledge a write before the client's own member has applied it. The client's next
+read there would then miss it. So the member delays the reply until its readers see the write. A
+linearizable read, and a reader that asks for a minimum version, wait in the same way. If the
+deadline passes first, a writer gets its acknowledgement with `visible=False`, and a reader gets
+`not_caught_up`.
+
 In and out: outcomes of writes and the versions of waiting readers in; replies out.
 """
 
@@ -32,8 +37,8 @@ class _Held(NamedTuple):
 class HeldReplies:
     """Requests that get their reply only when this replica shows a write.
 
-    * I3. A write is reported as visible only when readers of this replica see it.
-    * I9. Every waiting request has a deadline, and at most HELD_REPLIES_MAX requests wait.
+    * A write is reported as visible only when readers of this replica see it [I3].
+    * Every waiting request has a deadline, and at most HELD_REPLIES_MAX requests wait [I9].
 
     A writer waits only for its own keys, so the large value of another client does not delay it. A
     reader may read any key, so it waits until all writes up to its version are visible.

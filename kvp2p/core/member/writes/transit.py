@@ -1,17 +1,21 @@
 """Transit: this node passes on the writes and linearizable reads of peers without a leader link.
 
-Decides: which forwards are passed on, and which are refused.
-Keeps true
-* I10. A forward is passed on at most once, for its own term and with its own deadline. Only the
-  node that has the client sends a write again. A transit member refuses only what it has not sent,
-  and reports *unknown* only when the write can no longer enter a tail.
-* A forward cannot circle: each transit member needs a shorter route than the node before it.
-* I9. The number of open forwards has a limit. Only large writes stay in memory, until their chunks
-  are here.
-In and out: Forward from a peer and ForwardOutcome from the next node in; the same messages out.
+In a partial partition, a member may reach some peers but not the leader. Its writes then travel hop
+by hop along a route (`membership/route_to_leader.py`). Each member in between is a proxy: it passes
+the forward on under a request number of its own, and sends the outcome back. A node pulls the
+chunks of a write from the peer that has forwarded it. So a transit member stages them before it
+passes the write on.
 
-A node pulls the chunks of a write from the peer that has forwarded it. So a transit member stages
-them before it passes the write on.
+Keeps true
+* A forward is passed on at most once, for its own term and with its own deadline. Only the node
+  that has the client sends a write again. A transit member refuses only what it has not sent, and
+  reports *unknown* only when the write can no longer enter a tail. So an outcome means the same as
+  over a direct link [I10].
+* A forward cannot circle: each transit member needs a shorter route than the node before it.
+* The number of open forwards has a limit [I9]. Only large writes stay in memory, until their chunks
+  are here.
+
+In and out: Forward from a peer and ForwardOutcome from the next node in; the same messages out.
 """
 
 from collections.abc import Callable

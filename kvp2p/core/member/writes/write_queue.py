@@ -1,14 +1,21 @@
 """The leader's writes: they wait in a queue, are judged in groups, and get their outcomes.
 
-Decides: which writes share a group, which are refused before they are judged, and when a client
-gets its outcome.
+A sync of the disk for each write would limit the rate of writes. So the leader uses group commit:
+all writes that arrive while the disk syncs share the next sync. The host *judges* such a group: it
+checks the conditions of each write against the store and the uncommitted tail, and makes the rows.
+The resulting entries go to `raft/replication.py`, and the outcomes wait here until they are
+certain.
+
 Keeps true
-* I5. Nothing is judged before an entry of this leader's term is committed.
-* I10. A write enters the tail only before its deadline. Every outcome of the judge, a refusal or a
-  read too, waits until the tail as of its group is applied, and a majority has confirmed a later
-  round (`raft/read_index.py`). Otherwise it could rest on a row that is never committed, or miss
-  one of a newer leader.
-* I9. The queue and the tail have limits.
+* A new leader does not know yet which entries are committed. So nothing is judged before an entry
+  of its own term is committed [I5].
+* A write enters the tail only before its deadline, because its client may be told *unknown* after
+  that, and go on [I10].
+* Every outcome of the judge, a refusal or a read too, waits until the tail as of its group is
+  applied, and a majority has confirmed a later round (`raft/read_index.py`). Otherwise it could
+  rest on a row that is never committed, or miss one of a newer leader [I10].
+* The queue and the tail have limits [I9].
+
 In and out: submitted writes in; `Judge`, entries and outcomes out.
 Source: group commit, DeWitt et al., *Implementation Techniques for Main Memory Database Systems*
 (1984).
