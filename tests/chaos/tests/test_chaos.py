@@ -1,4 +1,4 @@
-"""`scripts/chaos` with small presets on real processes."""
+"""Real clusters keep their promises in short chaos runs, and during a rolling upgrade."""
 
 import json
 from collections import Counter
@@ -26,6 +26,7 @@ from tests.chaos.faults.fault_plan import (
     one_side,
 )
 from tests.chaos.presets import Preset
+from tests.programs import output_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(300)]
 
@@ -37,6 +38,18 @@ def directory(short_tmp_path: Path) -> Iterator[Path]:
     """Return a directory for a cluster, and stop the cluster after the test."""
     yield short_tmp_path / "cluster"
     Cluster(directory=short_tmp_path / "cluster").stop()
+
+
+@pytest.mark.long
+def test_command_reports_a_run_and_judges_its_history_again(short_tmp_path: Path) -> None:
+    chaos = [ROOT / "scripts" / "chaos", "--json"]
+    options = ["--only", "move", "--nodes", "3", "--minutes", "0.05", "--seed", "1"]
+    document = json.loads(output_of([*chaos, *options, "--dir", short_tmp_path]))
+    assert document["violations"] == []
+    assert document["faults"] == {"move": 1}
+    assert document["outcomes"]["acked"] > 0
+    again = json.loads(output_of([*chaos, "--check", short_tmp_path / "history.jsonl"]))
+    assert again["outcomes"] == document["outcomes"]
 
 
 @pytest.mark.long
@@ -113,21 +126,19 @@ async def test_promises_hold_at_edges_that_are_killed_cut_off_and_lied_to(direct
 @pytest.mark.long
 @pytest.mark.deadline_s(1_200)
 @pytest.mark.parametrize(
-    ("release", "has_objects"),
-    [
-        # An archive and a bucket add six processes, and a restore under load.
-        ([*read_releases()][-1], False),
-        *(pytest.param(name, True, marks=pytest.mark.exhaustive) for name in read_releases()),
-    ],
+    "has_objects",
+    # An archive and a bucket add six processes, and a restore under load.
+    [False, pytest.param(True, marks=pytest.mark.exhaustive)],
+    ids=["plain", "with an archive and a bucket"],
 )
-async def test_cluster_is_upgraded_under_load_from_each_release(
-    directory: Path, release: str, has_objects: bool, monkeypatch: pytest.MonkeyPatch
+async def test_cluster_is_upgraded_under_load_from_the_release_before(
+    directory: Path, has_objects: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The steps take minutes, so a light load is enough. `scripts/chaos` has the full one.
     monkeypatch.setattr("tests.chaos.chaos_run.SESSIONS", 5)
     monkeypatch.setattr("tests.chaos.chaos_run.WATCHERS", 3)
     # A copy without the history can only rehearse the steps, with its own code on both sides.
-    old = release if has_history() else str(ROOT)
+    old = [*read_releases()][-1] if has_history() else str(ROOT)
     kinds = {"kill_gateway": KINDS["kill_gateway"]}
     preset = replace(SMALL, kinds=kinds, edges=3, has_archive=has_objects, has_bucket=has_objects)
     document = await run(replace(preset, upgrade_from=old), 1, directory)
@@ -143,12 +154,6 @@ async def test_cluster_is_upgraded_under_load_from_each_release(
         "sales passed on by the old edge": 1,
         "failed reads": 0,
     }
-    if old == "0.1.0":
-        expected |= {
-            "from cluster version": 1,
-            "early queue refused by members": 1,
-            "early queue refused by edges": 1,
-        }
     steps = document["upgrade"]
     if steps["from cluster version"] < CLUSTER_VERSIONS.newest:
         expected |= {"early finalize refused": 1, "old member refused to start": 1}

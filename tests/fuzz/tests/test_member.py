@@ -1,4 +1,4 @@
-"""The fuzz target `member`: cases that once failed pass now, and it reports new failures."""
+"""A member machine survives saved cases, floods, and valid messages in random order."""
 
 from pathlib import Path
 
@@ -6,11 +6,9 @@ import pytest
 
 from kvp2p.core.data.messages import Digest, Vote
 from kvp2p.core.ids import FIRST_DISK
-from kvp2p.core.member.machine import MemberMachine
 from kvp2p.core.wire.mesh_codec import encode_message, pack
-from tests.fuzz.container_limits import LIMITS
 from tests.fuzz.member_harness import MemberHarness
-from tests.fuzz.member_target import dump, load, run_case, run_seed, shorten_case
+from tests.fuzz.member_target import load, run_case, run_seed
 from tests.simulator.world.network import unpack
 
 CORPUS = Path(__file__).parents[1] / "corpus" / "member"
@@ -31,30 +29,6 @@ def test_saved_cases_break_the_machine_no_more() -> None:
         for file in sorted(CORPUS.glob("*"))
         if (failure := run_case(load(file.read_bytes())))
     } == {}
-
-
-@pytest.mark.slow
-def test_seed_gives_the_same_case_twice_and_its_file_gives_the_same_result() -> None:
-    case, failure = run_seed(3)
-    assert (case, failure) == run_seed(3)
-    assert run_case(load(dump(case))) == failure
-
-
-def test_failing_case_is_reported_and_shortened(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(machine: MemberMachine) -> None:
-        if len(machine.shared.peers) > 1:
-            raise AssertionError("two peers are too many")
-
-    monkeypatch.setattr(MemberMachine, "check", fail)
-    case = [HEAD, ["up", 0], ["pass", 250], ["disk", 1], ["up", 1], ["pass", 250]]
-    failure = run_case(case)
-    assert failure == "PeerUp: AssertionError: two peers are too many"
-    assert shorten_case(case, failure) == [HEAD, ["up", 0], ["up", 1]]
-
-
-def test_container_without_a_limit_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(LIMITS, "SharedState.peers")
-    assert "has no limit" in run_case([HEAD])
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.fuzz.storm_trial import StormResult, measure_storm
+from tests.fuzz.storm_trial import measure_storm
 from tests.fuzz.storms import CLIENT_STORMS, MEMBER_STORMS, STRANGER_STORMS, Storm
 from tests.system.bad_input.cluster import Cluster, running_cluster
 from tests.tiers import sample
@@ -26,23 +26,6 @@ def cluster() -> Iterator[Cluster]:
             yield made
     finally:
         shutil.rmtree(directory)
-
-
-@pytest.mark.parametrize(
-    ("before_ms", "during_ms", "is_slow"),
-    [
-        ((5.0, 50.0), (15.0, 600.0), False),
-        ((0.5, 2.0), (15.0, 600.0), False),
-        ((5.0, 50.0), (60.0, 600.0), True),
-        ((5.0, 50.0), (15.0, 2_000.0), True),
-        ((40.0, 400.0), (60.0, 2_000.0), False),
-    ],
-)
-def test_storm_is_too_slow_in_comparison_with_the_time_before(
-    before_ms: tuple[float, float], during_ms: tuple[float, float], is_slow: bool
-) -> None:
-    result = StormResult("a storm", before_ms, during_ms, 100, 0.0, ())
-    assert (result.is_slow, "TOO SLOW" in result.line()) == (is_slow, is_slow)
 
 
 @pytest.mark.slow

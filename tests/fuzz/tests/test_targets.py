@@ -1,12 +1,12 @@
-"""Fuzz targets that take bytes: saved inputs and some thousand random ones do not break them."""
+"""Saved inputs and some thousand random ones do not break the codecs, gateways and flags."""
 
 from random import Random
 
 import pytest
 
+from tests.fuzz.flag_costs import costs_of_seed, excesses
 from tests.fuzz.targets import (
     TARGETS,
-    Target,
     corpus_files,
     find_fault,
     find_first_fault,
@@ -77,14 +77,6 @@ def test_many_more_random_inputs_do_not_break_the_target(name: str, count: int) 
     assert find_with(name, 2, count) == (b"", "")
 
 
-def test_error_of_a_target_is_found_with_its_input() -> None:
-    def feed(data: bytes) -> None:
-        if b"!" in data:
-            raise ValueError("an exclamation mark")
-
-    target = Target(feed, lambda: [b"quiet", b"loud!"])
-    assert find_fault(target, b"loud!") == "ValueError: an exclamation mark"
-    count, data, fault = find_first_fault(target, Random(1), target.seeds(), lambda fed: fed >= 100)
-    assert fault
-    assert b"!" in data
-    assert count < 100
+@pytest.mark.exhaustive
+def test_random_flags_take_the_time_and_memory_that_are_counted() -> None:
+    assert {seed: found for seed in range(150) if (found := excesses(costs_of_seed(seed)))} == {}

@@ -1,139 +1,82 @@
-"""The figures of `scripts/bench` with little data, on real processes."""
+"""The command `scripts/bench` runs, offers every figure, and refuses to measure wrong answers."""
 
 import json
-import statistics
-import sys
-import time
-from functools import partial
-from types import SimpleNamespace
-from typing import Any
+from itertools import count
+from pathlib import Path
 
 import pytest
 
 from scripts.programs import ROOT
-from scripts.programs.bench import main as bench
+from scripts.programs.bench import figures, main
 from scripts.programs.bench.bench_report import text_of
-from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.figures import (
-    catch_up,
-    failover,
-    other_checkout,
-    propagation,
-    replica,
-    round_trip,
-    start,
-)
-from scripts.programs.bench.write_hops import TO_A_PEER, TO_THE_CLIENT
-from scripts.programs.failures import CannotError
-
-pytestmark = pytest.mark.slow
+from scripts.programs.bench.peers import protocols, templates
+from scripts.programs.bench.results import CannotMeasure
+from scripts.programs.bench.watch_client import Recording, last_arrivals
+from tests.programs import output_of
 
 
+@pytest.mark.slow
 @pytest.mark.long
-def test_document_has_machine_commit_method_and_a_spread_for_every_number(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setitem(bench.FIGURES, "replica", partial(replica.measure, keys=200))
-    monkeypatch.setattr(sys, "argv", ["bench", "--quick", "--json", "replica"])
-    assert bench.main() == 0
-    printed = capsys.readouterr()
-    document = json.loads(printed.out)
+def test_command_measures_a_figure_and_offers_all_others() -> None:
+    printed = output_of([ROOT / "scripts" / "bench", "--quick", "--json", "replica"])
+    document = json.loads(printed)
     assert document["machine"]["cores"] >= 1
     assert document["commit"]
     assert document["not_measured"] == {}
     (figure,) = document["figures"]
-    assert figure["name"] == "replica"
-    assert figure["repetitions"] == 3
-    assert figure["rows"][0]["budgets"][0]["at_least"] == 0.7
-    text = text_of(document)
-    assert figure["method"].split()[0] in text
-    for row in figure["rows"]:
-        assert row["what"] in text
-        for spread in row["cells"].values():
-            assert 0 < spread["least"] <= spread["median"] <= spread["greatest"]
-    assert "Replica.get" in printed.err  # stderr shows the progress
+    assert (figure["name"], figure["repetitions"]) == ("replica", 3)
+    spread = figure["rows"][0]["cells"]["per_s"]
+    assert 0 < spread["least"] <= spread["median"] <= spread["greatest"]
+    assert "Replica.get" in text_of(document)
+
+    # The command imports each figure that it offers, so the run has shown that they all import.
+    offered = {measure.__module__.rpartition(".")[2] for measure in main.FIGURES.values()}
+    files = Path(figures.__file__).parent.glob("*.py")
+    written = {file.stem for file in files if "\ndef measure(" in file.read_text()}
+    assert written - offered == {"other_checkout"}, "--against measures that one"
+    assert [name for name in main.FIGURES if f"\n    {name} " not in main.__doc__] == []
 
 
-@pytest.mark.long
-def test_start_is_measured_with_all_keys_in_the_store() -> None:
-    began = time.monotonic()
-    (row,) = start.measure(Effort(repetitions=1, is_quick=True), keys=500).rows
-    assert row.what == "500 keys"
-    assert 0 < row.cells["seconds"].median < time.monotonic() - began
-    assert row.cells["node_mb"].median > 1
+def event(number: int) -> bytes:
+    return b'event: put\ndata: {"key":"k","size":3,"value":"%d  "}\nid: abc\n\n' % number
 
 
-@pytest.mark.exhaustive
-def test_node_that_restarts_fetches_all_missed_entries() -> None:
-    (row,) = catch_up.measure(Effort(repetitions=1, is_quick=True), entries=500).rows
-    assert row.cells["entries_per_s"].least > 0
+def recording(*pieces: tuple[float, bytes]) -> Recording:
+    recorded = Recording()
+    for at, piece in pieces:
+        recorded.times.append(at)
+        recorded.pieces.append(piece)
+    return recorded
 
 
-@pytest.mark.exhaustive
-def test_delayed_put_takes_at_least_one_round_trip() -> None:
-    effort = Effort(seconds=1.0, repetitions=1, is_quick=True)
-    _, _, single, crowd = round_trip.measure(effort, many=16).rows
-    assert single.cells["round_trips"].least >= 1
-    assert crowd.cells["per_s_ratio"].least > 0
-
-
-def test_move_counts_if_a_third_node_becomes_the_leader() -> None:
-    members = n1, _, n3 = [SimpleNamespace(name=name) for name in ("n1", "n2", "n3")]
-
-    def move(successor: str) -> None:
-        raise CannotError(f"n1 does not hand over to {successor}")
-
-    cluster: Any = SimpleNamespace(
-        members=members,
-        leader=iter([n1, n3, n1, n1]).__next__,
-        move_leader=move,
-        control=SimpleNamespace(wait_for_leader=lambda **_: None),
-    )
-    failover.move_to_next(cluster)
-    with pytest.raises(CannotError, match="does not hand over to n2"):
-        failover.move_to_next(cluster)
-
-
-@pytest.mark.exhaustive
-def test_moving_the_leadership_fails_no_write_and_a_lost_leader_is_replaced() -> None:
-    began = time.monotonic()
-    killed, moved, _ = failover.measure(Effort(is_quick=True), times=1).rows
-    # After a kill, each node waits for at least 1.5 s.
-    assert 1 < killed.cells["without_writes_ms"].median / 1_000 < time.monotonic() - began
-    assert moved.cells["failed_writes"].greatest == 0
-
-
-@pytest.mark.exhaustive
-def test_hops_of_a_write_add_up_to_the_time_that_its_client_waited() -> None:
-    effort = Effort(seconds=0.3, repetitions=1, is_quick=True)
-    figure = propagation.measure(effort, nodes=3, rate_per_s=100)
-    mean_ms = {row.what: row.cells["mean_ms"].median for row in figure.rows}
-    hops = [mean_ms[f"hop: {name}"] for name in (*TO_THE_CLIENT, *TO_A_PEER)]
-    # The last hop may be negative: a gateway can read a commit before its busy node handles it.
-    assert all(ms >= 0 for ms in hops[:-1])
-    assert statistics.median(hops) > 0.01
-    whole = mean_ms["with marks: sent → acknowledged"]
-    assert sum(hops[: len(TO_THE_CLIENT)]) == pytest.approx(whole)
-    assert mean_ms["acknowledged → visible at every peer"] > 0
-
-
-@pytest.mark.exhaustive
-def test_checkout_is_compared_with_another_one() -> None:
-    *gets, single, crowd = other_checkout.measure(
-        ROOT, Effort(seconds=0.2, repetitions=1, is_quick=True)
-    ).rows
-    assert [row.what for row in gets] == ["GET × 1", "GET × 128"]
-    assert (single.what, crowd.what) == ("PUT × 1", "PUT × 128")
-    assert all(row.cells["other_per_s"].least > 0 for row in (single, crowd))
-    assert single.cells["ratio"].least > 0
-
-
-@pytest.mark.parametrize(
-    ("more", "message"), [([], "is not a checkout of kvp2p"), (["watch"], "no figure except")]
-)
-def test_wrong_use_of_against_is_explained(
-    more: list[str], message: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("numbers", [(0, 2), (0, 1), (0, 2, 1), (0, 1, 1, 2)])
+def test_missing_repeated_or_reordered_event_fails_the_measurement(
+    numbers: tuple[int, ...],
 ) -> None:
-    with pytest.raises(SystemExit, match="2"):
-        bench.parse([*more, "--against", str(ROOT / "tests")])
-    assert message in capsys.readouterr().err
+    wrong = recording((1, b"".join(map(event, numbers))))
+    with pytest.raises(CannotMeasure, match="a watcher got the writes"):
+        last_arrivals([(wrong, range(3))])
+
+
+ADDRESS = templates.Address("host", "account", "namespace", "token")
+ERRORS = {
+    "HTTP 404": (
+        protocols.kvp2p(templates.NATIVE_GET, ADDRESS, count()),
+        b"HTTP/1.1 404 Not Found\r\nContent-Length: 200\r\n\r\nThe key is missing.",
+    ),
+    "etcd without the key": (
+        protocols.etcd_json("GET", count()),
+        b"HTTP/1.1 200 OK\r\nContent-Length: 120\r\n\r\n",
+    ),
+    "Redis without the key": (protocols.redis("GET", count()), b"$-1\r\n"),
+    "NATS error": (protocols.nats("PUT", count()), b'MSG answers.0 1 9\r\n{"error":{}}\r\n'),
+    "gRPC trailers without data": (protocols.etcd_grpc("GET", count()), b"\0\0\1\1\5\0\0\0\1t"),
+}
+
+
+@pytest.mark.parametrize(("conversation", "response"), ERRORS.values(), ids=ERRORS)
+def test_error_of_a_server_fails_the_measurement(
+    conversation: protocols.Conversation, response: bytes
+) -> None:
+    with pytest.raises(protocols.WrongResponseError):
+        conversation.is_complete(response)

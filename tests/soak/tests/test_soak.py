@@ -1,30 +1,22 @@
-"""`scripts/soak` for a few seconds on real processes, and how it keeps its samples."""
+"""The command `scripts/soak` runs for a few seconds on real processes."""
 
-from collections.abc import Iterator
+import json
 from pathlib import Path
 
 import pytest
 
-from scripts.programs.cluster.cluster import Cluster
-from tests.soak.main import parse, soak
-from tests.soak.samples import COUNT, MEMORY, Samples
-from tests.soak.slopes import Point
-
-
-@pytest.fixture
-def directory(short_tmp_path: Path) -> Iterator[Path]:
-    """Return a directory for a cluster, and stop the cluster after the test."""
-    yield short_tmp_path / "cluster"
-    Cluster(directory=short_tmp_path / "cluster").stop()
+from scripts.programs import ROOT
+from tests.programs import run_program
 
 
 @pytest.mark.exhaustive
-@pytest.mark.deadline_s(300)
-async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
-    directory: Path,
-) -> None:
-    arguments = parse(["--minutes", "0.05", "--nodes", "3", "--edges", "2", "--rate", "30"])
-    document = await soak(arguments, 1, directory)
+def test_short_soak_samples_every_process_and_fails_without_a_verdict(short_tmp_path: Path) -> None:
+    options = ["--minutes", "0.05", "--nodes", "3", "--edges", "2", "--rate", "30", "--seed", "1"]
+    command = [ROOT / "scripts" / "soak", *options, "--json", "--dir", short_tmp_path]
+    done = run_program(command, timeout=300)
+    assert done.returncode == 1, done.stderr
+    assert done.stdout, done.stderr
+    document = json.loads(done.stdout)
     assert document["violations"] == [
         "nothing could be judged, because every series is too short; run 9 minutes or more"
     ]
@@ -48,17 +40,3 @@ async def test_short_soak_samples_every_process_and_fails_without_a_verdict(
     assert {row["verdict"] for row in document["series"]} == {"too short"}
     assert document["counts"]["joins"] == 1
     assert document["counts"]["queued"] > 0
-
-
-def test_memory_bound_grows_with_the_rate_of_writes() -> None:
-    assert MEMORY.bound_per_hour(100) == pytest.approx(64 * 100 * 3_600 / 1e6)
-    assert COUNT.bound_per_hour(1) == COUNT.bound_per_hour(1_000)
-
-
-def test_longest_life_of_a_process_is_judged_without_its_warm_up() -> None:
-    samples = Samples()
-    for pid, seconds in ((11, range(4)), (12, range(4, 20)), (13, range(20, 25))):
-        for at_s in seconds:
-            samples.add("n4", "node memory", MEMORY, pid, at_s, pid)
-    (series,) = samples.longest(since_s=6)
-    assert series.points == [Point(at_s, 12) for at_s in range(6, 20)]

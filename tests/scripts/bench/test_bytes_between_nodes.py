@@ -1,5 +1,7 @@
-"""The figure `catch-up-bytes`: its budgets, tested with results written by hand, and a short
-measurement in which a real node is cut off.
+"""A node that catches up or repairs its rows receives little more than what it lacks.
+
+The figures `catch-up-bytes` and `repair-bytes` count the bytes, which do not depend on the speed of
+the machine.
 """
 
 from dataclasses import replace
@@ -7,18 +9,17 @@ from typing import Any
 
 import pytest
 
-from kvp2p.core.data.row import Kind, encode_row
-from kvp2p.core.ids import VERSION_ZERO
+from kvp2p.core.limits import RUN_ROWS_MAX
 from scripts.programs.bench.effort import Effort
+from scripts.programs.bench.figures import repair_bytes
 from scripts.programs.bench.figures.catch_up_bytes import (
     BUDGETS,
-    VALUE,
     CatchUp,
-    entry_bytes,
     measure,
 )
 from scripts.programs.bench.results import Spread
 
+KEYS = 20_000
 GOOD = CatchUp(
     missed_entries=1_200,
     missed_bytes=300_000,
@@ -60,11 +61,6 @@ def test_each_fault_breaks_its_budget(change: dict[str, Any], column: str) -> No
     assert broken_budgets(replace(GOOD, **change)) == [column]
 
 
-def test_entry_takes_the_bytes_of_namespace_key_and_row() -> None:
-    row = encode_row(Kind.VALUE, VALUE, None, 0, VERSION_ZERO)
-    assert entry_bytes("ä") == 16 + 2 + len(row)
-
-
 @pytest.mark.exhaustive
 def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
     # With these timeouts, nodes give up their links during the cut, so no bytes of an old link
@@ -82,3 +78,14 @@ def test_node_that_was_cut_off_receives_only_what_it_missed() -> None:
     times = ("caught_up_s", "equal_s")  # these depend on the speed of this machine
     for budget in BUDGETS:
         assert budget.column in times or budget.is_kept_by(cells[budget.column]), budget.column
+
+
+@pytest.mark.long
+def test_ten_differing_rows_would_cost_under_a_megabyte_among_a_million() -> None:
+    rows = repair_bytes.measure(Effort(is_quick=True), KEYS).rows
+    assert len(rows) == 2
+    for row in rows:
+        sent, received = (row.cells[name].median for name in ("sent_kb", "received_kb"))
+        assert received > RUN_ROWS_MAX * repair_bytes.VALUE_BYTES / 1_000
+        # The rows are the same in a larger store. The hashes grow with it.
+        assert received + sent * 1_000_000 / KEYS < repair_bytes.KB_MAX

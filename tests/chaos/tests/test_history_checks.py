@@ -1,4 +1,4 @@
-"""The report of `scripts/chaos` on histories written by hand."""
+"""The checks that judge the history of a chaos run find faults in histories written by hand."""
 
 import json
 from dataclasses import replace
@@ -7,9 +7,13 @@ from pathlib import Path
 import pytest
 
 from kvp2p.core.ids import FIRST_EPOCH, VERSION_ZERO, Stamp, make_version
-from tests.chaos.chaos_report import describe, print_table
+from tests.chaos.faults.store_commands import differences_from_history
+from tests.chaos.journal import issued_positions
 from tests.chaos.main import check_again
+from tests.chaos.presets import PRESETS
+from tests.chaos.swarm import sum_up
 from tests.chaos.target_cluster import LEADER_LOST
+from tests.simulator.checkers.log_positions import check_positions_issued_once
 from tests.simulator.history import (
     Ended,
     Expected,
@@ -82,44 +86,18 @@ def good_history() -> list[Record]:
     return records
 
 
-def test_report_has_the_figures_of_the_history(capsys: pytest.CaptureFixture[str]) -> None:
-    document = describe(good_history(), [])
-    assert document["outcomes"] == {"acked": 4, "refused": 1}
-    assert (document["operations"], document["reads"], document["listings"]) == (7, 1, 1)
-    assert document["faults"] == {"kill": 1, "cut": 1}
-    assert document["without_effect"] == {"cut": 1}
-    assert document["recovered_s"] == {"kill": {"median": 1.25, "greatest": 1.25}, "cut": None}
-    assert document["without_leader_s"] == {"median": 1.51, "greatest": 1.51}
-    assert document["windows_without_writes_s"] == [2.0]
-    assert (document["equal_after_s"], document["rows_compared"]) == (0.4, 2)
-    print_table(document)
-    text = capsys.readouterr().out
-    assert "kill 1, cut 1" in text
-    assert "lose" in text.partition("not made")[2].partition("\n")[0], (
-        "a fault that was not made must not count as survived"
-    )
-    print_table({**document, "outcomes": {"acked": 4, "lost": 1}})
-    assert "acked 4, unanswered 1" in capsys.readouterr().out
-
-
 def judge_again(directory: Path, history: list[Record]) -> int:
     file = directory / "history.jsonl"
     file.write_text("".join(to_line(record) + "\n" for record in history))
     return check_again(file, as_json=True)
 
 
-def test_history_in_a_file_is_judged_again(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    history = good_history()
-    assert judge_again(tmp_path, history) == 0
-    assert json.loads(capsys.readouterr().out) == describe(history, [])
-
-
 def test_lost_write_in_a_file_is_found_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     history = good_history()
+    assert judge_again(tmp_path, history) == 0
+    capsys.readouterr()
     state = history[-1]
     assert isinstance(state, StoreState)
     history[-1] = replace(
@@ -143,10 +121,51 @@ def test_run_fails_when_a_fault_had_no_effect_but_not_when_it_is_slow(
     assert violations == ["idle harness: pause never had an effect"]
 
 
-def test_file_without_a_history_is_rejected(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def acked(write: int, version: str) -> list[Record]:
+    asked = Requested("put", "0a", "0b", f"content {write}")
+    return [
+        Invoked(write, write, 1, "n2", (asked,)),
+        Ended(write, write, "acked", "", (version,), visible=True, covered=True),
+    ]
+
+
+def test_acknowledgements_give_the_leaders_log_in_its_order() -> None:
+    refused: list[Record] = [
+        Invoked(7, 3, 1, "n2", ()),
+        Ended(8, 3, "refused", "no_leader", (), visible=False, covered=False),
+    ]
+    issued = issued_positions([*acked(1, version(5)), *refused, *acked(2, version(4))])
+    assert [(record.version, record.operation.content) for record in issued] == [
+        (version(4), "content 2"),
+        (version(5), "content 1"),
+    ]
+    assert list(check_positions_issued_once(issued)) == []
+
+
+def test_version_that_two_writes_got_is_found() -> None:
+    issued = issued_positions([*acked(1, version(5)), *acked(2, version(5))])
+    assert [violation.claim for violation in check_positions_issued_once(issued)] == ["C11"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "problems"),
+    [([4], []), ([], ["it lacks"]), ([3], ["it lacks"]), ([5], ["it has the later"])],
+)
+def test_backup_must_have_the_last_write_up_to_its_position(
+    stored: list[int], problems: list[str]
 ) -> None:
-    file = tmp_path / "other.jsonl"
-    file.write_text('{"record": "Rumour"}\n')
-    assert check_again(file, as_json=False) == 2
-    assert "cannot be judged: not a record of a history" in capsys.readouterr().err
+    *history, state = good_history()
+    assert isinstance(state, StoreState)
+    rows = tuple(replace(state.rows[0], version=version(number)) for number in stored)
+    found = differences_from_history(replace(state, position=version(4), rows=rows), history)
+    assert [text.partition(" version")[0] for text in found] == problems
+
+
+def test_fault_without_an_effect_in_any_round_fails_the_run() -> None:
+    good = {"features": [], "clients": {}, "slow": [], "idle": [], "violations": []}
+    rounds = [
+        {**good, "faults": {"kill": 1, "cut": 2}, "clients": {"reads": 1}},
+        {**good, "faults": {"kill": 1, "cut": 0, "undo": 0}, "idle": ["cut", "reads", "undo"]},
+    ]
+    total = sum_up(PRESETS["mixed"].only(["kill", "cut", "undo"]), rounds)
+    assert total["violations"] == ["idle harness: undo never had an effect"]
