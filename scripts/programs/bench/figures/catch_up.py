@@ -16,9 +16,8 @@ from scripts.programs.outcome_client import open_client
 VALUE = b"v" * 200
 
 
-def measure(effort: Effort, entries: int = 0) -> Figure:
-    """Measure the figure. `entries` replaces the usual number of missed entries."""
-    entries = entries or effort.pick(5_000, 30_000)
+def measure(effort: Effort) -> Figure:
+    entries = effort.pick(5_000, 30_000)
     with Cluster(2) as running:
         leader, (away,) = running.leader(), running.followers()
         namespace = fill(leader, 1, VALUE)

@@ -68,9 +68,9 @@ class Writers:
         return Gap(1_000 * longest, self._failed - failed)
 
 
-def measure(effort: Effort, times: int | None = None) -> Figure:
+def measure(effort: Effort) -> Figure:
     """Measure 30 kills, 30 moves and 3 restarts of all nodes."""
-    times = times or effort.pick(3, 30)
+    times = effort.pick(3, 30)
     rounds = effort.pick(1, 3)
     with Cluster(NODES) as running:
         rows = run_async(_measure, running, times, rounds, effort)

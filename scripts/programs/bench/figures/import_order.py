@@ -26,9 +26,8 @@ class _Run(NamedTuple):
     seconds: float
 
 
-def measure(effort: Effort, keys: int = 0) -> Figure:
-    """Measure the figure. `keys` replaces the usual number of keys."""
-    keys = keys or effort.pick(20_000, KEYS)
+def measure(effort: Effort) -> Figure:
+    keys = effort.pick(20_000, KEYS)
     in_order, at_random = [], []
     for repetition in range(effort.repetitions):
         effort.show(f"import: repetition {repetition + 1} of {effort.repetitions}")

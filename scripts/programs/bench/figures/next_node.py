@@ -10,7 +10,7 @@ import statistics
 import tempfile
 import time
 from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from itertools import permutations
@@ -52,11 +52,11 @@ class _Way(NamedTuple):
         return _ask_kvp2p(connection, self.address, "GET", key) == value
 
 
-def measure(effort: Effort, round_trips_ms: Sequence[int] = ROUND_TRIPS_MS) -> Figure:
+def measure(effort: Effort) -> Figure:
     keys = effort.pick(1_000, 10_000)
     shown: list[Row] = []
     puts: list[Row] = []
-    for round_trip_ms in round_trips_ms:
+    for round_trip_ms in ROUND_TRIPS_MS:
         effort.show(f"next-node: starting two clusters with a round trip of {round_trip_ms} ms")
         delay_ms = round_trip_ms // 2
         with (
@@ -75,7 +75,7 @@ def measure(effort: Effort, round_trips_ms: Sequence[int] = ROUND_TRIPS_MS) -> F
         f"{MEMBERS} members of etcd, and of kvp2p with one gateway each, have {keys} keys. "
         "The fault proxy delays each byte between members by half the round trip. Its timer and "
         "its work add to that, for both. The client is on the same machine, has no delay, and uses "
-        f"JSON over HTTP for etcd. `A → B`, with a round trip of {round_trips_ms[0]} ms: it sends "
+        f"JSON over HTTP for etcd. `A → B`, with a round trip of {ROUND_TRIPS_MS[0]} ms: it sends "
         "two PUTs of random keys to A, one after the other, and then reads the second key at B "
         "until B shows it. The time runs from the answer to the second PUT until the answer to "
         "this read. Reads of etcd are serializable. The non-voter and the edge join last. `PUT × "

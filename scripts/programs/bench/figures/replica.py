@@ -17,18 +17,18 @@ VALUE_BYTES = 200
 RATIO_MIN = 0.7  # the budget
 
 
-def measure(effort: Effort, keys: int = KEYS) -> Figure:
+def measure(effort: Effort) -> Figure:
     seconds = effort.seconds / 4
     ours, plain = [], []
     with Cluster(1) as running:
-        namespace = fill(running.leader(), keys, b"v" * VALUE_BYTES)
+        namespace = fill(running.leader(), KEYS, b"v" * VALUE_BYTES)
         effort.show(f"Replica.get and LMDB get in turn: {effort.repetitions} × {seconds:g} s each")
         with Replica(running.leader().directory) as replica:
             for _ in range(effort.repetitions):
-                ours.append(rate_of(replica_getter(replica, namespace, keys), keys, seconds))
-                plain.append(rate_of(_plain_getter(replica, namespace, keys), keys, seconds))
+                ours.append(rate_of(replica_getter(replica, namespace, KEYS), KEYS, seconds))
+                plain.append(rate_of(_plain_getter(replica, namespace, KEYS), KEYS, seconds))
     method = (
-        f"one process reads {keys} keys of {VALUE_BYTES} B one after the other, each in its own "
+        f"one process reads {KEYS} keys of {VALUE_BYTES} B one after the other, each in its own "
         f"transaction. It reads for {seconds:g} s with Replica.get, then as long with py-lmdb's "
         "Transaction.get from the same file, and so on in turn. Each ratio compares two successive "
         "runs."

@@ -11,22 +11,22 @@ from scripts.programs.cluster.cluster import Cluster
 
 NODES = 3
 KEYS = 10_000
+CONNECTIONS = (1, 1_000)
 ROUND_TRIP_MS = 40
 # A PUT needs one round trip. The rest of this budget is for the disks and the processes.
 ROUND_TRIPS_MAX = 1.5
 THROUGHPUT_SHARE_MIN = 0.5
 
 
-def measure(effort: Effort, many: int = 1_000) -> Figure:
-    """Measure the figure with one client, and with `many`."""
+def measure(effort: Effort) -> Figure:
     with Cluster(NODES, has_faults=True) as running:
         namespace = Namespace.create(status_of(running), "bench")
         namespace.fill(KEYS)
         puts = namespace.load(NATIVE_PUT, KEYS)
-        plain = [_row(puts, connections, effort) for connections in (1, many)]
+        plain = [_row(puts, connections, effort) for connections in CONNECTIONS]
         links = list(permutations([node.name for node in running.members], 2))
         running.change_links(links, delay_ms=ROUND_TRIP_MS // 2)
-        single, crowd = [_row(puts, connections, effort) for connections in (1, many)]
+        single, crowd = [_row(puts, connections, effort) for connections in CONNECTIONS]
     round_trips = {"round_trips": _divided(single.cells["p50_ms"], ROUND_TRIP_MS)}
     share = {"per_s_ratio": _divided(crowd.cells["per_s"], plain[1].cells["per_s"].median)}
     rows = (

@@ -20,9 +20,8 @@ WRITES_PER_TRANSACTION = 40
 START_SECONDS_MAX, NODE_MB_MAX = 2.0, 100.0
 
 
-def measure(effort: Effort, keys: int = 0) -> Figure:
-    """Measure the figure. `keys` replaces the usual number of keys."""
-    keys = keys or effort.pick(200_000, 10_000_000)
+def measure(effort: Effort) -> Figure:
+    keys = effort.pick(200_000, 10_000_000)
     seconds, memory = [], []
     with Cluster(1) as running:
         node = running.leader()
