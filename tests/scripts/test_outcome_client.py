@@ -221,21 +221,21 @@ async def test_write_that_was_never_sent_is_refused() -> None:
         (answer(204), RequestFailed("http_204", no_node(204), 204), False),
     ],
 )
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [("get", ["n", "k"]), ("list_keys", ["n"]), ("list_namespaces", [])],
+    ids=["get", "list_keys", "list_namespaces"],
+)
 async def test_error_response_to_a_read_is_raised(
-    said: bytes, failure: RequestFailed, retryable: bool
+    said: bytes, failure: RequestFailed, retryable: bool, method: str, arguments: list[str]
 ) -> None:
-    async with fake_server(saying(said, said, said)) as url, open_client(url) as client:
-        for read in (
-            lambda: client.get("n", "k"),
-            lambda: client.list_keys("n"),
-            client.list_namespaces,
-        ):
-            with pytest.raises(RequestFailed) as caught:
-                await read()
-            assert type(caught.value) is type(failure)
-            assert str(caught.value) == str(failure)
-            assert caught.value.retryable == retryable
-            assert caught.value.retry_after_s == failure.retry_after_s
+    async with fake_server(saying(said)) as url, open_client(url) as client:
+        with pytest.raises(RequestFailed) as caught:
+            await getattr(client, method)(*arguments)
+    assert type(caught.value) is type(failure)
+    assert str(caught.value) == str(failure)
+    assert caught.value.retryable == retryable
+    assert caught.value.retry_after_s == failure.retry_after_s
 
 
 async def test_head_returns_the_response_without_a_body() -> None:

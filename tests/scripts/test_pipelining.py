@@ -521,16 +521,18 @@ async def test_timeout_includes_the_waiting_time_of_large_values(
         connection.close()
 
 
-def test_timeout_of_large_requests_covers_the_limits_of_a_gateway() -> None:
+def test_small_request_gets_no_more_time() -> None:
     assert large_s(INLINE_VALUE_BYTES_MAX) == 0
-    for value_bytes in (INLINE_VALUE_BYTES_MAX + 1, VALUE_BYTES_MAX):
-        waits_s = HTTP_BUFFER_WAIT_SECONDS + HTTP_LARGE_WRITE_WAIT_SECONDS
-        # Each MiB counts twice: once for the write, and once for its reply, which may wait for as
-        # long.
-        assert (
-            large_s(value_bytes)
-            == waits_s + 2 * -(-value_bytes // 2**20) * WRITE_LARGE_MS_PER_MIB / 1000
-        )
+
+
+@pytest.mark.parametrize("value_bytes", [INLINE_VALUE_BYTES_MAX + 1, VALUE_BYTES_MAX])
+def test_timeout_of_large_requests_covers_the_limits_of_a_gateway(value_bytes: int) -> None:
+    waits_s = HTTP_BUFFER_WAIT_SECONDS + HTTP_LARGE_WRITE_WAIT_SECONDS
+    # Each MiB counts twice: once for the write, and once for its reply, which may wait for as long.
+    assert (
+        large_s(value_bytes)
+        == waits_s + 2 * -(-value_bytes // 2**20) * WRITE_LARGE_MS_PER_MIB / 1000
+    )
 
 
 async def test_large_requests_are_not_joined_for_one_send() -> None:

@@ -96,9 +96,9 @@ def shop(cluster: EdgeCluster, tmp_path: Path) -> Shop:
     return Shop(cluster, tmp_path)
 
 
-def test_each_program_has_under_100_lines() -> None:
-    for name in ("till.py", "books.py"):
-        assert len((EXAMPLE / name).read_text().splitlines()) < 100
+@pytest.mark.parametrize("name", ["till.py", "books.py"])
+def test_each_program_has_under_100_lines(name: str) -> None:
+    assert len((EXAMPLE / name).read_text().splitlines()) < 100
 
 
 def test_sale_counts_once_if_its_202_is_lost_and_it_is_repeated_after_the_booking(

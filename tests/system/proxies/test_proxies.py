@@ -174,11 +174,11 @@ def test_longest_url_and_largest_metadata_fit(site: Site, kv: Client) -> None:
         assert "error" in http.get(longest).json(), "the node answers, not the proxy"
 
 
-def test_redirects_stay_under_the_path(site: Site) -> None:
+@pytest.mark.parametrize("path", ["", "/", "/console"], ids=["empty", "slash", "console"])
+def test_redirects_stay_under_the_path(site: Site, path: str) -> None:
     with site.http() as http:
-        for path in ("", "/", "/console"):
-            page = http.get(site.url + path, follow_redirects=True)
-            assert (page.status_code, str(page.url)) == (200, f"{site.url}/console/")
+        page = http.get(site.url + path, follow_redirects=True)
+    assert (page.status_code, str(page.url)) == (200, f"{site.url}/console/")
 
 
 def test_openapi_document_leads_to_the_path(site: Site) -> None:

@@ -71,7 +71,7 @@ def faulty_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ):
         FaultyProxy.server_host = os.environ["AWS_ENDPOINT_URL"].removeprefix("http://")
         patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{proxy.server_port}")
-        proxy.handle_error = lambda *_: None  # type: ignore[method-assign]  # nodes die
+        proxy.handle_error = lambda *_: None  # nodes die
         threading.Thread(target=proxy.serve_forever, args=(0.05,)).start()
         try:
             yield
