@@ -11,8 +11,8 @@ Keeps true
   first commits a *cutoff* time, and only older objects can count as unused. From then on, the
   leader refuses new rows that name such an object [B2].
 * The grace period of a list begins after the scan that has filled it, so it is never too short. Its
-  objects are deleted only after a committed decision, and if a new scan still finds them unused
-  [B3].
+  objects are deleted only after a committed decision, and only if one more scan finds no row for
+  them [B3].
 * Another epoch may still need its objects. So a sweep writes and deletes only in the folder of its
   own epoch [B4].
 * The name of a list is committed before the list is stored. So an unknown list shows that a copy of

@@ -192,7 +192,7 @@ class DigestSender:
 
     A peer takes the position of a digest as committed, so a digest has only durable positions [I5].
 
-    The peers that depend on it (`_depends`) get a digest every `digest_busy_ms` while data changes,
+    The peers that depend on digests (`_depends`) get one every `digest_busy_ms` while data changes,
     and every `digest_idle_ms` otherwise. The others take turns, GOSSIP_PEERS in each
     `digest_idle_ms`. So only the leader's traffic grows with the number of members. All peers get a
     digest at once when the term, the leader or the route changes.
