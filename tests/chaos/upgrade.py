@@ -1,4 +1,4 @@
-"""Upgrades a cluster from an earlier commit to the working tree, while faults strike.
+"""Upgrades a cluster from the release before to the working tree, while faults strike.
 
 Decides: the steps. Members are upgraded one by one. Some go back, also a leader, and are upgraded
 again. Meanwhile edges change their release while they are cut off, and then get their data only
@@ -9,8 +9,8 @@ Keeps true: the journal gets an alarm unless the upgrade is completed, and
 * a client with the addresses of all members, or of all edges, can read whenever no fault strikes;
 * with a newer cluster version, `finalize` fails while a member is old. Afterwards an old member
   refuses to start, and changes nothing;
-* if the outbox is new, members and edges refuse it until `finalize`, and say why. The edge that is
-  upgraded last queues before it has any link, and gets the sales of others through the old edge.
+* the edge that is upgraded last queues before it has any link, and gets the sales of others through
+  the old edge.
 """
 
 import hashlib
@@ -27,7 +27,6 @@ import trio
 from kvp2p import AsyncClient
 from kvp2p.client import RequestFailed
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION
 from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.runtime.config import CA_FILE, CONFIG_FILE, STORE_DIRECTORY
@@ -38,14 +37,9 @@ from kvp2p.version import CLUSTER_VERSIONS
 from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.cluster.own_code import perform
 from scripts.programs.failures import CannotError, first_error
-from scripts.programs.outcome_client import Refused
 from tests.chaos.clients.client_sessions import LASTING, PAUSE_SECONDS_MAX
-from tests.chaos.clients.patient_client import PatientClient
 from tests.chaos.clients.queuing_clients import (
-    RESPOND_ASYNC,
-    RIGHTS,
     SALES,
-    SITE_PATH,
     QueuingClients,
 )
 from tests.chaos.faults.fault_plan import LEADER, Strike
@@ -86,8 +80,12 @@ class Upgrade:
             perform, self._old, node.directory, "newest_cluster_version"
         )
         self._counts["from cluster version"] = self._old_version
-        if not self._adds_outbox:
-            await self._tills.permit(target.edges)
+        if self._old_version < CLUSTER_VERSIONS.oldest:
+            raise CannotError(
+                f"{self._old} supports only cluster version {self._old_version}, and a rolling "
+                f"upgrade needs {CLUSTER_VERSIONS.oldest}; start from the release before"
+            )
+        await self._tills.permit(target.edges)
         if not (await backup(target, _strike(node.name))).text:
             raise CannotError(f"the old release makes no backup of {node.name}")
         self._counts["old backups restored"] += 1
@@ -115,22 +113,13 @@ class Upgrade:
         async with trio.open_nursery() as nursery:
             for steps in (self._steps_of_members(), self._steps_of_edges()):
                 nursery.start_soon(_spread, steps, _FINALIZE_AT_SHARE * seconds)
-        new_edges = [name for name in target.edges if self._cluster.node(name).checkout is None]
-        if self._adds_outbox:
-            await self._queue_too_early(new_edges)
         await self._finalize()
-        if self._adds_outbox:
-            await self._tills.permit(new_edges)
         if self._raises_version:
             await self._check_that_old_member_refuses(self._random.choice(target.names))
         if len(target.edges) > 1:
             old, last = target.edges[:2]
             await self._wait_until(f"{last} does not get {SALES}", partial(self._shows, last, ""))
             await self._switch_edge(last, None, behind=old, sells=True)
-
-    @property
-    def _adds_outbox(self) -> bool:
-        return self._old_version < OUTBOX_CLUSTER_VERSION
 
     @property
     def _raises_version(self) -> bool:
@@ -298,23 +287,6 @@ class Upgrade:
         raise CannotError(f"{failure} within {2 * READY_SECONDS:.0f} s")
 
     # --- the outbox
-
-    async def _queue_too_early(self, new_edges: Sequence[str]) -> None:
-        requests: list[tuple[str, str, object]] = [(self._target.names[0], SITE_PATH, RIGHTS)]
-        requests += [(name, f"/v1/{NAMESPACE}/too-early", b"") for name in new_edges]
-        for name, path, body in requests:
-            refuses = partial(self._asks_for_finalize, name, path, body)
-            await self._wait_until(f"{name} does not say that queuing needs `finalize`", refuses)
-            self._counts[
-                f"early queue refused by {'edges' if name in new_edges else 'members'}"
-            ] += 1
-
-    async def _asks_for_finalize(self, name: str, path: str, body: object) -> bool:
-        client = PatientClient(self._target, _strike(name))
-        reply = await client.send("PUT", path, body, node=name, headers=RESPOND_ASYNC)
-        if reply.is_done:
-            raise CannotError(f"{name} has accepted PUT {path} before `finalize`")
-        return isinstance(reply.outcome, Refused) and "cluster finalize" in reply.outcome.message
 
     async def _next_sale(self, name: str) -> str:
         """Wait until an edge has queued one more sale, and return its key."""

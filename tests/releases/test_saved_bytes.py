@@ -173,7 +173,7 @@ def test_members_and_edges_start_from_their_stores_and_go_on(saved: Saved) -> No
     wait_until(lambda: members[1].ask("PUT", "/v1/office/new", b"write").status == 200)
     for edge in edges:
         edge.wait_until_ready()
-        wait_until(lambda edge=edge: edge.ask("PUT", "/v1/menu/new", b"").status == 200)  # type: ignore[misc]
+        wait_until(lambda edge=edge: edge.ask("PUT", "/v1/menu/new", b"").status == 200)
         with edge.client() as client:
             client.delete("menu", "new")
             saved.assert_keys(client, saved.expected["held_by_edges"])

@@ -43,6 +43,7 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     Tokens,
+    refused,
 )
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.system_rows import encode_value
@@ -132,7 +133,7 @@ class Certificates:
         self._clock = clock
         self._identity = identity
         self._admissions = Admissions(store, clock, audit, self._submit)
-        self.driver: MemberDriver | None = None  # set by the node before the mesh starts
+        self.driver: MemberDriver | None = None  # set by the node, unless it takes a roll call
         with store.read() as txn:
             self._has_rows = _has_rows(txn)
             self.credentials = _credentials_of(txn, config)
@@ -334,7 +335,8 @@ class Certificates:
         acknowledge: Acknowledge = Acknowledge.DEFAULT,
     ) -> Outcome:
         """Send a write to the leader, and wait for its outcome."""
-        assert self.driver is not None, "the node has set it"
+        if self.driver is None:  # during the roll call
+            return refused("unavailable", "this member is still starting")
         waiter = OutcomeWaiter()
         deadline_ns = time.monotonic_ns() + WRITE_DEADLINE_MS * MS
         await self.driver.write(operations, deadline_ns, waiter, acknowledge, tokens)

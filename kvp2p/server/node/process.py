@@ -31,6 +31,7 @@ from kvp2p.schema.admin_documents import (
 )
 from kvp2p.schema.status.node_health import PARTS, faults_of
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
+from kvp2p.server.node.roll_call import RollCall
 from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
 from kvp2p.server.node.store_upgrade import finish_upgrades
 from kvp2p.server.node.stuck_parts import StuckParts
@@ -38,7 +39,7 @@ from kvp2p.store.encryption.master_key import COMMAND_SECONDS_MAX, restart_probl
 from kvp2p.store.encryption.whole_store import encryption_state, key_ring
 from kvp2p.store.file_locks import announce_clean_memory
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.upgrade import begin_due_upgrade, format_of, require_runnable
+from kvp2p.store.upgrade import begin_due_upgrade, format_of, is_outdated_member, require_runnable
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CHECK_SECONDS: Final = 1.0  # how often the master key and the stuck parts are checked
@@ -70,7 +71,6 @@ def node_process(
         require_runnable(store)
         if (ring := key_ring(store)) is not None and not ring.has_plain:
             announce_clean_memory(config.directory / LOCK_FILE)  # until this process ends
-        begin_due_upgrade(store)
         with store.read() as txn:
             name = txn.identity.name
             if is_edge != (txn.enrolment is not None):
@@ -82,6 +82,9 @@ def node_process(
             )
         process.show_in_ps(name)
         with closing(AuditLog(config.audit, config.directory, name)) as audit:
+            if is_outdated_member(store):
+                trio.run(RollCall(store, config, audit).run, process)
+            begin_due_upgrade(store)
             yield ProcessFacts(config, store, audit, process.heartbeats)
 
 

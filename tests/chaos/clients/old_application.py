@@ -1,7 +1,7 @@
 """A program: an application that uses `kvp2p.Client` and `kvp2p.Replica` of an earlier release.
 
 It runs with the Python of that release. So it imports nothing from this checkout, and uses only
-the public names that release 0.1.0 has.
+the public names that the release before has.
 In and out: each line of stdin is a call, as JSON: the name of a method of `Application`, and its
 parameters. A line of stdout answers it. Values are in hex. Any error that is not one of kvp2p ends
 the program. The token is in KVP2P_TOKEN.

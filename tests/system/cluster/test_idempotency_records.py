@@ -101,7 +101,7 @@ def test_edges_of_all_releases_get_no_record_and_work_as_before(cluster: EdgeClu
     QueuingShop(cluster, old).increment("sold")
     total = b"%d" % (before + (3 if checkout else 4))
     for edge in (old, new):
-        wait_until(lambda edge=edge: edge.ask("GET", "/v1/menu/sold").body == total)  # type: ignore[misc]
+        wait_until(lambda edge=edge: edge.ask("GET", "/v1/menu/sold").body == total)
         assert (records_at(edge), edge.status()["problems"]) == ([], [])
     cluster.admin.wait("menu")
 
