@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import Browser
 
-from kvp2p.cli.options.times import parse_time
+from kvp2p.tools.times import parse_time
 from scripts.programs.cluster.node import Node
 
 pytestmark = pytest.mark.long

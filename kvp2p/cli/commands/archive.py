@@ -24,7 +24,6 @@ from kvp2p.cli.admin.restore_sources import (
     open_archive_reader,
     read_archive_key,
 )
-from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectTooNew, StoreCorrupt
@@ -37,6 +36,7 @@ from kvp2p.schema.status.wording import counted, format_duration, format_size, f
 from kvp2p.tools.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
 from kvp2p.tools.output import byte_progress, confirm, count_progress, exit_code_kept, say
 from kvp2p.tools.standard_streams import exiting_on_signals
+from kvp2p.tools.times import parse_bounded_duration_s
 
 _START_SECONDS_MAX: Final = 60.0  # for the check of the bucket, and again for the first snapshot
 _STOP_SECONDS_MAX: Final = 3.0  # for the upload of the last writes

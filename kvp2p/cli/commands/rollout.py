@@ -24,7 +24,6 @@ from msgspec.structs import replace
 
 from kvp2p.cli.options.directories import Exclude, Include
 from kvp2p.cli.options.files import path_only
-from kvp2p.cli.options.times import parse_bounded_duration_s, parse_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
@@ -61,6 +60,7 @@ from kvp2p.tools.rollout.takeover import (
     undo_scope,
 )
 from kvp2p.tools.sync.hooks import require_unix
+from kvp2p.tools.times import parse_bounded_duration_s, parse_duration_s
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

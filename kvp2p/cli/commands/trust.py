@@ -13,7 +13,6 @@ from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
 from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.files import file_or_dash, open_input
-from kvp2p.cli.options.times import parse_bounded_duration_s
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Session, Yes, print_json, report, with_session
 from kvp2p.core import limits
@@ -24,6 +23,7 @@ from kvp2p.schema.status.trust import format_claims, format_rule_rights
 from kvp2p.schema.status.wording import counted, format_duration, listed
 from kvp2p.tools.failures import Failure, usage
 from kvp2p.tools.output import confirm, escaped, moment, print_table, say
+from kvp2p.tools.times import parse_bounded_duration_s
 
 _Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]
 

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from kvp2p.cli.options.times import parse_time
 from kvp2p.schema.status.wording import format_time
 from kvp2p.tools.failures import USAGE, Failure
+from kvp2p.tools.times import parse_time
 
 NOON_MS = 1_772_366_400_000  # 2026-03-01T12:00:00Z
 
