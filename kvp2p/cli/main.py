@@ -30,12 +30,13 @@ from kvp2p.cli.parameters import (
     Option,
     parameters_of,
 )
-from kvp2p.cli.session import Json, Session, given_token, print_json
+from kvp2p.cli.session import Json, given_token
 from kvp2p.core.errors import ConfigError, JoinIncomplete, JoinRefused, KvError
 from kvp2p.extras import MissingExtra, require_extra
 from kvp2p.net.addresses import URL_DEFAULT
 from kvp2p.tools.failures import EXIT_CODES, NOT_PRINTED, REFUSED, UNKNOWN, USAGE, Failure, usage
-from kvp2p.tools.output import escaped_lines, exit_code_kept
+from kvp2p.tools.output import escaped_lines, exit_code_kept, print_json
+from kvp2p.tools.session import Session
 from kvp2p.tools.standard_streams import NotPrinted, run_program
 
 _HELP: Final = (

@@ -1,4 +1,4 @@
-"""Output for people: tables, progress bars, and questions before something is deleted.
+"""Output: tables, JSON, progress bars, and questions before something is deleted.
 
 Decides: tables are aligned on a terminal, and tab-separated otherwise. Progress is shown on a
 terminal only. Control characters in names are escaped, so that a key cannot control the terminal.
@@ -9,6 +9,7 @@ applied. If it cannot print a new token, it undoes the change.
 import base64
 import json
 import os
+import re
 import shutil
 import sys
 import threading
@@ -18,6 +19,8 @@ from contextlib import contextmanager
 from itertools import zip_longest
 from typing import Any, Final
 from unicodedata import category, east_asian_width
+
+from msgspec import to_builtins
 
 from kvp2p.schema.response import OnProgress
 from kvp2p.schema.status.wording import format_size
@@ -58,6 +61,13 @@ def say(text: str) -> None:
     for bar in _open_bars:
         bar.clear()  # its next update draws it again
     sys.stderr.write(escaped_lines(text) + "\n")
+
+
+def print_json(document: object) -> None:
+    """Print one JSON document to stdout."""
+    text = json.dumps(document, indent=2, ensure_ascii=False, default=to_builtins)
+    # JSON allows these control characters in a string, but a terminal obeys them.
+    sys.stdout.write(re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) + "\n")
 
 
 def confirm(question: str, undone: str) -> None:

@@ -20,11 +20,13 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from io import BufferedWriter, FileIO, TextIOWrapper
+from io import BufferedReader, BufferedWriter, FileIO, RawIOBase, TextIOWrapper
+from pathlib import Path
 from typing import IO, Any, Final, NoReturn
 
-from kvp2p.tools.failures import INTERRUPTED, NOT_PRINTED
+from kvp2p.tools.failures import INTERRUPTED, NOT_PRINTED, usage
 
+DASH: Final = Path("-")  # as the name of a file: stdin or stdout
 INPUT_PART_BYTES_MAX: Final = 256 * 1024
 SIGNAL_CHECK_SECONDS: Final = 0.1
 # They end a program that does not handle them. Windows has no SIGHUP.
@@ -183,3 +185,42 @@ def exiting_on_signals() -> Iterator[None]:
             signal.signal(signal_number, signal.SIG_DFL)
         if status:
             sys.exit(status)  # in place of the error of trio
+
+
+@contextmanager
+def open_input(file: Path) -> Iterator[IO[bytes]]:
+    """Open a file, a pipe or, for DASH, stdin. The stream has a `name` for messages, and cannot
+    seek. Raises Failure if the file cannot be opened.
+    """
+    if file == DASH:
+        yield BufferedReader(_PartReader(sys.stdin.buffer, "stdin"))
+        return
+    with open_file(file) as stream:
+        yield BufferedReader(_PartReader(stream, str(file)))
+
+
+def open_file(file: Path) -> IO[bytes]:
+    """Open a file for reading. Raises Failure."""
+    try:
+        return file.open("rb")
+    except OSError as error:
+        usage(f"cannot read {file}: {error.strerror}")
+
+
+class _PartReader(RawIOBase):
+    """A stream that reads with `parts_of`."""
+
+    def __init__(self, stream: IO[bytes], name: str) -> None:
+        self.name = name
+        self._parts = parts_of(stream)
+        self._rest = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        rest = self._rest or memoryview(next(self._parts, b""))
+        count = min(len(rest), len(buffer))
+        buffer[:count] = rest[:count]
+        self._rest = rest[count:]
+        return count

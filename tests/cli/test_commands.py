@@ -14,13 +14,13 @@ import pytest
 
 from kvp2p import __version__
 from kvp2p.cli.admin.members import url_of
-from kvp2p.cli.session import Session
 from kvp2p.client.client import Client
 from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.schema.admin_documents import Finalization, MemberInfo, NodeStatus
 from kvp2p.schema.status.members import ANSWER_TIMEOUT_S
 from kvp2p.schema.status.report import remarks_about_edge
 from kvp2p.tools.failures import unknown
+from kvp2p.tools.session import Session
 from kvp2p.tools.standard_streams import Stdout
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
 from tests.cli.test_leader import add_members

@@ -297,6 +297,6 @@ def test_failure_keeps_its_exit_code_if_the_reader_of_its_json_has_gone(
     def fail(*_: object) -> None:
         raise Failure(1, "not_arrived", "nodes are missing", "", {"missing": ["till"] * 10_000})
 
-    monkeypatch.setattr("kvp2p.cli.options.wait.PlannedWait.run", fail)
+    monkeypatch.setattr("kvp2p.tools.wait.PlannedWait.run", fail)
     with descriptor_replaced(1, closed_pipe()):
         assert kvp2p("wait", "settings", "--json").status == 1

@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.session import Session, _address, _advice
+from kvp2p.cli.session import _address
 from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.tools.failures import Failure
+from kvp2p.tools.session import Session, _advice
 from kvp2p.tools.workers.workerd_config import _tls_options
 from tests.cli.conftest import TOKEN, FakeNode
 from tests.net.tls.connections import AUTHORITY

@@ -52,7 +52,7 @@ class Recorder:
         with (
             patch.object(sys, "argv", words),
             patch.dict(os.environ, self.asked.environment, **variables),
-            patch("kvp2p.cli.session.to_builtins", self._with_type),
+            patch("kvp2p.tools.output.to_builtins", self._with_type),
         ):
             ended, text, remarks = _run_main()
         assert ended == status, f"{shlex.join(words)} has ended with {ended}: {remarks}"

@@ -6,10 +6,10 @@ from urllib.parse import quote
 
 from msgspec import Struct
 
-from kvp2p.cli.session import Session
 from kvp2p.schema.admin_documents import AccessList, Grant, TokenInfo
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import escaped
+from kvp2p.tools.session import Session
 
 NAMED_MAX: Final = 20  # grants that a revocation names without --json
 

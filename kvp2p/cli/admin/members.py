@@ -13,7 +13,6 @@ from urllib.parse import urlsplit
 from msgspec import Struct, field
 
 from kvp2p.cli.parameters import Argument
-from kvp2p.cli.session import Session
 from kvp2p.net.addresses import is_loopback
 from kvp2p.schema.admin_documents import (
     AuthorityInfo,
@@ -24,6 +23,7 @@ from kvp2p.schema.admin_documents import (
 )
 from kvp2p.schema.status.members import ANSWER_TIMEOUT_S, with_status
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, usage
+from kvp2p.tools.session import Session
 
 SHORT_ID_CHARS: Final = 8  # tables show this many digits of a node id
 MEMBERS_TIMEOUT_S: Final = 3.0  # the api process of the member may hang; guess

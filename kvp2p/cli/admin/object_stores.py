@@ -8,7 +8,6 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.cli.session import Session
 from kvp2p.core.errors import ArchiveError
 from kvp2p.runtime.objects.bucket_urls import checked_url
 from kvp2p.schema.admin_documents import BucketStatus
@@ -16,6 +15,7 @@ from kvp2p.schema.admin_requests import ArchiveRequest, BucketRequest
 from kvp2p.schema.status.bucket import format_move
 from kvp2p.tools.failures import NOT_WELL, REFUSED, Failure, usage
 from kvp2p.tools.output import confirm, say, text_progress
+from kvp2p.tools.session import Session
 
 _STUCK_SECONDS: Final = 15.0  # a move may fail this long before the wait ends; guess
 _POLL_SECONDS: Final = 0.2

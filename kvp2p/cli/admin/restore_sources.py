@@ -14,16 +14,15 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Final
 
 from kvp2p.cli.admin.restored_access import confirm_holes, later_access_fields, say_later_access
-from kvp2p.cli.options.files import DASH, open_input
 from kvp2p.cli.options.local_node import absolute_key_file
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.session import print_json
 from kvp2p.core.errors import ArchiveError, ConfigError, MasterKeyError, ObjectTooNew
 from kvp2p.core.ids import version_ms
 from kvp2p.schema.status.lost_edges import notes_after_restore
 from kvp2p.schema.status.wording import counted, format_time
 from kvp2p.tools.failures import REFUSED, Failure, usage
-from kvp2p.tools.output import byte_progress, say
+from kvp2p.tools.output import byte_progress, print_json, say
+from kvp2p.tools.standard_streams import DASH, open_input
 from kvp2p.tools.times import parse_time
 
 if TYPE_CHECKING:

@@ -13,13 +13,13 @@ from itertools import islice
 from typing import Final
 
 from kvp2p.cli.options.rights import warn_of_open_prefixes
-from kvp2p.cli.session import Session
 from kvp2p.client import Namespace
 from kvp2p.core.data.edges import matches_title
 from kvp2p.core.data.sites import Rights
 from kvp2p.schema.admin_documents import NamespaceQuota, SiteSettings
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import escaped, say
+from kvp2p.tools.session import Session
 
 _CHECKED_MAX: Final = 10  # sites, and namespaces; each of these costs a request. A guess
 

@@ -4,10 +4,10 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from kvp2p.cli.session import Session
 from kvp2p.schema.admin_documents import TokenInfo, TokenList
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import print_table, say, terminal_columns
+from kvp2p.tools.session import Session
 
 WIDE_COLUMNS: Final = 100  # a terminal of this width also shows the column PARENT
 

@@ -4,8 +4,9 @@ from typing import Annotated
 
 from kvp2p.cli.admin.grants import ask_for_grants, described_grant
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.session import Session, print_json, with_session
-from kvp2p.tools.output import print_table
+from kvp2p.cli.session import with_session
+from kvp2p.tools.output import print_json, print_table
+from kvp2p.tools.session import Session
 
 
 @with_session

@@ -25,7 +25,7 @@ from kvp2p.cli.admin.restore_sources import (
     read_archive_key,
 )
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.core.errors import ArchiveError, BucketError, ObjectTooNew, StoreCorrupt
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.core.limits import ARCHIVE_RETENTION_SECONDS_MAX, ARCHIVE_RETENTION_SECONDS_MIN
@@ -34,7 +34,15 @@ from kvp2p.schema.admin_requests import ArchiveRequest
 from kvp2p.schema.status.archive import archive_problem, describe_archive
 from kvp2p.schema.status.wording import counted, format_duration, format_size, format_time
 from kvp2p.tools.failures import DAMAGED, NOT_FOUND, NOT_WELL, Failure, usage
-from kvp2p.tools.output import byte_progress, confirm, count_progress, exit_code_kept, say
+from kvp2p.tools.output import (
+    byte_progress,
+    confirm,
+    count_progress,
+    exit_code_kept,
+    print_json,
+    say,
+)
+from kvp2p.tools.session import Session, report
 from kvp2p.tools.standard_streams import exiting_on_signals
 from kvp2p.tools.times import parse_bounded_duration_s
 

@@ -25,7 +25,7 @@ from kvp2p.cli.admin.restore_sources import (
     warn_of_removed_values,
 )
 from kvp2p.cli.admin.restored_access import WITHOUT_A_PEER, later_access_fields, say_later_access
-from kvp2p.cli.options.files import DASH, file_or_dash, path_only
+from kvp2p.cli.options.files import file_or_dash, path_only
 from kvp2p.cli.options.local_node import (
     Advertise,
     DataPort,
@@ -39,11 +39,12 @@ from kvp2p.cli.options.local_node import (
     warn_of_key_beside_store,
 )
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, Yes, print_json
+from kvp2p.cli.session import Json, Yes
 from kvp2p.schema.status.lost_edges import notes_after_restore
 from kvp2p.schema.status.wording import counted, format_size, format_time, listed
 from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, usage
-from kvp2p.tools.output import byte_progress, escaped, exit_code_kept, say
+from kvp2p.tools.output import byte_progress, escaped, exit_code_kept, print_json, say
+from kvp2p.tools.standard_streams import DASH
 
 if TYPE_CHECKING:
     from kvp2p.server.bucket.scrub import BucketSummary

@@ -10,13 +10,14 @@ from typing import Annotated, Final
 
 from kvp2p.cli.admin.object_stores import bucket_url, find_bucket, put_with_consent, require_bucket
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.core.limits import BUCKET_KEEP_SECONDS_MAX, BUCKET_KEEP_SECONDS_MIN
 from kvp2p.schema.admin_documents import BucketStatus
 from kvp2p.schema.admin_requests import BucketRequest
 from kvp2p.schema.status.bucket import bucket_remarks, describe_bucket
 from kvp2p.tools.failures import NOT_FOUND, NOT_WELL
-from kvp2p.tools.output import say
+from kvp2p.tools.output import print_json, say
+from kvp2p.tools.session import Session
 from kvp2p.tools.times import parse_bounded_duration_s
 
 _SET_SECONDS_MAX: Final = 60.0  # the member checks the bucket

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import Node, ask_cluster, ask_members, find_member, leader_session
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S
 from kvp2p.net.addresses import CONSOLE_PATH, is_loopback, parse_mesh_url
 from kvp2p.schema.admin_documents import (
@@ -49,7 +49,15 @@ from kvp2p.schema.status.report import (
 )
 from kvp2p.schema.status.wording import counted, fault, format_duration, listed
 from kvp2p.tools.failures import NOT_WELL, READ_ONLY, REFUSED, UNKNOWN, Failure, usage
-from kvp2p.tools.output import confirm, exit_code_kept, print_table, say, terminal_columns
+from kvp2p.tools.output import (
+    confirm,
+    exit_code_kept,
+    print_json,
+    print_table,
+    say,
+    terminal_columns,
+)
+from kvp2p.tools.session import Session, report
 from kvp2p.tools.times import parse_duration_s
 
 LEAVING_SECONDS_MAX: Final = 5.0

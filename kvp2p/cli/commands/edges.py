@@ -9,7 +9,7 @@ from msgspec import to_builtins
 
 from kvp2p.cli.admin.withdrawn_rights import confirm_withdrawal, rights_by_name, withdrawn_rights
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.schema.status.edges import (
     LIST_COLUMNS,
     describe_edges,
@@ -20,7 +20,8 @@ from kvp2p.schema.status.edges import (
 from kvp2p.schema.status.lost_edges import NO_RESEND_NOTE, RESEND_NOTE
 from kvp2p.schema.status.wording import counted, format_duration
 from kvp2p.tools.failures import usage
-from kvp2p.tools.output import confirm, print_table, say
+from kvp2p.tools.output import confirm, print_json, print_table, say
+from kvp2p.tools.session import Session, report
 
 _NAME_HELP: Final = "Name of an edge, from `kvp2p edge list`."
 _NoResend = Annotated[

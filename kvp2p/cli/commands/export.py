@@ -10,16 +10,17 @@ from typing import Annotated
 
 from kvp2p.cli.admin.object_stores import bucket_url
 from kvp2p.cli.admin.restore_sources import ArchiveEpoch, ArchiveKey, read_archive
-from kvp2p.cli.options.files import DASH, Output, file_or_dash
+from kvp2p.cli.admin.store_export import copy_backup, copy_replica
+from kvp2p.cli.options.files import Output, file_or_dash
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.local_node import MasterKey, absolute_key_file
 from kvp2p.cli.parameters import Option
 from kvp2p.cli.session import Token, Url, session_of
 from kvp2p.extras import require_extra
-from kvp2p.tools.bulk.export import copy_backup, copy_node, copy_past, copy_replica, open_export
+from kvp2p.tools.bulk.export import copy_node, copy_past, open_export
 from kvp2p.tools.bulk.past_keys import point_of
 from kvp2p.tools.failures import usage
-from kvp2p.tools.standard_streams import exiting_on_signals
+from kvp2p.tools.standard_streams import DASH, exiting_on_signals
 
 
 def export(

@@ -16,12 +16,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from kvp2p.cli.options.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, key_of
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, check_version, print_json, with_session
+from kvp2p.cli.session import check_version, with_session
 from kvp2p.client import Found, PastVersion, RequestFailed
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.schema.status.wording import listed
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, usage
-from kvp2p.tools.output import escaped, moment, print_table, say, terminal_columns, without_none
+from kvp2p.tools.output import (
+    escaped,
+    moment,
+    print_json,
+    print_table,
+    say,
+    terminal_columns,
+    without_none,
+)
+from kvp2p.tools.session import Session
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

@@ -11,17 +11,19 @@ from pathlib import Path
 from typing import Annotated
 
 from kvp2p.cli.options.directories import Exclude, Include
-from kvp2p.cli.options.files import DASH, SaveOld, file_or_dash
+from kvp2p.cli.options.files import SaveOld, file_or_dash
 from kvp2p.cli.options.keys import Namespace, Prefix
-from kvp2p.cli.options.wait import Site, Timeout, Waits, plan_wait
+from kvp2p.cli.options.wait import Site, Timeout, Waits, wait_of
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import DryRun, Session, Yes, with_session
+from kvp2p.cli.session import DryRun, Yes, with_session
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.tools.bulk.formats.entries import DumpFormat, read_items
 from kvp2p.tools.bulk.import_run import ImportOptions, import_writes, writes_with_prefix
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally, sorted_writes
 from kvp2p.tools.failures import usage
+from kvp2p.tools.session import Session
+from kvp2p.tools.standard_streams import DASH
 
 
 @with_session
@@ -181,7 +183,7 @@ def import_file(
             assert from_cloudflare is not None
             own_token = session.current_tokens()[0].text if not session.tokens.is_empty else None
             with open_source(from_cloudflare, prefix, own_token, is_exact=is_exact) as source:
-                wait = plan_wait(session, namespace, site, timeout, waits=waits)
+                wait = wait_of(session, namespace, site, timeout, waits=waits)
                 namespace = wait.namespace if wait else session.namespace_id(namespace)
                 if not is_dry_run:
                     options = MoveOptions(
@@ -201,7 +203,7 @@ def import_file(
         else:
             items = read_items(file, dump_format, leases, prefix, time.time(), spool, skipped)
             writes = writes_with_prefix(items, prefix, spool)
-        wait = plan_wait(session, namespace, site, timeout, waits=waits)
+        wait = wait_of(session, namespace, site, timeout, waits=waits)
         namespace = wait.namespace if wait else namespace
         import_options = ImportOptions(
             prefix=prefix,

@@ -18,7 +18,7 @@ from msgspec import to_builtins
 from kvp2p.cli.admin.members import ask_members, find_member, session_with
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.core.ids import Version
 from kvp2p.schema.admin_documents import JournalRow, JournalStep, MemberInfo
 from kvp2p.schema.admin_requests import DiscardRequest
@@ -26,7 +26,8 @@ from kvp2p.schema.status.wording import counted, listed
 from kvp2p.tools.bulk.journal_export import COLUMNS, JournalExport, cells_of
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, not_written, usage
-from kvp2p.tools.output import confirm, count_progress, escaped, print_table, say
+from kvp2p.tools.output import confirm, count_progress, escaped, print_json, print_table, say
+from kvp2p.tools.session import Session, report
 from kvp2p.tools.standard_streams import exiting_on_signals
 
 STEP_TIMEOUT_S: Final = 120.0  # a step may carry a value of 25 MiB, and some smaller ones

@@ -20,10 +20,10 @@ from functools import cache
 from io import BytesIO
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
-from typing import IO, Annotated, Any, Final
+from typing import IO, TYPE_CHECKING, Annotated, Any, Final
 
 from kvp2p.atomic_file import replace_atomically
-from kvp2p.cli.options.files import DASH, Output, SaveOld, file_or_dash, open_file
+from kvp2p.cli.options.files import Output, SaveOld, file_or_dash
 from kvp2p.cli.options.keys import (
     KEY_HELP,
     Encoded,
@@ -34,17 +34,9 @@ from kvp2p.cli.options.keys import (
     Prefix,
     key_of,
 )
-from kvp2p.cli.options.wait import PlannedWait, Site, Timeout, Waits, plan_wait
+from kvp2p.cli.options.wait import Site, Timeout, Waits, wait_of
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import (
-    DryRun,
-    Session,
-    Yes,
-    check_version,
-    print_json,
-    report,
-    with_session,
-)
+from kvp2p.cli.session import DryRun, Yes, check_version, with_session
 from kvp2p.client import (
     FileChanged,
     KeyDelete,
@@ -65,12 +57,17 @@ from kvp2p.tools.output import (
     byte_progress,
     escaped,
     moment,
+    print_json,
     print_table,
     say,
     value_fields,
     without_none,
 )
-from kvp2p.tools.standard_streams import finish_output, parts_of
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.standard_streams import DASH, finish_output, open_file, parts_of
+
+if TYPE_CHECKING:
+    from kvp2p.tools.wait import PlannedWait
 
 LARGE_BYTES: Final = 1024 * 1024  # a guess: smaller values need no progress bar
 
@@ -222,7 +219,7 @@ def put(
     _check_idempotency_key(idempotency_key)
     name = key_of(key, encoded=encoded)
     parsed = _parse_metadata(metadata)
-    wait = plan_wait(session, namespace, site, timeout, waits=waits)
+    wait = wait_of(session, namespace, site, timeout, waits=waits)
     namespace = wait.namespace if wait else namespace
     with (
         open_source(value, file) as (source_name, source),
@@ -296,7 +293,7 @@ def delete(
             usage("--prefix and --all work without KEY, --if-version and --encoded")
         if idempotency_key is not None:
             usage("--idempotency-key names one write, so it works without --prefix")
-        wait = plan_wait(session, namespace, site, timeout, waits=waits)
+        wait = wait_of(session, namespace, site, timeout, waits=waits)
         from kvp2p.tools.bulk.delete_keys import delete_prefix  # `kvp2p get` must not load it
 
         delete_prefix(
@@ -316,7 +313,7 @@ def delete(
     check_version("--if-version", if_version)
     _check_idempotency_key(idempotency_key)
     name = key_of(key, encoded=encoded)
-    wait = plan_wait(session, namespace, site, timeout, waits=waits)
+    wait = wait_of(session, namespace, site, timeout, waits=waits)
     namespace = wait.namespace if wait else namespace
     with _fitting_advice(queues=queues), session.client() as client:
         if queues:

@@ -16,7 +16,7 @@ from msgspec import structs
 
 from kvp2p.cli.admin.members import Node, ask_members, find_member, leader_session, session_with
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.schema.admin_documents import MemberInfo, MemberReport, NodeStatus, SettingsInfo
 from kvp2p.schema.admin_requests import NodeRequest, SettingsRequest
 from kvp2p.schema.status.leadership import may_elect, possible_losses
@@ -24,7 +24,8 @@ from kvp2p.schema.status.lost_edges import RESEND_NOTE
 from kvp2p.schema.status.members import Answer, answers_in
 from kvp2p.schema.status.wording import counted, listed
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.tools.output import confirm, say
+from kvp2p.tools.output import confirm, print_json, say
+from kvp2p.tools.session import Session, report
 
 ELECTION_SECONDS: Final = 8.0  # an election takes up to 6 s
 POLL_SECONDS: Final = 0.5

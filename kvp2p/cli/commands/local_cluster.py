@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, print_json
+from kvp2p.cli.session import Json
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.path_checks import exists
 from kvp2p.tools.failures import usage
-from kvp2p.tools.output import print_table, say
+from kvp2p.tools.output import print_json, print_table, say
 from kvp2p.tools.standard_streams import exiting_on_signals
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ from kvp2p.cli.options.local_node import (
     warn_of_key_beside_store,
 )
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, Yes, print_json
+from kvp2p.cli.session import Json, Yes
 from kvp2p.client import OutboxSummary
 from kvp2p.core.errors import JoinUnconfirmed
 from kvp2p.net.tls.names import advice_on_missing
@@ -43,6 +43,7 @@ from kvp2p.tools.output import (
     byte_progress,
     confirm,
     escaped,
+    print_json,
     print_table,
     say,
     undone_if_not_printed,

@@ -13,16 +13,18 @@ from typing import Annotated, Final
 
 from msgspec import structs
 
-from kvp2p.cli.options.files import DASH, file_or_dash, open_input
+from kvp2p.cli.options.files import file_or_dash
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, Session, Url, print_json, report, session_of, with_session
+from kvp2p.cli.session import Json, Url, session_of, with_session
 from kvp2p.client.tokens import sign_in
 from kvp2p.client.tokens.logins import Login, login_path, save_login, stored_login
 from kvp2p.client.tokens.sources import FILE_BYTES_MAX, TokenSource
 from kvp2p.core.backoff import next_wait
 from kvp2p.path_checks import is_file
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, Failure, not_written, usage
-from kvp2p.tools.output import escaped, moment, say
+from kvp2p.tools.output import escaped, moment, print_json, say
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.standard_streams import DASH, open_input
 
 # Guesses.
 ARRIVAL_S_MAX: Final = 15.0

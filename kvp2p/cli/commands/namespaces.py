@@ -15,7 +15,7 @@ from msgspec import structs
 from kvp2p.cli.admin.object_stores import require_bucket, wait_for_move
 from kvp2p.cli.admin.withdrawn_rights import rights_by_name
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.core.data.edges import matches_title
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import (
@@ -49,7 +49,8 @@ from kvp2p.schema.status.edges import some_of
 from kvp2p.schema.status.quotas import used_of_quota
 from kvp2p.schema.status.wording import counted, format_duration, format_size, format_time
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, refused, usage
-from kvp2p.tools.output import confirm, print_table, say
+from kvp2p.tools.output import confirm, print_json, print_table, say
+from kvp2p.tools.session import Session, report
 from kvp2p.tools.times import parse_duration_s
 
 _QUOTAS: Final = ("bytes", "keys", "tokens", "namespaces")

@@ -12,18 +12,19 @@ from pathlib import Path
 from typing import Annotated, Final, Literal
 
 from kvp2p.atomic_file import replace_atomically
-from kvp2p.cli.options.files import DASH, Output, path_only
+from kvp2p.cli.options.files import Output, path_only
 from kvp2p.cli.options.local_node import ExaminedKey, absolute_key_file
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.client import OutboxPage, QueuedWrite
 from kvp2p.extras import require_extra
 from kvp2p.schema.outbox_documents import OutboxExport, export_of
 from kvp2p.schema.status.edges import format_outbox
 from kvp2p.schema.status.wording import counted, format_time
 from kvp2p.tools.failures import DAMAGED, REFUSED, Failure, not_written, refused, usage
-from kvp2p.tools.output import confirm, count_progress, escaped, print_table, say
-from kvp2p.tools.standard_streams import utf8_text
+from kvp2p.tools.output import confirm, count_progress, escaped, print_json, print_table, say
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.standard_streams import DASH, utf8_text
 
 _RETRY_S: Final = 2  # guess. With it, a command also waits for the rate of its token
 _State = Annotated[

@@ -15,9 +15,9 @@ from urllib.parse import quote
 import msgspec
 from msgspec import structs
 
-from kvp2p.cli.options.files import file_or_dash, open_input
+from kvp2p.cli.options.files import file_or_dash
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, report, with_session
+from kvp2p.cli.session import with_session
 from kvp2p.core.ids import ID_BYTES
 from kvp2p.core.limits import BATCH_BODY_BYTES_MAX, OUTBOX_BATCH_WRITES_MAX
 from kvp2p.schema.admin_requests import ExportedWriteRequest, OutboxImportRequest
@@ -32,6 +32,8 @@ from kvp2p.schema.status.lost_edges import KEEP_EXPORT_NOTE
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, refused, usage
 from kvp2p.tools.output import count_progress, escaped, print_table, say
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.standard_streams import open_input
 
 _RESULTS: Final = {
     "applied": "applied now",

@@ -25,14 +25,14 @@ from msgspec.structs import replace
 from kvp2p.cli.options.directories import Exclude, Include
 from kvp2p.cli.options.files import path_only
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, failure_for, print_json, report, with_session
+from kvp2p.cli.session import with_session
 from kvp2p.client import Namespace, OutcomeUnknown, RequestFailed, Unavailable
 from kvp2p.schema.status.wording import format_duration
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.bulk.writes import RETRY_S
 from kvp2p.tools.failures import REFUSED, UNDONE, UNFINISHED, Failure, usage
-from kvp2p.tools.output import escaped, say, text_progress
+from kvp2p.tools.output import escaped, print_json, say, text_progress
 from kvp2p.tools.reserved_keys import IMPORT_PREFIX
 from kvp2p.tools.rollout.heartbeat import beating
 from kvp2p.tools.rollout.records import (
@@ -59,6 +59,7 @@ from kvp2p.tools.rollout.takeover import (
     take_over,
     undo_scope,
 )
+from kvp2p.tools.session import Session, failure_for, report
 from kvp2p.tools.sync.hooks import require_unix
 from kvp2p.tools.times import parse_bounded_duration_s, parse_duration_s
 

@@ -15,10 +15,10 @@ import msgspec
 
 from kvp2p.cli.admin.site_risks import warn_of_risks
 from kvp2p.cli.admin.withdrawn_rights import confirm_withdrawal, rights_by_name, withdrawn_rights
-from kvp2p.cli.options.files import file_or_dash, open_input
+from kvp2p.cli.options.files import file_or_dash
 from kvp2p.cli.options.rights import parse_write_prefixes
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.client import Namespace
 from kvp2p.core.data.edges import NAME_PATTERN, NAME_RULE, literal_of, matches_title
 from kvp2p.core.data.sites import NO_RIGHTS, Rights, prefix_lists
@@ -30,7 +30,9 @@ from kvp2p.schema.status.edges import format_rights, patterns_by_right, removal_
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.writes import batches_of
 from kvp2p.tools.failures import REFUSED, UNKNOWN, Failure, usage
-from kvp2p.tools.output import confirm, print_table, say
+from kvp2p.tools.output import confirm, print_json, print_table, say
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.standard_streams import open_input
 
 _FILE_BYTES_MAX: Final = 1_024 * SITES_MAX  # guess
 _BATCH_BYTES_MAX: Final = API_BODY_BYTES_MAX // 2  # the rows also have their provenance

@@ -31,14 +31,15 @@ from kvp2p.cli.options import rights as options
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.options.local_node import Directory, require_socket_version
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Json, Session, print_json, report, with_session
+from kvp2p.cli.session import Json, with_session
 from kvp2p.core import limits
 from kvp2p.path_checks import is_file
 from kvp2p.schema.admin_documents import Grant, TokenInfo, TrustList
 from kvp2p.schema.admin_requests import RightsRequest, TokenRequest
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.failures import NOT_PRINTED, REFUSED, USAGE, Failure, unknown, usage
-from kvp2p.tools.output import escaped, moment, say, undone_if_not_printed
+from kvp2p.tools.output import escaped, moment, print_json, say, undone_if_not_printed
+from kvp2p.tools.session import Session, report
 
 if TYPE_CHECKING:
     from kvp2p.core.data.operations import Outcome

@@ -12,9 +12,9 @@ from urllib.parse import quote
 from kvp2p.cli.admin.grants import describe_left, grants_left_by
 from kvp2p.cli.admin.members import ask_members
 from kvp2p.cli.options import rights as options
-from kvp2p.cli.options.files import file_or_dash, open_input
+from kvp2p.cli.options.files import file_or_dash
 from kvp2p.cli.parameters import Argument, Option
-from kvp2p.cli.session import Session, Yes, print_json, report, with_session
+from kvp2p.cli.session import Yes, with_session
 from kvp2p.core import limits
 from kvp2p.schema.admin_documents import SignedOut, TrustInfo, TrustList
 from kvp2p.schema.admin_requests import SignOutRequest, TrustKeysRequest, TrustRequest
@@ -22,7 +22,9 @@ from kvp2p.schema.status.edges import some_of
 from kvp2p.schema.status.trust import format_claims, format_rule_rights
 from kvp2p.schema.status.wording import counted, format_duration, listed
 from kvp2p.tools.failures import Failure, usage
-from kvp2p.tools.output import confirm, escaped, moment, print_table, say
+from kvp2p.tools.output import confirm, escaped, moment, print_json, print_table, say
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.standard_streams import open_input
 from kvp2p.tools.times import parse_bounded_duration_s
 
 _Name = Annotated[str, Argument(metavar="RULE", help="Name of the rule.")]

@@ -6,9 +6,10 @@ from typing import Annotated
 
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.session import DryRun, Session, Yes, with_session
+from kvp2p.cli.session import DryRun, Yes, with_session
 from kvp2p.tools.bulk.past_keys import point_of
 from kvp2p.tools.bulk.undo import undo_to
+from kvp2p.tools.session import Session
 
 
 @with_session

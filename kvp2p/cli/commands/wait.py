@@ -1,12 +1,14 @@
-"""`kvp2p wait`: wait until all nodes show a write. `options/wait.py` has the steps."""
+"""`kvp2p wait`: wait until all nodes show a write. `tools/wait.py` has the steps."""
 
 from typing import Annotated
 
 from msgspec import to_builtins
 
-from kvp2p.cli.options.wait import PlannedWait, Site, Timeout, arrived_text
+from kvp2p.cli.options.wait import TIMEOUT_S_DEFAULT, Site, Timeout
 from kvp2p.cli.parameters import Argument
-from kvp2p.cli.session import Session, check_version, report, with_session
+from kvp2p.cli.session import check_version, with_session
+from kvp2p.tools.session import Session, report
+from kvp2p.tools.wait import PlannedWait, WaitOptions, arrived_text
 
 
 @with_session
@@ -35,5 +37,6 @@ def wait(
       kvp2p put prices milk 1.09 --wait
     """
     check_version("VERSION", version)
-    arrival = PlannedWait(session, namespace, site, timeout).run(version)
+    options = WaitOptions(TIMEOUT_S_DEFAULT if timeout is None else timeout, site)
+    arrival = PlannedWait(session, namespace, options).run(version)
     report(session, to_builtins(arrival), arrived_text(arrival))

@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from kvp2p.cli.admin.members import other_data_urls, trusting_members
 from kvp2p.cli.options.keys import Namespace, Prefix
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.session import Session, with_session
+from kvp2p.cli.session import with_session
 from kvp2p.client import Change, RequestFailed, Unavailable
 from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 from kvp2p.tools.bulk.spool import SpooledValue, open_spool
 from kvp2p.tools.failures import EXEC_FAILED, INTERRUPTED, Failure, usage
 from kvp2p.tools.output import escaped, say, value_fields, without_none
+from kvp2p.tools.session import Session
 from kvp2p.tools.sync.hooks import describe_exit, reap_orphans
 
 if TYPE_CHECKING:

@@ -5,20 +5,13 @@ creates a file with the name `-` by accident.
 In and out: every argument of the type Path has one of the parsers `file_or_dash` and `path_only`.
 """
 
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from io import BufferedReader, RawIOBase
 from pathlib import Path
-from typing import IO, Annotated, Any, Final
+from typing import Annotated
 
 import click
 
 from kvp2p.cli.parameters import Option
-from kvp2p.tools.failures import usage
-from kvp2p.tools.standard_streams import parts_of
-
-DASH: Final = Path("-")
+from kvp2p.tools.standard_streams import DASH
 
 
 def file_or_dash(text: str) -> Path:
@@ -48,42 +41,3 @@ SaveOld = Annotated[
         help="First save the old values to this new file.",
     ),
 ]
-
-
-@contextmanager
-def open_input(file: Path) -> Iterator[IO[bytes]]:
-    """Open a file, a pipe or, for DASH, stdin. The stream has a `name` for messages, and cannot
-    seek. Raises Failure if the file cannot be opened.
-    """
-    if file == DASH:
-        yield BufferedReader(_PartReader(sys.stdin.buffer, "stdin"))
-        return
-    with open_file(file) as stream:
-        yield BufferedReader(_PartReader(stream, str(file)))
-
-
-def open_file(file: Path) -> IO[bytes]:
-    """Open a file for reading. Raises Failure."""
-    try:
-        return file.open("rb")
-    except OSError as error:
-        usage(f"cannot read {file}: {error.strerror}")
-
-
-class _PartReader(RawIOBase):
-    """A stream that reads with `parts_of`."""
-
-    def __init__(self, stream: IO[bytes], name: str) -> None:
-        self.name = name
-        self._parts = parts_of(stream)
-        self._rest = memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any, /) -> int:
-        rest = self._rest or memoryview(next(self._parts, b""))
-        count = min(len(rest), len(buffer))
-        buffer[:count] = rest[:count]
-        self._rest = rest[count:]
-        return count

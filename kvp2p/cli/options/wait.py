@@ -1,26 +1,18 @@
-"""The option --wait of the commands that write, and the wait that `kvp2p wait` shares with it.
+"""The option --wait of the commands that write, and its limits, which `kvp2p wait` has too."""
 
-Keeps true:
-* With --wait, a command first checks that it can wait. If not, it writes nothing.
-* After a write, each failure of the wait has the exit code 1, and says that the write is stored.
-"""
+from __future__ import annotations
 
-from typing import Annotated, Final, NamedTuple
-
-from msgspec import to_builtins
+from typing import TYPE_CHECKING, Annotated, Final
 
 from kvp2p.cli.parameters import Option
-from kvp2p.cli.session import Session
-from kvp2p.client import Arrival, NotArrived
-from kvp2p.core.ids import VERSION_ZERO
-from kvp2p.schema.status.arrival import describe_arrival, describe_missing
-from kvp2p.schema.status.wording import counted
-from kvp2p.tools.failures import INTERRUPTED, NOT_WELL, Failure, usage
-from kvp2p.tools.output import say, text_progress
+from kvp2p.tools.failures import usage
+from kvp2p.tools.session import Session
+
+if TYPE_CHECKING:  # most commands do not wait, and start sooner without this module
+    from kvp2p.tools.wait import PlannedWait, WaitOptions
 
 TIMEOUT_S_DEFAULT: Final = 60
 _TIMEOUT_S_MAX: Final = 7 * 86_400
-_NAMED_MAX: Final = 50  # --json has more
 Site = Annotated[
     str | None,
     Option(metavar="PATTERN", help="Wait only for the edges of these sites; * matches any text."),
@@ -39,88 +31,23 @@ Waits = Annotated[
 ]
 
 
-class PlannedWait(NamedTuple):
-    """A wait for a namespace. After `plan_wait`, `namespace` is an id."""
-
-    session: Session
-    namespace: str
-    site: str | None
-    timeout_s: int | None
-
-    def run(self, version: str | None) -> Arrival:
-        """Wait, and show the progress. Raises Failure."""
-        timeout_s = TIMEOUT_S_DEFAULT if self.timeout_s is None else self.timeout_s
-        with self.session.client() as client, text_progress() as show:
-            try:
-                return client.wait(
-                    self.namespace,
-                    version,
-                    site=self.site,
-                    timeout_s=timeout_s,
-                    on_progress=lambda arrival: show(_progress(arrival)),
-                )
-            except NotArrived as error:
-                raise _not_arrived(error.arrival, timeout_s) from error
-
-    def after_write(self, version: str | None, result: dict[str, object]) -> dict[str, object]:
-        """Wait for a write that is stored. Return its JSON `result` with the arrival."""
-        try:
-            arrival = self.run(version)
-        except Failure as failure:
-            again = f"To wait again: kvp2p wait {self.namespace} {version or ''}".rstrip()
-            again += f" --site '{self.site}'" if self.site else ""
-            raise Failure(
-                failure.status if failure.status == INTERRUPTED else NOT_WELL,
-                failure.code,
-                f"the change is stored, but {_after_but(failure)}",
-                "\n".join(filter(None, [failure.advice if failure.document else "", again])),
-                result | ({"arrival": failure.document} if failure.document else {}),
-            ) from failure
-        if not self.session.as_json:
-            say(arrived_text(arrival))
-        return result | {"arrival": to_builtins(arrival)}
-
-
-def plan_wait(
-    session: Session, namespace: str, site: str | None, timeout_s: int | None, *, waits: bool
-) -> PlannedWait | None:
-    """Return the wait that follows a write, if any. Raises Failure if it would be refused."""
+def wait_options(site: str | None, timeout_s: int | None, *, waits: bool) -> WaitOptions | None:
+    """Return the options of the wait, or None without --wait. Raises Failure."""
     if not waits:
         if site is not None or timeout_s is not None:
             usage("--site and --timeout are only for --wait")
         return None
-    try:
-        with session.client() as client:
-            found = client.arrival(namespace, VERSION_ZERO.hex(), site=site)
-    except Failure as failure:
-        if failure.code == "member_required":
-            failure.advice = "Nothing was written. Name a member with --url, or leave out --wait."
-        raise
-    return PlannedWait(session, found.namespace, site, timeout_s)
+    from kvp2p.tools.wait import WaitOptions
+
+    return WaitOptions(TIMEOUT_S_DEFAULT if timeout_s is None else timeout_s, site)
 
 
-def _after_but(failure: Failure) -> str:
-    return failure.message if failure.document else f"the wait has failed: {failure.message}"
+def wait_of(
+    session: Session, namespace: str, site: str | None, timeout_s: int | None, *, waits: bool
+) -> PlannedWait | None:
+    """Return the wait that follows a write, if any. Raises Failure if it would be refused."""
+    if (options := wait_options(site, timeout_s, waits=waits)) is None:
+        return None
+    from kvp2p.tools.wait import plan_wait
 
-
-def arrived_text(arrival: Arrival) -> str:
-    """Return the sentence that ends a successful wait."""
-    return f"Arrived at {describe_arrival(arrival)}."
-
-
-def _progress(arrival: Arrival) -> str:
-    waiting = "".join(f"; {node.name}: {node.message}" for node in arrival.missing[:1])
-    return describe_arrival(arrival) + waiting
-
-
-def _not_arrived(arrival: Arrival, timeout_s: int) -> Failure:
-    lines = [f"  {describe_missing(node)}" for node in arrival.missing[:_NAMED_MAX]]
-    if more := arrival.missing_members + arrival.missing_edges - len(lines):
-        lines.append(f"  and {counted(more, 'more edge')}")
-    return Failure(
-        NOT_WELL,
-        "not_arrived",
-        f"after {timeout_s} s, the version has reached only {describe_arrival(arrival)}",
-        "\n".join(["Missing:", *lines]),
-        to_builtins(arrival),
-    )
+    return plan_wait(session, namespace, options)

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvp2p.cli.options.wait import PlannedWait
-from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.import_mark import ImportMark
 from kvp2p.tools.bulk.old_values import history_bytes, require_way_back, save_old_values
@@ -26,6 +24,8 @@ from kvp2p.tools.bulk.writes import (
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.output import confirm, count_progress, escaped, say
 from kvp2p.tools.reserved_keys import RESERVED_PREFIX, ROLLOUT_KEY, is_reserved, marks_incomplete
+from kvp2p.tools.session import DRY_RUN_REMARK, Session, report
+from kvp2p.tools.wait import PlannedWait
 
 
 def delete_prefix(

@@ -23,10 +23,7 @@ from io import BytesIO
 from itertools import islice, tee
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, Unavailable
-from kvp2p.core.data.row import join_metadata
-from kvp2p.core.data.system_rows import common_prefix
 from kvp2p.core.flags import checked_bytes, why_not_a_flag
 from kvp2p.core.limits import (
     ATOMIC_BYTES_MAX,
@@ -36,6 +33,7 @@ from kvp2p.core.limits import (
     INLINE_VALUE_BYTES_MAX,
 )
 from kvp2p.schema.json_text import encode_metadata
+from kvp2p.schema.names import common_prefix, join_metadata
 from kvp2p.schema.status.wording import counted
 from kvp2p.schema.value_headers import encode_headers
 from kvp2p.tools.bulk.old_values import history_bytes
@@ -45,6 +43,7 @@ from kvp2p.tools.bulk.writes import KEYS_SHOWN_MAX, RETRY_S, KeyWrite, WriteList
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.output import count_progress, described_value, escaped, print_table, say
 from kvp2p.tools.reserved_keys import is_reserved
+from kvp2p.tools.session import Session
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

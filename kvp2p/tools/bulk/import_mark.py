@@ -20,7 +20,6 @@ from functools import partial
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Final
 
-from kvp2p.cli.session import Session
 from kvp2p.client import ConditionFailed, KeyAt, KeyPut, OutcomeUnknown
 from kvp2p.core.change_marks import HASH_CHARS, SCOPE_BYTES_MAX, SCOPED_MARKS
 from kvp2p.core.ids import Version, version_ms
@@ -37,6 +36,7 @@ from kvp2p.tools.reserved_keys import (
     is_reserved,
     marks_incomplete,
 )
+from kvp2p.tools.session import Session
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

@@ -17,8 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
-from kvp2p.core.data.system_rows import common_prefix
+from kvp2p.schema.names import common_prefix
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.formats.directory import SkippedKeys
 from kvp2p.tools.bulk.import_changes import (
@@ -41,6 +40,7 @@ from kvp2p.tools.bulk.writes import (
 )
 from kvp2p.tools.failures import NOT_WELL, REFUSED, Failure, usage
 from kvp2p.tools.output import confirm, say
+from kvp2p.tools.session import DRY_RUN_REMARK, Session, report
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -26,13 +26,17 @@ from typing import Final, NamedTuple, TextIO
 import msgspec
 
 from kvp2p.atomic_file import replace_atomically, sync_directory
-from kvp2p.core.data.admission import JOIN_PREFIX
-from kvp2p.core.data.edges import EDGE_PREFIX, matches_title
-from kvp2p.core.data.sites import SITE_PREFIX
-from kvp2p.core.data.system_rows import TOKEN_PREFIX, USED_PREFIX
-from kvp2p.core.data.trust import TRUST_PREFIX
 from kvp2p.core.ids import VERSION_ZERO, EpochId, Version, version_epoch
 from kvp2p.schema.admin_documents import JournalRow, JournalValue
+from kvp2p.schema.names import (
+    EDGE_PREFIX,
+    JOIN_PREFIX,
+    SITE_PREFIX,
+    TOKEN_PREFIX,
+    TRUST_PREFIX,
+    USED_PREFIX,
+    matches_title,
+)
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.formats.bulk_file import BulkFile
 from kvp2p.tools.bulk.spool import Spool, SpooledValue

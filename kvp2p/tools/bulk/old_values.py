@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Final
 
 from kvp2p.atomic_file import replace_atomically, sync_directory
-from kvp2p.cli.session import Session
 from kvp2p.client import KeyInfo, Namespace, ValueInfo
 from kvp2p.core.limits import HISTORY_KEY_BYTES
 from kvp2p.schema.status.wording import format_size
@@ -26,6 +25,7 @@ from kvp2p.tools.bulk.reads import find_large, name_groups
 from kvp2p.tools.bulk.writes import RETRY_S
 from kvp2p.tools.failures import REFUSED, Failure, not_written, usage
 from kvp2p.tools.output import count_progress, say
+from kvp2p.tools.session import Session
 from kvp2p.tools.standard_streams import utf8_text
 
 # An edge does not know the history of the members. With their default, each of 32 busy namespaces

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
-from kvp2p.cli.session import Session, is_version
 from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.core.ids import Version, version_ms
 from kvp2p.schema.status.wording import counted, format_time
@@ -22,6 +21,7 @@ from kvp2p.tools.bulk.writes import RETRY_S, expires_too_soon
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.output import count_progress
 from kvp2p.tools.reserved_keys import is_reserved
+from kvp2p.tools.session import Session, is_version
 from kvp2p.tools.times import parse_past_time
 
 Point = int | str  # a time in unix milliseconds, or a version

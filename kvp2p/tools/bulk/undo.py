@@ -22,7 +22,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvp2p.cli.session import DRY_RUN_REMARK, Session, report
 from kvp2p.client import KeyAt, ValueInfo
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.schema.status.wording import counted, format_time
@@ -50,6 +49,7 @@ from kvp2p.tools.bulk.writes import (
 )
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.output import confirm, described_value, print_table, say
+from kvp2p.tools.session import DRY_RUN_REMARK, Session, report
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client

@@ -10,7 +10,6 @@ from __future__ import annotations
 from itertools import chain, islice
 from typing import NamedTuple
 
-from kvp2p.cli.session import Session
 from kvp2p.client import Namespace
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 from kvp2p.tools.bulk.import_changes import fits_atomic_write
@@ -18,6 +17,7 @@ from kvp2p.tools.bulk.import_mark import ChangeMarks
 from kvp2p.tools.bulk.spool import Spool
 from kvp2p.tools.bulk.writes import PARALLEL_DEFAULT, Tally, WriteList, Writes, write_all
 from kvp2p.tools.failures import Failure
+from kvp2p.tools.session import Session
 
 
 class Written(NamedTuple):

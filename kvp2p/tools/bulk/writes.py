@@ -30,7 +30,6 @@ from operator import itemgetter
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvp2p.cli.session import Session, failure_for, print_json
 from kvp2p.client import (
     BatchIncomplete,
     ConditionFailed,
@@ -51,11 +50,12 @@ from kvp2p.core.limits import (
 from kvp2p.schema.status.wording import counted
 from kvp2p.tools.bulk.spool import Spool, SpooledList, SpooledValue, sorted_on_disk
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, UNKNOWN, Failure, interrupted
-from kvp2p.tools.output import count_progress, escaped, say
+from kvp2p.tools.output import count_progress, escaped, print_json, say
+from kvp2p.tools.session import Session, failure_for
 
 if TYPE_CHECKING:
-    from kvp2p.cli.options.wait import PlannedWait
     from kvp2p.client.client import Client
+    from kvp2p.tools.wait import PlannedWait
 
 
 PARALLEL_DEFAULT: Final = 4  # so many batches fit into the share of a token

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 from kvp2p.client import RequestFailed, SiteAccess
-from kvp2p.core.data.sites import SITE_MARK
+from kvp2p.schema.names import SITE_MARK
 from kvp2p.schema.status.edges import some_of
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.sync.reports import parse_report, site_in

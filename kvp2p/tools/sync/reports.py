@@ -20,8 +20,8 @@ from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace
 
 from kvp2p.client import OutcomeUnknown, RequestFailed
-from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.formats import MapStruct
+from kvp2p.schema.names import NAME_PATTERN
 from kvp2p.tools.output import say
 
 if TYPE_CHECKING:

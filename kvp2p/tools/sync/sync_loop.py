@@ -7,8 +7,8 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from kvp2p.cli.session import Session
 from kvp2p.tools.failures import REFUSED, Failure
+from kvp2p.tools.session import Session
 from kvp2p.tools.sync.directory.synced_directory import SyncedDirectory
 from kvp2p.tools.sync.followed_keys import StateRefused
 from kvp2p.tools.sync.hooks import reap_orphans

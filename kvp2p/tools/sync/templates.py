@@ -20,10 +20,10 @@ from jinja2 import StrictUndefined, TemplateSyntaxError, Undefined
 from jinja2.filters import do_float, do_int
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from kvp2p.cli.options.files import open_file
 from kvp2p.client import RequestFailed
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, INLINE_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from kvp2p.tools.failures import usage
+from kvp2p.tools.standard_streams import open_file
 from kvp2p.tools.sync.followed_keys import FollowedKey, FollowedKeys, StateRefused
 from kvp2p.tools.sync.safe_names import why_no_path
 

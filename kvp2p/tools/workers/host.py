@@ -24,11 +24,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvp2p.cli.session import Session
 from kvp2p.client import RequestFailed
 from kvp2p.core.backoff import next_wait
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.output import say
+from kvp2p.tools.session import Session
 from kvp2p.tools.sync.followed_keys import StateRefused
 from kvp2p.tools.workers.release import ASSETS, SITE, WorkerRelease, read_release
 from kvp2p.tools.workers.workerd import START_S_MAX, Workerd, WorkerdProcess

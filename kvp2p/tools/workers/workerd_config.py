@@ -18,8 +18,8 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
-from kvp2p.cli.session import Session
 from kvp2p.path_checks import is_file
+from kvp2p.tools.session import Session
 from kvp2p.tools.sync.followed_keys import StateRefused
 from kvp2p.tools.workers.release import ASSETS, MODULES, SITE, WorkerBinding, WorkerRelease
 

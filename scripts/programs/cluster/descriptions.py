@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kvp2p.cli.session import print_json
 from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.testing.watchdog_client import update_proxy
+from kvp2p.tools.output import print_json
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 

@@ -20,13 +20,14 @@ import click
 
 from kvp2p.cli.commands.local_cluster import Directory, Settings, parse_settings
 from kvp2p.cli.parameters import Argument, Option, parameters_of
-from kvp2p.cli.session import Json, print_json
+from kvp2p.cli.session import Json
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX
 from kvp2p.testing.cluster import DELAY_MS_MAX, RATE_KBPS_MAX
 from kvp2p.testing.state_file import STATE_FILE, LinkRule
 from kvp2p.testing.watchdog_client import update_proxy
 from kvp2p.tools.failures import Failure
+from kvp2p.tools.output import print_json
 from kvp2p.tools.standard_streams import run_program
 from scripts.programs.cluster.archive import start_archive
 from scripts.programs.cluster.cluster import WITHOUT_FAULTS, Cluster

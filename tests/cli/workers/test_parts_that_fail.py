@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.cli.session import Session
 from kvp2p.client.tokens.sources import TokenSource
 from kvp2p.net.addresses import URL_DEFAULT
 from kvp2p.tools.failures import Failure
+from kvp2p.tools.session import Session
 from kvp2p.tools.workers import host, wrangler
 from kvp2p.tools.workers.workerd import Workerd
 from tests.waiting import WAIT_S

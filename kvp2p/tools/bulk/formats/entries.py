@@ -26,7 +26,6 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from kvp2p.cli.options.files import DASH, open_input
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
 from kvp2p.schema.bulk_items import value_of
@@ -43,6 +42,7 @@ from kvp2p.tools.bulk.writes import KeyWrite, sorted_writes
 from kvp2p.tools.failures import usage
 from kvp2p.tools.output import escaped, say
 from kvp2p.tools.reserved_keys import RESERVED_PREFIX, is_reserved
+from kvp2p.tools.standard_streams import DASH, open_input
 from kvp2p.version import __version__
 
 

@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from kvp2p.cli.options.files import open_input
 from kvp2p.tools.failures import usage
+from kvp2p.tools.standard_streams import open_input
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024  # it is read whole; twice the usual limit of an environment
 _LINE: Final = re.compile(

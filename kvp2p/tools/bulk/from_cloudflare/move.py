@@ -27,8 +27,6 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvp2p.cli.options.wait import PlannedWait
-from kvp2p.cli.session import Session, failure_for
 from kvp2p.client import KeyInfo, OutcomeUnknown, RequestFailed
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX
 from kvp2p.schema.status.wording import counted, format_duration, format_time
@@ -55,6 +53,8 @@ from kvp2p.tools.bulk.writes import (
 from kvp2p.tools.failures import REFUSED, Failure, interrupted
 from kvp2p.tools.output import confirm, escaped, say
 from kvp2p.tools.reserved_keys import is_reserved
+from kvp2p.tools.session import Session, failure_for
+from kvp2p.tools.wait import PlannedWait
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
