@@ -1,12 +1,9 @@
-"""The routes of the api process.
+"""Builds the application of the api process, and names the handler of each route.
 
-Decides: which handler serves which path, and what each JSON document contains.
-Keeps true: while the node process is down, this process still serves all documents that it can read
-from the store. Requests for other documents get 503.
-In and out: Starlette's requests in, responses out. `NodeClient` connects to the node, and `Replica`
-reads the store.
-`openapi/document.py` describes the routes, and `cloudflare_rest/route_table.py` has those of
-Cloudflare.
+The routes are the rows of `schema/routes/table.py`, and `cloudflare_rest/route_table.py` has those
+of Cloudflare. Handlers read the store through `Replica`, and reach the node process through
+`NodeClient`. So while the node process is down, this process still serves all documents that it
+can read from the store. Requests for other documents get 503.
 """
 
 import time
@@ -20,7 +17,7 @@ from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.core.data.system_rows import Permission, StoredNamespace
+from kvp2p.core.data.system_rows import StoredNamespace
 from kvp2p.core.edges.arrival import ArrivalJudge
 from kvp2p.core.edges.shown import Shown, shown_by_member
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError, RequestError
@@ -48,7 +45,7 @@ from kvp2p.http.api.cloudflare_rest.envelope import internal_error_response
 from kvp2p.http.api.cloudflare_rest.path_matching import is_cloudflare
 from kvp2p.http.api.cloudflare_rest.route_table import cloudflare_routes
 from kvp2p.http.api.contacts import ContactCollector
-from kvp2p.http.api.endpoints import Endpoints
+from kvp2p.http.api.endpoints import Binding, Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.history_metrics import history_samples
 from kvp2p.http.api.json_responses import json_response
@@ -62,7 +59,6 @@ from kvp2p.http.api.traffic_history import TrafficHistory
 from kvp2p.http.api.wait import Waits
 from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.port_certificate import PortCertificate
-from kvp2p.net.addresses import CONSOLE_PATH
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import SHOW_CLUSTER, AuditLog
 from kvp2p.runtime.audit.author_questions import AuthorAnswers
@@ -101,12 +97,10 @@ class Api:
         self._permissions = ClusterPermissions(replica, node)
         self._rules = RuleStates(replica)
         guard = ApiGuard(replica, node, audit, rates, config.http.admin_addresses)
-        self.endpoints = Endpoints(guard, node)
+        self.endpoints = Endpoints(guard, node, self._permissions)
         self.cache = CacheReads(lambda: replica.cache_layout)
         self.pauses = PauseDetector(IdleClock())
-        self.traffic = TrafficHistory(
-            self._permissions, lambda: self._query_node("metrics", dict[str, Any])
-        )
+        self.traffic = TrafficHistory(lambda: self._query_node("metrics", dict[str, Any]))
         authors = AuthorAnswers(config.audit, config.directory)
         self.documents = MemberDocuments(
             node, self._status, self.traffic.document, self._shown, authors
@@ -118,9 +112,27 @@ class Api:
 
     def application(self) -> Starlette:
         """Return the ASGI application."""
+        routes = [
+            *self.endpoints.routes(self._bindings()),
+            cloudflare_routes(self._replica, self._node, self.endpoints, self.cache),
+        ]
+        handlers: dict[Any, Any] = {
+            HTTPException: self.endpoints.handle_exception,
+            500: self._handle_internal_error,
+        }
+        noting = Middleware(ArrivalMiddleware, pauses=self.pauses)
+        with self._replica.view() as view:
+            own = Middleware(OwnNodeMiddleware, node_id=view.transaction.identity.node.hex())
+        application = Starlette(
+            routes=routes, exception_handlers=handlers, middleware=[noting, own]
+        )
+        application.router.redirect_slashes = False
+        return application
+
+    def _bindings(self) -> dict[str, Binding]:
+        """Return the handler of each row of the table, by its operation id."""
         permissions = self._permissions
         node = self._node
-        route = self.endpoints.route
         edges = AdminEdges(permissions, node, self.edges)
         sites = AdminSites(permissions, node, self.edges)
         namespace_sites = SitesRoute(permissions, self.edges)
@@ -147,174 +159,86 @@ class Api:
             str(self._config.directory / CA_FILE),
         )
         finalize = AdminFinalize(permissions, node, nodes, self.edges).finalize
-        routes = [
-            route("/", GET=(console_files.redirect, SHOW_CLUSTER)),
-            route(CONSOLE_PATH.rstrip("/"), GET=(console_files.redirect, SHOW_CLUSTER)),
-            route(CONSOLE_PATH + "{name:path}", GET=(console_files.console, SHOW_CLUSTER)),
-            route("/kvp2p.js", GET=(console_files.client, None)),
-            route("/openapi.json", GET=(console_files.openapi, None)),
-            route("/wait", GET=(self._waits.wait, audit_log.AWAIT_ARRIVAL)),
-            route("/sites", GET=(namespace_sites.list, audit_log.LIST_NAMESPACES)),
-            route("/outbox", GET=(outbox.list, audit_log.LIST_OUTBOX)),
-            route(
-                "/outbox/{write_id}",
-                GET=(outbox.show, audit_log.LIST_OUTBOX),
-                DELETE=(outbox.drop, audit_log.DROP_QUEUED),
+        return {
+            "open_root": (console_files.redirect, SHOW_CLUSTER),
+            "open_console": (console_files.redirect, SHOW_CLUSTER),
+            "get_file_of_console": (console_files.console, SHOW_CLUSTER),
+            "get_client_for_browsers": (console_files.client, None),
+            "get_openapi_document": (console_files.openapi, None),
+            "wait_for_arrival": (self._waits.wait, audit_log.AWAIT_ARRIVAL),
+            "list_sites_of_namespace": (namespace_sites.list, audit_log.LIST_NAMESPACES),
+            "list_outbox": (outbox.list, audit_log.LIST_OUTBOX),
+            "get_queued_write": (outbox.show, audit_log.LIST_OUTBOX),
+            "drop_queued_write": (outbox.drop, audit_log.DROP_QUEUED),
+            "retry_queued_write": (outbox.retry, audit_log.RETRY_QUEUED),
+            "list_rules_for_browsers": (sign_in.list, audit_log.LIST_TRUST),
+            "get_terms_of_rule": (sign_in.terms, audit_log.LIST_TRUST),
+            "sign_in": (sign_in.exchange, audit_log.SIGN_IN),
+            "get_metrics": (self.metrics, SHOW_CLUSTER),
+            "get_status": (self.status, SHOW_CLUSTER),
+            "get_cluster": (nodes.cluster, SHOW_CLUSTER),
+            "finalize_upgrade": (finalize, audit_log.FINALIZE),
+            "get_traffic": (self.traffic.show, SHOW_CLUSTER),
+            "get_own_rights": (self.own_token, SHOW_CLUSTER),
+            "ask_node": (nodes.proxy, SHOW_CLUSTER),
+            "command_node": (nodes.proxy, audit_log.PROXY_COMMAND),
+            "delete_at_node": (nodes.proxy, audit_log.REMOVE_MEMBER),
+            "list_members": (cluster.members, SHOW_CLUSTER),
+            "remove_member": (cluster.remove_member, audit_log.REMOVE_MEMBER),
+            "list_sites": (sites.list, SHOW_CLUSTER),
+            "set_sites": (sites.set_many, audit_log.SET_SITE),
+            "set_site": (sites.set_one, audit_log.SET_SITE),
+            "remove_site": (sites.remove, audit_log.REMOVE_SITE),
+            "grant_to_site": (sites.grant, audit_log.SET_SITE),
+            "list_edges": (edges.list, SHOW_CLUSTER),
+            "set_edge": (edges.change, audit_log.SET_EDGE),
+            "remove_edge": (edges.remove, audit_log.REMOVE_EDGE),
+            "import_queued_writes": (imports.send, audit_log.IMPORT_OUTBOX),
+            "rewind_edges": (edges.rewind, audit_log.REWIND_EDGES),
+            "adopt_edges": (edges.adopt, audit_log.ADOPT_EDGES),
+            "get_leader": (cluster.leader, SHOW_CLUSTER),
+            "move_leader": (cluster.move_leader, audit_log.MOVE_LEADER),
+            "force_leader": (cluster.force_leader, audit_log.FORCE_LEADER),
+            "rejoin_epoch": (cluster.rejoin, audit_log.REJOIN),
+            "list_journal": (journal.show, SHOW_CLUSTER),
+            "export_journal": (journal.export, audit_log.EXPORT_JOURNAL),
+            "discard_journal": (journal.discard, audit_log.DISCARD_JOURNAL),
+            "get_settings": (cluster.settings, SHOW_CLUSTER),
+            "change_settings": (cluster.change_settings, audit_log.CHANGE_SETTINGS),
+            "list_accounts": (accounts.list, audit_log.LIST_ACCOUNTS),
+            "create_account": (accounts.create, audit_log.CREATE_ACCOUNT),
+            "change_quota": (accounts.change_quota, audit_log.CHANGE_QUOTA),
+            "list_deleted_namespaces": (namespaces.list_deleted, audit_log.LIST_NAMESPACES),
+            "delete_namespace_forever": (
+                namespaces.delete_forever,
+                audit_log.DELETE_NAMESPACE_FOREVER,
             ),
-            route("/outbox/{write_id}/retry", POST=(outbox.retry, audit_log.RETRY_QUEUED)),
-            route("/sign-in", GET=(sign_in.list, audit_log.LIST_TRUST)),
-            route(
-                "/sign-in/{rule}",
-                GET=(sign_in.terms, audit_log.LIST_TRUST),
-                POST=(sign_in.exchange, audit_log.SIGN_IN),
-            ),
-            route("/metrics", GET=(self.metrics, SHOW_CLUSTER)),
-            route("/admin/v1/status", GET=(self.status, SHOW_CLUSTER)),
-            route("/admin/v1/cluster", GET=(nodes.cluster, SHOW_CLUSTER)),
-            route("/admin/v1/cluster/finalize", POST=(finalize, audit_log.FINALIZE)),
-            route("/admin/v1/traffic", GET=(self.traffic.show, SHOW_CLUSTER)),
-            route("/admin/v1/self", GET=(self.own_token, SHOW_CLUSTER)),
-            route(
-                "/admin/v1/nodes/{node_id}/{route:path}",
-                GET=(nodes.proxy, SHOW_CLUSTER),
-                POST=(nodes.proxy, audit_log.PROXY_COMMAND),
-                DELETE=(nodes.proxy, audit_log.REMOVE_MEMBER),
-            ),
-            route("/admin/v1/members", GET=(cluster.members, SHOW_CLUSTER)),
-            route(
-                "/admin/v1/members/{node_id}",
-                DELETE=(cluster.remove_member, audit_log.REMOVE_MEMBER),
-            ),
-            route(
-                "/admin/v1/sites",
-                GET=(sites.list, SHOW_CLUSTER),
-                POST=(sites.set_many, audit_log.SET_SITE),
-            ),
-            route(
-                "/admin/v1/sites/{site}",
-                PUT=(sites.set_one, audit_log.SET_SITE),
-                DELETE=(sites.remove, audit_log.REMOVE_SITE),
-            ),
-            route("/admin/v1/sites/{site}/grant", POST=(sites.grant, audit_log.SET_SITE)),
-            route("/admin/v1/edges", GET=(edges.list, SHOW_CLUSTER)),
-            route(
-                "/admin/v1/edges/{edge}",
-                PUT=(edges.change, audit_log.SET_EDGE),
-                DELETE=(edges.remove, audit_log.REMOVE_EDGE),
-            ),
-            route("/admin/v1/edges/{edge}/import", POST=(imports.send, audit_log.IMPORT_OUTBOX)),
-            route("/admin/v1/rewind-edges", POST=(edges.rewind, audit_log.REWIND_EDGES)),
-            route("/admin/v1/adopt-edges", POST=(edges.adopt, audit_log.ADOPT_EDGES)),
-            route("/admin/v1/leader", GET=(cluster.leader, SHOW_CLUSTER)),
-            route("/admin/v1/leader/move", POST=(cluster.move_leader, audit_log.MOVE_LEADER)),
-            route("/admin/v1/leader/force", POST=(cluster.force_leader, audit_log.FORCE_LEADER)),
-            route("/admin/v1/leader/rejoin", POST=(cluster.rejoin, audit_log.REJOIN)),
-            route("/admin/v1/leader/journal", GET=(journal.show, SHOW_CLUSTER)),
-            route(
-                "/admin/v1/leader/journal/export", GET=(journal.export, audit_log.EXPORT_JOURNAL)
-            ),
-            route(
-                "/admin/v1/leader/journal/discard",
-                POST=(journal.discard, audit_log.DISCARD_JOURNAL),
-            ),
-            route(
-                "/admin/v1/settings",
-                GET=(cluster.settings, SHOW_CLUSTER),
-                PUT=(cluster.change_settings, audit_log.CHANGE_SETTINGS),
-            ),
-            route(
-                "/admin/v1/accounts",
-                GET=(accounts.list, audit_log.LIST_ACCOUNTS),
-                POST=(accounts.create, audit_log.CREATE_ACCOUNT),
-            ),
-            route(
-                "/admin/v1/accounts/{account_id}/quota",
-                PUT=(accounts.change_quota, audit_log.CHANGE_QUOTA),
-            ),
-            route(
-                "/admin/v1/deleted-namespaces",
-                GET=(namespaces.list_deleted, audit_log.LIST_NAMESPACES),
-            ),
-            route(
-                "/admin/v1/namespaces/{namespace_id}",
-                DELETE=(namespaces.delete_forever, audit_log.DELETE_NAMESPACE_FOREVER),
-            ),
-            route(
-                "/admin/v1/namespaces/{namespace_id}/undelete",
-                POST=(namespaces.undelete, audit_log.UNDELETE_NAMESPACE),
-            ),
-            route(
-                "/admin/v1/namespaces/{namespace_id}/title",
-                PUT=(namespaces.rename, audit_log.RENAME_NAMESPACE),
-            ),
-            route(
-                "/admin/v1/namespaces/{namespace_id}/storage",
-                PUT=(bucket.change_storage, audit_log.CHANGE_STORAGE),
-            ),
-            route(
-                "/admin/v1/namespaces/{namespace_id}/flags",
-                PUT=(namespaces.change_flags, audit_log.CHANGE_FLAGS),
-            ),
-            route(
-                "/admin/v1/namespaces/{namespace_id}/quota",
-                GET=(namespaces.show_quota, audit_log.LIST_NAMESPACES),
-                PUT=(namespaces.change_quota, audit_log.CHANGE_NAMESPACE_QUOTA),
-            ),
-            route(
-                "/admin/v1/bucket",
-                GET=(bucket.show, SHOW_CLUSTER),
-                PUT=(bucket.change, audit_log.CHANGE_BUCKET),
-            ),
-            route(
-                "/admin/v1/tokens",
-                GET=(tokens.list, audit_log.LIST_TOKENS),
-                POST=(tokens.create, audit_log.CREATE_TOKEN),
-            ),
-            route("/admin/v1/tokens/{token_id}", DELETE=(tokens.revoke, audit_log.REVOKE_TOKEN)),
-            route(
-                "/admin/v1/tokens/{token_id}/grant", POST=(tokens.grant, audit_log.GRANT_TO_TOKEN)
-            ),
-            route("/admin/v1/sign-out", POST=(sign_out, audit_log.SIGN_OUT)),
-            route(
-                "/admin/v1/trust",
-                GET=(trust.list, audit_log.LIST_TRUST),
-                POST=(trust.add, audit_log.ADD_TRUST),
-            ),
-            route("/admin/v1/trust/{rule}", DELETE=(trust.remove, audit_log.REMOVE_TRUST)),
-            route("/admin/v1/trust/{rule}/keys", PUT=(trust.set_keys, audit_log.SET_TRUST_KEYS)),
-            route(
-                "/admin/v1/join-tokens",
-                GET=(join_tokens.list, audit_log.LIST_JOIN_TOKENS),
-                POST=(join_tokens.create, audit_log.CREATE_JOIN_TOKEN),
-            ),
-            route(
-                "/admin/v1/join-tokens/{token_id}",
-                DELETE=(join_tokens.revoke, audit_log.REVOKE_JOIN_TOKEN),
-            ),
-            route("/admin/v1/access", GET=(access.list, audit_log.LIST_TOKENS)),
-            route("/admin/v1/authority", GET=(authority.show, SHOW_CLUSTER)),
-            route(
-                "/admin/v1/authority/rotate", POST=(authority.rotate, audit_log.ROTATE_AUTHORITY)
-            ),
-            route(
-                "/admin/v1/archive",
-                PUT=(archive.start, audit_log.START_ARCHIVE),
-                DELETE=(archive.stop, audit_log.STOP_ARCHIVE),
-            ),
-            cloudflare_routes(self._replica, node, self.endpoints, self.cache),
-        ]
-        handlers: dict[Any, Any] = {
-            HTTPException: self.endpoints.handle_exception,
-            500: self._handle_internal_error,
+            "undelete_namespace": (namespaces.undelete, audit_log.UNDELETE_NAMESPACE),
+            "rename_namespace": (namespaces.rename, audit_log.RENAME_NAMESPACE),
+            "change_storage": (bucket.change_storage, audit_log.CHANGE_STORAGE),
+            "mark_flags": (namespaces.change_flags, audit_log.CHANGE_FLAGS),
+            "get_namespace_quota": (namespaces.show_quota, audit_log.LIST_NAMESPACES),
+            "change_namespace_quota": (namespaces.change_quota, audit_log.CHANGE_NAMESPACE_QUOTA),
+            "get_bucket": (bucket.show, SHOW_CLUSTER),
+            "set_bucket": (bucket.change, audit_log.CHANGE_BUCKET),
+            "list_tokens": (tokens.list, audit_log.LIST_TOKENS),
+            "create_token": (tokens.create, audit_log.CREATE_TOKEN),
+            "revoke_token": (tokens.revoke, audit_log.REVOKE_TOKEN),
+            "grant_to_token": (tokens.grant, audit_log.GRANT_TO_TOKEN),
+            "sign_out": (sign_out, audit_log.SIGN_OUT),
+            "list_trust_rules": (trust.list, audit_log.LIST_TRUST),
+            "add_trust_rule": (trust.add, audit_log.ADD_TRUST),
+            "remove_trust_rule": (trust.remove, audit_log.REMOVE_TRUST),
+            "set_keys_of_trust_rule": (trust.set_keys, audit_log.SET_TRUST_KEYS),
+            "list_join_tokens": (join_tokens.list, audit_log.LIST_JOIN_TOKENS),
+            "create_join_token": (join_tokens.create, audit_log.CREATE_JOIN_TOKEN),
+            "revoke_join_token": (join_tokens.revoke, audit_log.REVOKE_JOIN_TOKEN),
+            "list_access": (access.list, audit_log.LIST_TOKENS),
+            "get_authority": (authority.show, SHOW_CLUSTER),
+            "rotate_authority": (authority.rotate, audit_log.ROTATE_AUTHORITY),
+            "start_archive": (archive.start, audit_log.START_ARCHIVE),
+            "stop_archive": (archive.stop, audit_log.STOP_ARCHIVE),
         }
-        noting = Middleware(ArrivalMiddleware, pauses=self.pauses)
-        with self._replica.view() as view:
-            own = Middleware(OwnNodeMiddleware, node_id=view.transaction.identity.node.hex())
-        application = Starlette(
-            routes=routes, exception_handlers=handlers, middleware=[noting, own]
-        )
-        application.router.redirect_slashes = False
-        return application
 
     async def _handle_internal_error(self, request: Request, error: Exception) -> Response:
         if is_cloudflare(request.scope):
@@ -327,7 +251,6 @@ class Api:
         # Import prometheus_client only here, because many nodes never get a request for metrics.
         from prometheus_client import CONTENT_TYPE_LATEST
 
-        self._permissions.require_for_node(request, Permission.METRICS)
         samples = await self._query_node("metrics", dict[str, Any])
         samples |= await self.edges.samples()
         namespaces = self._replica.namespaces()
@@ -353,10 +276,9 @@ class Api:
 
     async def status(self, request: Request) -> Response:
         """Return the node's status, and the totals of each namespace."""
-        token = self._permissions.require_for_node(request, Permission.ADMIN)
         seen = None
         if self._replica.is_edge:
-            with self._permissions.view_for_any_token(request) as (view, _):
+            with self._permissions.view_for_any_token(request) as (view, token):
                 seen = self._permissions.namespaces(view, token)
         return json_response(await self._status(seen))
 

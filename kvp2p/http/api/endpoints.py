@@ -1,11 +1,12 @@
-"""Turns handlers of the api process into routes.
+"""The router of the api process: binds a handler to each row of the table of routes.
 
-Decides: the response to each error that a handler raises.
-Keeps true: each request is checked and logged by `ApiGuard`, and counted.
+Before a handler runs, `ApiGuard` admits the request, and the router checks what the row declares:
+the query parameters, and then the permission. So no body is read for a caller without it. Each
+error that a handler raises becomes a response here, and each response is logged and counted.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 
 import structlog
 from starlette.exceptions import HTTPException
@@ -15,75 +16,63 @@ from starlette.routing import Route
 
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
+from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import ApiGuard, guarded
 from kvp2p.http.api.json_responses import error_response, has_begun_write
 from kvp2p.http.consistency import is_linearizable, not_linearizable
 from kvp2p.runtime.audit.audit_log import Operation
 from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.schema.routes.table import API_ROUTES, ApiRoute
 
 Handler = Callable[[Request], Awaitable[Response]]
+Binding = tuple[Handler, Operation | None]  # with its operation in the audit log
 
-_FOR_PROGRAMS = ("/wait", "/sites", "/outbox", "/sign-in")  # these are no administration
-_ROUTES_OF_EDGES = ("/admin/v1/status", "/admin/v1/self")
-# The query parameters of administration. Others are rejected: with a misspelt `with_children`, the
-# children of a token would stay valid.
-_QUERY_PARAMETERS = {
-    "/admin/v1/access": ("granted_by",),
-    "/admin/v1/edges": ("site", "search", "limit"),
-    "/admin/v1/leader/journal": ("after",),
-    "/admin/v1/leader/journal/export": ("after",),
-    "/admin/v1/nodes/{node_id}/{route:path}": ("after",),
-    "/admin/v1/self": ("title",),
-    "/admin/v1/tokens": ("cursor", "related_to", "signed_in"),  # only for the list
-    "/admin/v1/tokens/{token_id}": ("with_children",),
-    "/admin/v1/traffic": ("after",),
-    "/outbox": ("state", "namespace", "prefix", "cursor"),
-    "/sites": ("namespace",),
-    "/wait": ("namespace", "version", "site", "timeout"),
-}
 _LOG = structlog.get_logger("kvp2p.api")
 
 
 class Endpoints:
     """Turns handlers into routes, and counts their responses."""
 
-    def __init__(self, guard: ApiGuard, node: NodeClient) -> None:
+    def __init__(self, guard: ApiGuard, node: NodeClient, permissions: ClusterPermissions) -> None:
+        self._permissions = permissions
         self._node = node
         self.guard = guard
         self._answered: Counter[tuple[str, int]] = Counter()
 
-    def route(self, path: str, **methods: tuple[Handler, Operation | None]) -> Route:
-        """Return a route. `methods` has the handler of each method, and its operation in the audit
-        log. The handler of GET also serves HEAD. Only those of `_FOR_PROGRAMS`, and routes
-        without an operation are open to clients outside `admin_addresses`.
-        """
+    def routes(self, bindings: Mapping[str, Binding]) -> list[Route]:
+        """Return the routes of the table. `bindings` has a handler for each operation id."""
+        unmatched = bindings.keys() ^ {row.operation_id for row in API_ROUTES}
+        assert not unmatched, f"these have no row, or no handler: {sorted(unmatched)}"
+        paths: dict[str, dict[str, ApiRoute]] = {}
+        for row in API_ROUTES:
+            method, path = row.line.split()
+            paths.setdefault(path, {})[method] = row
+        return [self._route(path, rows, bindings) for path, rows in paths.items()]
 
+    def _route(self, path: str, rows: dict[str, ApiRoute], bound: Mapping[str, Binding]) -> Route:
         async def answer(request: Request) -> Response:
-            handler, operation = methods["GET" if request.method == "HEAD" else request.method]
+            row = rows["GET" if request.method == "HEAD" else request.method]
             with self.guard.watching(request) as entry:
                 entry.subject = " ".join(map(str, request.path_params.values()))
-                entry.response = response = await self._answer(request, path, handler, operation)
+                entry.response = response = await self._answer(
+                    request, row, bound[row.operation_id]
+                )
             self.count(path, response.status_code)
             return response
 
-        return Route(path, answer, methods=list(methods))
+        return Route(path, answer, methods=list(rows))
 
-    async def _answer(
-        self, request: Request, route: str, handler: Handler, operation: Operation | None
-    ) -> Response:
+    async def _answer(self, request: Request, row: ApiRoute, binding: Binding) -> Response:
+        handler, operation = binding
         try:
-            needs_member = (
-                route.startswith(("/admin/", "/sign-in", "/sites"))
-                and route not in _ROUTES_OF_EDGES
+            self.guard.check(
+                request, operation, is_admin=row.is_administration, needs_member=row.needs_member
             )
-            is_admin = operation is not None and not route.startswith(_FOR_PROGRAMS)
-            self.guard.check(request, operation, is_admin=is_admin, needs_member=needs_member)
-            # Without a valid token, the handler returns 401 whatever the query is.
-            if route.startswith(("/admin/", *_FOR_PROGRAMS)) and guarded(request).token is not None:
-                is_creation = request.method == "POST" and route == "/admin/v1/tokens"
-                known = () if is_creation else _QUERY_PARAMETERS.get(route, ())
-                _require_known_query(request, known)
+            # Without a valid token, the response is 401 whatever the query is.
+            if not row.ignores_query and guarded(request).token is not None:
+                _require_known_query(request, row.query_names)
             await self._wait_if_linearizable(request)
+            self._permissions.require_access(request, row.access)
             return await handler(request)
         except RequestError as error:
             return error_response(
@@ -94,7 +83,7 @@ class Endpoints:
         except NodeUnavailable as error:
             return error_response("node_unavailable", str(error))
         except StoreError as error:
-            _LOG.error("store_unreadable", route=route, reason=str(error))
+            _LOG.error("store_unreadable", route=row.line.split()[1], reason=str(error))
             return error_response("unavailable", "this node cannot read its store; see its log")
 
     async def _wait_if_linearizable(self, request: Request) -> None:
@@ -122,8 +111,8 @@ class Endpoints:
         else:
             code = "internal_error"
             message = "this is a bug in kvp2p; the log of the api process has the details"
-        applied = "unknown" if code == "internal_error" and has_begun_write(request) else None
-        response = error_response(code, message, applied=applied)
+        is_unknown = code == "internal_error" and has_begun_write(request)
+        response = error_response(code, message, applied="unknown" if is_unknown else None)
         if isinstance(error, HTTPException):
             response.headers.update(error.headers or {})
         self.count("other", response.status_code)
@@ -140,7 +129,8 @@ class Endpoints:
         return {**requests, **self.guard.samples()}
 
 
-def _require_known_query(request: Request, known: tuple[str, ...]) -> None:
+def _require_known_query(request: Request, known: list[str]) -> None:
+    """Reject other parameters: with a misspelt `with_children`, children would stay valid."""
     for name in request.query_params:
         if name not in known or len(request.query_params.getlist(name)) > 1:
             fault = "repeated" if name in known else "unknown"

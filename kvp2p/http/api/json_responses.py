@@ -11,17 +11,18 @@ from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Final
 
-from msgspec import to_builtins
+from msgspec import UNSET, to_builtins
 from starlette.requests import Request
 from starlette.responses import Response
 
 from kvp2p.core.data.operations import Ending, Outcome
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import Applied, RequestError
 from kvp2p.core.limits import API_BODY_BYTES_MAX
 from kvp2p.http.api.request_arrival import may_be_old
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
 from kvp2p.schema.json_text import strict_json
+from kvp2p.schema.routes.native_json import FailureJson, ProblemJson
 
 _WRITE_SENT: Final = "kvp2p.write_sent"
 
@@ -46,7 +47,7 @@ def error_response(
     message: str,
     limit: int | None = None,
     *,
-    applied: str | None = None,
+    applied: Applied | None = None,
     retry_after_s: int = 0,
 ) -> Response:
     """Return the response for an error code.
@@ -56,16 +57,19 @@ def error_response(
     RequestError.
     """
     meaning = ERROR_STATUSES[code]
-    error: dict[str, object] = {"code": code, "message": hide_secrets(message)}
-    if limit is not None:
-        error["limit"] = limit
-    error |= {"retryable": meaning.retryable, "applied": applied or meaning.applied}
+    error = ProblemJson(
+        code=code,
+        message=hide_secrets(message),
+        limit=UNSET if limit is None else limit,
+        retryable=meaning.retryable,
+        applied=applied or meaning.applied,
+    )
     headers = {}
     if meaning.status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     if meaning.status in {429, 503}:
         headers["Retry-After"] = str(retry_after_s or RETRY_AFTER_SECONDS)
-    return json_response({"error": error}, meaning.status, headers)
+    return json_response(FailureJson(error), meaning.status, headers)
 
 
 def begin_write(request: Request) -> None:

@@ -41,8 +41,7 @@ class SitesRoute:
 
     async def list(self, request: Request) -> Response:
         """Return the sites with a right in the namespace, ordered by name."""
-        with self._permissions.view_for_any_token(request):
-            holder = guarded(request).holder
+        holder = guarded(request).holder
         self._places.require(holder, WAITS_MAX, "lists of sites")
         self._places.add(holder)
         try:

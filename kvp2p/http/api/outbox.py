@@ -144,8 +144,8 @@ class OutboxRoutes:
         """Return the state of one write."""
         with self._view(request) as (view, token):
             txn = view.transaction
-            write = _write_in_path(request, txn)
-            kept, version = _kept_entry(txn, write), _applied_version(txn, write)
+            write = _write_in_path(request)
+            kept, version = find_entry(txn, KEPT, write), _applied_version(txn, write)
             if version is None:
                 return json_response(self._described(token, write, _entry(txn, token, write)))
             if txn.epoch.has_dropped(version):
@@ -162,9 +162,9 @@ class OutboxRoutes:
     async def retry(self, request: Request) -> Response:
         """Queue a rejected or unknown write again, with a new id, behind the waiting ones."""
         with self._view(request) as (view, token):
-            write = _write_in_path(request, view.transaction)
+            write = _write_in_path(request)
             entry = _failed_entry(view.transaction, token, write)
-            if entry.idempotency_key is None and view.transaction.keeps_applied:
+            if entry.idempotency_key is None:
                 entry = structs.replace(entry, idempotency_key=key_from_id(write))
             entry = self._as_new(view, token, entry)
         begin_write(request)
@@ -194,7 +194,7 @@ class OutboxRoutes:
     async def drop(self, request: Request) -> Response:
         """Remove a rejected or unknown write."""
         with self._view(request) as (view, token):
-            write = _write_in_path(request, view.transaction)
+            write = _write_in_path(request)
             _failed_entry(view.transaction, token, write)
         begin_write(request)
         command = partial(LocalDropWrite, write=write)
@@ -222,13 +222,11 @@ def _parse_query(request: Request) -> _Query:
     return _Query(states, query.get("namespace", ""), prefix, bytes.fromhex(cursor))
 
 
-def _write_in_path(request: Request, txn: ReadTransaction) -> WriteId:
+def _write_in_path(request: Request) -> WriteId:
     text = request.path_params["write_id"]
     if not _ID.fullmatch(text):
         message = f"the id of a queued write has {2 * WRITE_ID_BYTES} lower-case hex digits"
         raise RequestError("bad_request", message)
-    if not txn.has_outbox:
-        raise RequestError("write_not_found", _NOT_FOUND)
     return WriteId(bytes.fromhex(text))
 
 
@@ -245,13 +243,9 @@ def _may_see(token: Token, entry: OutboxEntry) -> bool:
     return _allows(token, Permission.READ, entry) and _allows(token, Permission.WRITE, entry)
 
 
-def _kept_entry(txn: ReadTransaction, write: WriteId) -> OutboxEntry | None:
-    return find_entry(txn, KEPT, write) if txn.keeps_applied else None
-
-
 def _applied_version(txn: ReadTransaction, write: WriteId) -> Version | None:
     """Return a version that includes a write, if the edge remembers that it was applied."""
-    if (kept := _kept_entry(txn, write)) is not None:
+    if (kept := find_entry(txn, KEPT, write)) is not None:
         return kept.applied
     run = find_run(txn, write)
     return None if run is None else run.version

@@ -14,10 +14,9 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import NodeUnavailable, RequestError
-from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.json_responses import json_response
+from kvp2p.schema.routes.admin_json import IntervalJson, TrafficJson
 
 # Gateways report once a second. In a shorter interval, one late report would distort the rate.
 INTERVAL_S: Final = 10
@@ -43,10 +42,7 @@ class TrafficHistory:
     percentiles cannot be added up.
     """
 
-    def __init__(
-        self, permissions: ClusterPermissions, metrics: Callable[[], Awaitable[dict[str, Any]]]
-    ) -> None:
-        self._permissions = permissions
+    def __init__(self, metrics: Callable[[], Awaitable[dict[str, Any]]]) -> None:
         self._metrics = metrics
         self.intervals = Intervals()
 
@@ -62,20 +58,15 @@ class TrafficHistory:
 
     async def show(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the intervals that end later than the query parameter `after`."""
-        self._permissions.require(request, Permission.ADMIN)
         after = request.query_params.get("after", "0")
         if not (after.isascii() and after.isdigit() and len(after) <= 12):
             raise RequestError("bad_query", "after must be a time in unix seconds")
         return json_response(self.document(int(after)))
 
-    def document(self, after: int) -> dict[str, object]:
+    def document(self, after: int) -> TrafficJson:
         """Return the intervals that end later than a time in unix seconds, and their scales."""
-        return {
-            "now": int(time.time()),
-            "interval_s": INTERVAL_S,
-            "bounds_s": self.intervals.bounds_s,
-            "intervals": [interval for interval in self.intervals.kept if interval["end"] > after],
-        }
+        later = [interval for interval in self.intervals.kept if interval.end > after]
+        return TrafficJson(int(time.time()), INTERVAL_S, self.intervals.bounds_s, later)
 
 
 class Intervals:
@@ -87,7 +78,7 @@ class Intervals:
     """
 
     def __init__(self) -> None:
-        self.kept: deque[dict[str, Any]] = deque(maxlen=INTERVALS_MAX)
+        self.kept: deque[IntervalJson] = deque(maxlen=INTERVALS_MAX)
         self.bounds_s: list[float] = []
         self._last: _Reading | None = None
 
@@ -116,4 +107,4 @@ class Intervals:
             # The node process has restarted. This sample may lack gateways that will report soon.
             self._last = None
         else:
-            self.kept.append({"end": at, **grown})
+            self.kept.append(IntervalJson(at, **grown))

@@ -8,11 +8,11 @@ Keeps true: the text of `status`, its exit code and the metric `kvp2p_node_fault
 
 import time
 from collections.abc import Iterator
+from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
 from kvp2p.core.limits import LAG_SHOWN_MS_MIN
-from kvp2p.net.addresses import is_loopback
 from kvp2p.schema.admin_documents import NodeStatus
 from kvp2p.schema.status.wording import Remark, counted, fault, format_day, listed, warning
 
@@ -109,6 +109,14 @@ def _warnings(name: str, status: NodeStatus) -> Iterator[str]:
         )
 
 
+def _is_local(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def _new_address(name: str, status: NodeStatus) -> Iterator[str]:
     """Yield how the other members can find a member that has moved."""
     if not status.moved_from or len(status.members) < 2:
@@ -116,7 +124,7 @@ def _new_address(name: str, status: NodeStatus) -> Iterator[str]:
     for member in status.members:
         if member.node_id != status.node_id:
             continue
-        if is_loopback(urlsplit(member.mesh_url).hostname or ""):
+        if _is_local(member.mesh_url):
             yield (
                 f"{name} has moved from {status.moved_from} to {member.mesh_url}, which other "
                 "machines cannot reach. Check its network."

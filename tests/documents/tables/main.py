@@ -4,6 +4,7 @@
     compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/system/conformance
     error-codes    all error codes: kvp2p/schema/error_statuses.py
     limits         the limits that users can meet: kvp2p/core/limits.py
+    routes         the admin routes: kvp2p/schema/routes/table.py
     settings       all settings: the `#:` comments of the settings classes
     metrics        all metrics and alerts: metrics.py and alerts.yml in kvp2p/
 
@@ -21,7 +22,7 @@ from typing import Final, NamedTuple
 from kvp2p.tools.standard_streams import run_program
 from scripts.programs import ROOT
 from scripts.programs.command_line import program_parser
-from tests.documents.tables import limits_table, metrics_table, reference_tables
+from tests.documents.tables import limits_table, metrics_table, reference_tables, routes_table
 from tests.system.bad_input import table as bad_input
 from tests.system.conformance import table as compatibility
 
@@ -50,6 +51,9 @@ TABLES: Final = {
     ),
     "limits": Table(
         ROOT / "kvp2p/docs/reference/limits.md", limits_table.markdown, limits_table.put_into
+    ),
+    "routes": Table(
+        ROOT / "kvp2p/docs/reference/http-api.md", routes_table.markdown, routes_table.put_into
     ),
     "settings": Table(
         ROOT / "kvp2p/docs/reference/settings.md",

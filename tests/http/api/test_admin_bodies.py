@@ -5,13 +5,13 @@ from msgspec import structs
 
 from kvp2p.core.errors import RequestError
 from kvp2p.http.api.admin.bodies import parse_request
-from kvp2p.http.api.openapi.document import request_forms
 from kvp2p.schema import admin_requests as bodies
 from kvp2p.schema.admin_requests import AdminRequest
+from kvp2p.schema.routes.table import described_routes
 
 KINDS = dict.fromkeys(
     form.takes
-    for _, form in request_forms()
+    for form in described_routes()
     if isinstance(form.takes, type) and issubclass(form.takes, AdminRequest)
 )
 REQUIRED: dict[str, object] = {

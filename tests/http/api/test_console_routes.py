@@ -175,8 +175,8 @@ def test_interval_counts_only_its_own_requests_in_each_bucket() -> None:
     intervals.add(10, samples_after(5))
     intervals.add(20, samples_after(12))
     (interval,) = intervals.kept
-    assert interval["reads"][intervals.bounds_s.index(0.000_1)] == sum(interval["reads"]) == 7
-    assert interval["writes"] == [0] * (len(intervals.bounds_s) + 1)
+    assert interval.reads[intervals.bounds_s.index(0.000_1)] == sum(interval.reads) == 7
+    assert interval.writes == [0] * (len(intervals.bounds_s) + 1)
 
 
 def test_intervals_around_a_restart_or_a_pause_are_missing() -> None:
@@ -184,7 +184,7 @@ def test_intervals_around_a_restart_or_a_pause_are_missing() -> None:
     intervals.add(0, {})
     for at, reads in ((10, 5), (20, 9), (30, 2), (40, 900), (50, 901), (90, 950), (100, 953)):
         intervals.add(at, samples_after(reads))
-    assert {interval["end"]: sum(interval["reads"]) for interval in intervals.kept} == {
+    assert {interval.end: sum(interval.reads) for interval in intervals.kept} == {
         20: 4,
         50: 1,
         100: 3,
@@ -195,7 +195,7 @@ def test_only_the_last_hour_is_kept() -> None:
     intervals, samples = Intervals(), samples_after(1)
     for at in range(0, 5_001, 10):
         intervals.add(at, samples)
-    assert (len(intervals.kept), intervals.kept[0]["end"]) == (INTERVALS_MAX, 1_410)
+    assert (len(intervals.kept), intervals.kept[0].end) == (INTERVALS_MAX, 1_410)
 
 
 @pytest.mark.slow

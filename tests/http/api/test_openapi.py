@@ -3,19 +3,25 @@
 import json
 import re
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
+from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.http import json_operations
-from kvp2p.http.api.openapi.document import openapi_json, request_forms
+from kvp2p.http.api.openapi.document import openapi_json
 from kvp2p.http.gateway import router
 from kvp2p.http.gateway.request import headers
+from kvp2p.schema import documents
+from kvp2p.schema.routes.native_json import ValueHeadersJson
+from kvp2p.schema.routes.table import API_ROUTES, GATEWAY_ROUTES, described_routes
+from kvp2p.store.reads.watch import EventKind
 from tests.http.api.cloudflare_rest.rig import serving_rest
 from tests.http.api.every_route import every_route
 from tests.http.gateway.rig import request
 
 SERVER = Path(router.__file__).parents[1]
-FORMS = dict(request_forms())
+FORMS = {route.line: route for route in described_routes()}
 # Files for browsers, and protocols that have specifications of their own.
 LEFT_OUT = re.compile(r"/$|/console|/kvp2p\.js|/client/v4/|/flags/[^/]+/(ofrep|events)")
 
@@ -91,6 +97,24 @@ async def test_each_route_of_administration_rejects_other_query_parameters(
                 fault = "repeated" if word in names_in(line) else "unknown"
                 assert reply.status_code == 400, line
                 assert f"{fault} query parameter '{word}'" in reply.text, line
+
+
+async def test_missing_or_extra_handler_fails_at_once(short_tmp_path: Path) -> None:
+    async with serving_rest(short_tmp_path) as rest:
+        bindings = rest.api._bindings()
+        bindings["list_secrets"] = bindings.pop("list_tokens")
+        with pytest.raises(AssertionError, match="'list_secrets', 'list_tokens'"):
+            rest.api.endpoints.routes(bindings)
+
+
+def test_each_row_has_its_own_operation_id() -> None:
+    ids = [route.operation_id for route in GATEWAY_ROUTES + API_ROUTES]
+    assert len(ids) == len(set(ids))
+
+
+def test_types_have_the_events_and_the_stored_headers_of_the_store() -> None:
+    assert get_args(documents.EventKind) == tuple(EventKind)
+    assert ValueHeadersJson.__struct_encode_fields__ == VALUE_HEADERS
 
 
 def test_document_has_the_query_parameters_of_administration() -> None:

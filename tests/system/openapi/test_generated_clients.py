@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from kvp2p.http.api.openapi.document import openapi_json, request_forms
+from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.schema.routes.table import described_routes
 from scripts.programs.cluster.node import Node
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed
 from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
@@ -127,7 +128,8 @@ def every_call(cluster: EdgeCluster, edge: Node) -> list[tuple[str, dict[str, An
     values = real["values"] | {"key": "tea/green"}
     by_form = arguments_by_form(cluster, values, real["bodies"])
     calls = []
-    for line, _ in request_forms():
+    for route in described_routes():
+        line = route.line
         plain_line, mark, selector = line.partition("?")
         method, path = plain_line.split()
         operation = paths[path][method.lower()]

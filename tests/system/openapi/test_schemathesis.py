@@ -16,8 +16,9 @@ import pytest
 
 from kvp2p.client.tokens.sign_in import jwt_form
 from kvp2p.core.limits import KEY_WAIT_SECONDS_MAX
-from kvp2p.http.api.openapi.document import openapi_json, request_forms
-from kvp2p.http.api.openapi.schemas import PARAMETERS
+from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.schema.routes.parameters import PARAMETERS
+from kvp2p.schema.routes.table import described_routes
 from scripts.programs.third_party.installing import SCHEMATHESIS, installed
 from tests.http.api.sign_in.rig import signer
 from tests.system.edges.rig import EdgeCluster, edge_cluster
@@ -54,8 +55,8 @@ def real_things(cluster: EdgeCluster) -> dict[str, object]:
     leaver = jwt_form(signer().sign("kv", sub="ben"))
     httpx.post(f"{cluster.member.url}/sign-in/staff", data=leaver, trust_env=False, timeout=WAIT_S)
     forms: dict[str, dict[str, list[str]]] = {}
-    for whole, form in request_forms():
-        line, _, selector = whole.partition("?")
+    for form in described_routes():
+        line, _, selector = form.line.partition("?")
         forms.setdefault(line, {})[selector] = [
             parameter.partition(".")[0] for parameter in form.parameters.split()
         ]
@@ -134,8 +135,7 @@ def test_schemathesis_has_no_finding(tmp_path: Path) -> None:
         )
         assert done.returncode == 0, "the output has the findings"
         assert "Traceback" not in member.log.read_text()
-    wanted = {
-        line for line, _ in request_forms() if not re.search(f"{LEFT_OUT}|{NEVER_SERVED}", line)
-    }
+    lines = [route.line for route in described_routes()]
+    wanted = {line for line in lines if not re.search(f"{LEFT_OUT}|{NEVER_SERVED}", line)}
     missing = wanted - set((tmp_path / "served.txt").read_text().splitlines())
     assert options or not missing, f"no success was checked for {missing}"

@@ -50,7 +50,6 @@ class AdminAccess:
 
     async def list(self, request: Request) -> Response:
         """Return all grants, or those that the token `granted_by` or its descendants have given."""
-        self._permissions.require(request, Permission.ADMIN)
         wanted = request.query_params.get("granted_by")
         if wanted is not None and not re.fullmatch("[0-9a-f]{16}", wanted):
             message = "granted_by must be the id of a token or join token, which has 16 hex digits"

@@ -49,7 +49,6 @@ class AdminAccounts:
         return json_response(AccountList(accounts=accounts))
 
     async def create(self, request: Request) -> Response:
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked = await read_request(request, AccountRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             account = new_account(view, asked.name)
@@ -60,7 +59,6 @@ class AdminAccounts:
 
     async def change_quota(self, request: Request) -> Response:
         """Change the fields of a quota that the request contains, and return the account."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         changes = (await read_request(request, QuotaRequest)).changes()
         await self._node.read_index()  # this node may lack the account, or its latest quota
         account_id = AccountId(parse_hex(request.path_params["account_id"], ID_BYTES, "account id"))

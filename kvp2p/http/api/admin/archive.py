@@ -40,6 +40,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
 from kvp2p.schema.admin_documents import ArchiveStatus
 from kvp2p.schema.admin_requests import ArchiveRequest
+from kvp2p.schema.routes.admin_json import ArchiveJson
 from kvp2p.schema.status.wording import format_duration
 from kvp2p.store.reads.replica import Replica
 
@@ -114,11 +115,10 @@ class AdminArchive:
         except ArchiveError as error:
             raise RequestError("bad_archive", str(error)) from error
         with self._permissions.replica.view() as view:
-            return json_response({"archive": archive_status(view.transaction)})
+            return json_response(ArchiveJson(archive_status(view.transaction)))
 
     async def stop(self, request: Request) -> Response:
         """Stop the archive. Its objects stay, and so does the bucket's `keep_s` [B11]."""
-        self._permissions.require(request, Permission.ADMIN)
         await write_rows(
             request,
             self._permissions.replica,

@@ -48,7 +48,6 @@ class AdminAuthority:
 
     async def rotate(self, request: Request) -> Response:
         """Replace the authority by a new one."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         wanted = await read_request(request, RotationRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             authority, version = authority_of(view)

@@ -42,6 +42,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
 from kvp2p.schema.admin_documents import BucketStatus, NamespaceStorage
 from kvp2p.schema.admin_requests import BucketRequest, StorageRequest
+from kvp2p.schema.routes.admin_json import BucketJson
 from kvp2p.store.reads.replica import Replica
 
 _NO_BUCKET: Final = "the cluster has no bucket; set one with `kvp2p bucket set URL`"
@@ -57,8 +58,7 @@ class AdminBucket:
 
     async def show(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the status of the bucket."""
-        self._permissions.require(request, Permission.ADMIN)
-        return json_response({"bucket": bucket_status(self._replica)})
+        return json_response(BucketJson(bucket_status(self._replica)))
 
     async def change(self, request: Request) -> Response:
         """Set the bucket, or change how long unused objects stay. Return its status."""
@@ -93,11 +93,10 @@ class AdminBucket:
         # Wait for the bucket process now. Otherwise its start would use up a write's deadline.
         if isinstance(self._node, MemberClient):
             await self._node.wait_for_bucket_process()
-        return json_response({"bucket": bucket_status(self._replica)})
+        return json_response(BucketJson(bucket_status(self._replica)))
 
     async def change_storage(self, request: Request) -> Response:
         """Choose where a namespace stores its values. The leader then moves them."""
-        self._permissions.require(request, Permission.ADMIN)
         text = request.path_params["namespace_id"]
         namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
         guarded(request).namespace = namespace.hex()

@@ -47,6 +47,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import AdminCommand
 from kvp2p.schema.admin_documents import LeaderInfo, ListedMember, SettingsInfo
 from kvp2p.schema.admin_requests import NodeRequest, SettingsRequest
+from kvp2p.schema.routes.admin_json import MemberListJson
 from kvp2p.store.reads.replica import View
 
 
@@ -61,7 +62,7 @@ class AdminCluster:
 
     async def members(self, request: Request) -> Response:  # async is required by Endpoints
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            return json_response({"members": listed_members(view.transaction)})
+            return json_response(MemberListJson(listed_members(view.transaction)))
 
     async def remove_member(self, request: Request) -> Response:
         """Remove the member whose id is in the path, unless it is the leader or this node."""
@@ -93,7 +94,6 @@ class AdminCluster:
 
         The operator who sends this request accepts that writes of missing nodes may be lost.
         """
-        self._permissions.require(request, Permission.ADMIN)
         return await self._admin_command(request, LocalForceLeader)
 
     async def rejoin(self, request: Request) -> Response:
@@ -106,7 +106,6 @@ class AdminCluster:
 
     async def _named_node(self, request: Request) -> NodeId:
         """Return the node in the body of an admin command, and note it for the audit log."""
-        self._permissions.require(request, Permission.ADMIN)
         node = _parse_node((await read_request(request, NodeRequest)).node_id)
         guarded(request).subject = node.hex()
         self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
@@ -121,7 +120,6 @@ class AdminCluster:
 
     async def change_settings(self, request: Request) -> Response:
         """Change the settings that the request contains, and return all of them."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         fields = await read_object(request)
         guarded(request).subject = json.dumps(fields)
         asked = parse_request(fields, SettingsRequest)

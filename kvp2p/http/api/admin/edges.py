@@ -421,7 +421,7 @@ class AdminEdges:
 
     async def change(self, request: Request) -> Response:
         """Change the fields of an edge that the request contains, and return all of them."""
-        caller = self._permissions.require(request, Permission.ADMIN)  # before reading the body
+        caller = self._permissions.require(request, Permission.ADMIN)
         fields = await read_object(request)
         name = request.path_params["edge"]
         guarded(request).subject = f"{name} {json.dumps(fields)}"
@@ -442,7 +442,6 @@ class AdminEdges:
 
     async def remove(self, request: Request) -> Response:
         """Remove the edge whose name is in the path, and revoke its certificates."""
-        self._permissions.require(request, Permission.ADMIN)
         name = request.path_params["edge"]
         revocation, removal = edge_change(name, None, (await self._find(request, name)).version)
         # An edge can change the address in its row. It must not escape its removal in this way.
@@ -476,7 +475,6 @@ class AdminEdges:
 
     async def _named_epoch(self, request: Request) -> tuple[EpochId, bool]:
         """Return the present epoch, and `resends`. Raises RequestError for another epoch."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         wanted = await read_request(request, EpochRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             epoch = view.transaction.epoch.id

@@ -48,7 +48,6 @@ class AdminFinalize:
 
     async def finalize(self, request: Request) -> Response:
         """Raise the cluster version to the greatest one that all members support."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked = await read_request(request, FinalizeRequest)
         require_acked(await self._node.read_index())
         with self._permissions.view(request, Permission.ADMIN) as (view, _):

@@ -43,6 +43,7 @@ from kvp2p.net.joining import JoinToken, fingerprint_of
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
 from kvp2p.schema.admin_requests import JoinTokenRequest
+from kvp2p.schema.routes.admin_json import RevokedJson
 from kvp2p.store.reads.replica import View
 
 _ID_DIGITS: Final = 16  # the id of a token is the start of its hash
@@ -57,7 +58,6 @@ class AdminJoinTokens:
 
     async def create(self, request: Request) -> Response:
         """Create a join token, with the address of this node. Only this response contains it."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         wanted = await read_request(request, JoinTokenRequest)
         _require_valid_terms(wanted)
         if wanted.site is not None:
@@ -96,7 +96,6 @@ class AdminJoinTokens:
     async def revoke(self, request: Request) -> Response:
         """Revoke a join token. The machines that have joined with it stay."""
         wanted = request.path_params["token_id"]
-        self._permissions.require(request, Permission.ADMIN)
         require_acked(await self._node.read_index())  # the token may be new
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             rows = system_rows_under(view.transaction, JOIN_PREFIX)
@@ -113,7 +112,7 @@ class AdminJoinTokens:
         deletes = [Delete(SYSTEM_NAMESPACE, key) for key in keys]
         outcome = await submit_write(request, self._node, deletes, acknowledge=Acknowledge.MAJORITY)
         require_acked(outcome)
-        return json_response({"revoked": wanted})
+        return json_response(RevokedJson(wanted))
 
 
 def site_not_found(name: str) -> RequestError:

@@ -91,7 +91,6 @@ class JournalRoutes:
 
     async def export(self, request: Request) -> Response:
         """Return the same rows as `show`, with the values of their keys."""
-        self._permissions.require(request, Permission.ADMIN)
         require_acked(await self._node.read_index())
         step, rows = self._step(request)
         for described, (_, _, row) in zip(step.rows, rows, strict=True):
@@ -101,7 +100,6 @@ class JournalRoutes:
 
     async def discard(self, request: Request) -> Response:
         """Remove the rows up to the version `upto`, unless the node has left `epoch` since."""
-        self._permissions.require(request, Permission.ADMIN)
         wanted = await read_request(request, DiscardRequest)
         self._permissions.require(request, Permission.ADMIN)  # it may have ended meanwhile
         upto = _parse_version(wanted.upto)

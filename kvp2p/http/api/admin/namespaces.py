@@ -59,6 +59,7 @@ from kvp2p.schema.admin_requests import (
     RenameRequest,
     TitleRequest,
 )
+from kvp2p.schema.routes.native_json import NamespaceJson
 from kvp2p.schema.status.quotas import fullness
 from kvp2p.store.reads.listing import flag_rows, require_namespace
 from kvp2p.store.reads.replica import View
@@ -76,13 +77,11 @@ class AdminNamespaces:
     async def list_deleted(self, request: Request) -> Response:  # async is required by Endpoints
         """Return the deleted namespaces that the token may undelete, the last deleted first."""
         with self._permissions.view_for_any_token(request) as (view, token):
-            _require_admin(token)
             found = sorted(_deleted(view, token), key=lambda deleted: deleted.version, reverse=True)
         return json_response(DeletedNamespaceList(namespaces=found))
 
     async def undelete(self, request: Request) -> Response:
         """Restore a deleted namespace. The body may give it another `title`."""
-        self._require_admin(request)  # check before reading the body
         asked = await read_request(request, TitleRequest)
         new_title = None if asked.title is UNSET else checked_title(asked.title)
         found = await self._find(request)
@@ -92,7 +91,6 @@ class AdminNamespaces:
 
     async def rename(self, request: Request) -> Response:
         """Give a namespace another `title`. Its id stays."""
-        self._require_admin(request)
         title = checked_title((await read_request(request, RenameRequest)).title)
         found = await self._find(request)
         guarded(request).subject = title
@@ -101,14 +99,12 @@ class AdminNamespaces:
 
     async def delete_forever(self, request: Request) -> Response:
         """Remove a namespace with all its keys at once. It may be a deleted one."""
-        self._require_admin(request)
         found = await self._find(request)
         guarded(request).subject = found.title
         return await self._write(request, DeleteNamespace(found.namespace), found.title)
 
     async def change_flags(self, request: Request) -> Response:
         """Turn flags on or off for a namespace. To turn them on, all values must be valid flags."""
-        self._require_admin(request)
         has_flags = (await read_request(request, FlagsRequest)).has_flags
         namespace = (await self._find(request)).namespace
         replica = self._permissions.replica
@@ -133,17 +129,12 @@ class AdminNamespaces:
 
     async def show_quota(self, request: Request) -> Response:
         """Return the usage and the quota of a namespace."""
-        self._require_admin(request)
         found = await self._find(request)
         with self._permissions.replica.view() as view:
             return json_response(_quota_of(view.transaction, found))
 
     async def change_quota(self, request: Request) -> Response:
         """Change the fields of a quota that the request contains, and return the namespace."""
-        with self._permissions.view_for_any_token(request) as (_, token):
-            if not token.allows(Permission.ADMIN, None, token.account):
-                message = f"the token {token.name!r} needs the permission admin on its account"
-                raise RequestError("forbidden", message)
         changes = (await read_request(request, NamespaceQuotaRequest)).changes()
         found = await self._find(request)
         fields = {f"quota_{name}": value for name, value in changes.items()}
@@ -158,10 +149,6 @@ class AdminNamespaces:
         await write_rows(request, self._permissions.replica, self._node, changed)
         with self._permissions.replica.view() as view:
             return json_response(_quota_of(view.transaction, with_values(found, **fields)))
-
-    def _require_admin(self, request: Request) -> None:
-        with self._permissions.view_for_any_token(request) as (_, token):
-            _require_admin(token)
 
     def _require_prefixes_kept(self, namespace: StoredNamespace, title: str) -> None:
         with self._permissions.replica.view() as view:
@@ -186,8 +173,7 @@ class AdminNamespaces:
         require_acked(outcome)
         assert outcome.version is not None, "an acknowledged write has a version"
         guarded(request).version = outcome.version
-        document = {"id": operation.namespace.hex(), "title": title}
-        return json_response(document | {"version": outcome.version.hex()})
+        return json_response(NamespaceJson(operation.namespace.hex(), title, outcome.version.hex()))
 
 
 def _stored(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredNamespace, Version]:
@@ -241,11 +227,6 @@ def namespace_statuses(
         )
         for record, own in zip(namespaces, totals, strict=True)
     ]
-
-
-def _require_admin(token: Token) -> None:
-    if Permission.ADMIN not in token.permissions:
-        raise RequestError("forbidden", f"the token {token.name!r} needs the permission admin")
 
 
 def _administered(token: Token, key: bytes, row: bytes) -> StoredNamespace | None:

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
-from msgspec import to_builtins
+from msgspec import structs
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -42,6 +42,8 @@ from kvp2p.http.api.json_responses import (
 from kvp2p.runtime.ipc.member_documents import MemberDocuments, travels_over_links
 from kvp2p.schema.admin_documents import ListedMember, MemberReport, NodeStatus
 from kvp2p.schema.error_statuses import ERROR_STATUSES
+from kvp2p.schema.routes.admin_json import ClusterJson, ClusterMemberJson, RemarkJson
+from kvp2p.schema.routes.table import ADMIN_PREFIX, ADMIN_ROUTES
 from kvp2p.schema.status.leadership import epochs_of, may_elect, possible_losses
 from kvp2p.schema.status.members import (
     ANOTHER,
@@ -58,11 +60,10 @@ if TYPE_CHECKING:
     from kvp2p.client.client import AsyncClient
 
 # The requests below /admin/v1 that only one particular node can answer.
-PROXIED: Final = re.compile(
-    r"GET (status|members|traffic|leader/journal|leader/journal/export)|DELETE members/\w+"
-    r"|POST leader/(move|force|rejoin|journal/discard)",
-    re.ASCII,
-)
+_PROXIED_LINES: Final = [
+    row.line.replace(ADMIN_PREFIX, "") for row in ADMIN_ROUTES if row.is_proxied
+]
+PROXIED: Final = re.compile(re.sub(r"\{\w+\}", r"\\w+", "|".join(_PROXIED_LINES)), re.ASCII)
 # If the links have brought no status after this time, the data port is tried, too. Guess.
 _LINKS_ALONE_S: Final = ANSWER_TIMEOUT_S / 4
 _CHANGE_TIMEOUT_S: Final = WRITE_DEADLINE_MS / 1_000 + ANSWER_TIMEOUT_S
@@ -144,20 +145,18 @@ class AdminNodes:
         )
         needed = needed_links(answered)
         members = [
-            {
-                **to_builtins(report),
-                "cells": dict(zip(COLUMNS, row_of(report), strict=True)),
-                "lacks_needed_link": any(report.node_id in pair for pair in needed),
-                "losses_if_forced": None
+            ClusterMemberJson(
+                **structs.asdict(report),
+                cells=dict(zip(COLUMNS, row_of(report), strict=True)),
+                lacks_needed_link=any(report.node_id in pair for pair in needed),
+                losses_if_forced=None
                 if has_majority or not isinstance(report, Answer)
                 else list(possible_losses(results, report)),
-            }
+            )
             for report in results
         ]
-        remarks = [remark._asdict() for remark in remarks_about(results, edges)]
-        return json_response(
-            {"state": state_of(results), "remarks": remarks, "members": members, "edges": edges}
-        )
+        remarks = [RemarkJson(*remark) for remark in remarks_about(results, edges)]
+        return json_response(ClusterJson(state_of(results), remarks, members, edges))
 
     async def _own_report(self, me: ListedMember) -> MemberReport:
         with trio.move_on_after(ANSWER_TIMEOUT_S):
@@ -219,12 +218,8 @@ class AdminNodes:
         node_id = request.path_params["node_id"]
         route = request.path_params["route"]
         if not PROXIED.fullmatch(f"{request.method} {route}"):
-            raise RequestError(
-                "route_not_found",
-                "only these requests are sent on to a node: GET status, members, traffic, "
-                "leader/journal and leader/journal/export; POST leader/move, leader/force, "
-                "leader/rejoin and leader/journal/discard; DELETE members/ID",
-            )
+            message = f"only these requests are sent on to a node: {', '.join(_PROXIED_LINES)}"
+            raise RequestError("route_not_found", message)
         member = next((member for member in others if member.node_id == node_id), None)
         if member is None:
             raise RequestError("member_not_found", f"no member has the id {node_id[:80]!r}")

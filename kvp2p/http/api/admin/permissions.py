@@ -21,6 +21,7 @@ from kvp2p.core.data.system_rows import ALL_KEYS, Permission, StoredNamespace, T
 from kvp2p.core.errors import RequestError
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, TokenChecker, require_keys
+from kvp2p.schema.routes.table import Access
 from kvp2p.store.reads.replica import Replica, View
 
 
@@ -66,23 +67,42 @@ class ClusterPermissions:
         except RequestError:
             return find(view, token, segment, Permission.READ, KEYS_LATER)
 
-    def require_for_node(self, request: Request, permission: Permission) -> Token:
-        """Return the token of a request for the state of this node.
+    def require_access(self, request: Request, access: Access) -> None:
+        """Raise RequestError unless a request has the permission that its route declares.
+
+        Where that depends on the keys or on the token in the path, the handler checks it.
+        """
+        if access is Access.CLUSTER_ADMIN:
+            self.require(request, Permission.ADMIN)
+        elif access is Access.METRICS:
+            self._require_for_node(request, Permission.METRICS)
+        elif access is Access.STATUS:
+            self._require_for_node(request, Permission.ADMIN)
+        elif access is not Access.PUBLIC:
+            _require_admin_of(self.token(request), access)
+
+    def token(self, request: Request) -> Token:
+        """Return the token of a request. Raises RequestError unless it is valid."""
+        with self.view_for_any_token(request) as (_, token):
+            return token
+
+    def _require_for_node(self, request: Request, permission: Permission) -> None:
+        """Check the token of a request for the state of this node.
 
         An edge accepts any token that may read. It is not trusted, so it must not need an admin
         token.
         """
-        with self.view_for_any_token(request) as (_, token):
-            if permission is Permission.METRICS and token.allows(Permission.READ, None, None):
-                permission = Permission.READ  # it includes the metrics
+        token = self.token(request)
+        if permission is Permission.METRICS and token.allows(Permission.READ, None, None):
+            permission = Permission.READ  # it includes the metrics
         if not self.replica.is_edge:
-            return self.require(request, permission)
+            self.require(request, permission)
+            return
         if token.permissions.isdisjoint({permission, Permission.READ, Permission.ADMIN}):
             needed = Permission.READ if permission is Permission.ADMIN else permission
             message = f"the token {token.name!r} needs the permission {needed}"
             raise RequestError("forbidden", message)
         require_keys(token, Permission.READ, None, ALL_KEYS)
-        return token
 
     def require(self, request: Request, permission: Permission) -> Token:
         """Return the token of a request. Raises RequestError unless it has `permission` on the
@@ -90,3 +110,11 @@ class ClusterPermissions:
         """
         with self.view(request, permission) as (_, token):
             return token
+
+
+def _require_admin_of(token: Token, access: Access) -> None:
+    needs = f"the token {token.name!r} needs the permission admin"
+    if access is Access.NAMESPACE_ADMIN and Permission.ADMIN not in token.permissions:
+        raise RequestError("forbidden", needs)
+    if access is Access.ACCOUNT_ADMIN and not token.allows(Permission.ADMIN, None, token.account):
+        raise RequestError("forbidden", f"{needs} on its account")

@@ -34,7 +34,6 @@ class AdminSignOut:
 
     async def sign_out(self, request: Request) -> Response:
         """Revoke the tokens of a name. Return them, each with the access that outlives it."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         name = guarded(request).subject = (await read_request(request, SignOutRequest)).name
         require_acked(await self._node.read_index())
         with self._permissions.view(request, Permission.ADMIN) as (view, caller):

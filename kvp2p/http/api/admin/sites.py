@@ -65,7 +65,6 @@ class AdminSites:
 
     async def list(self, request: Request) -> Response:  # async is required by Endpoints
         """Return all sites, ordered by name."""
-        self._permissions.require(request, Permission.ADMIN)
         directory = self._survey.directory()
         sites = [
             _describe(name, directory.sites[name].row.rights, directory)
@@ -93,7 +92,6 @@ class AdminSites:
             attempts += 1
 
     async def _read_one(self, request: Request) -> dict[str, SiteRequest]:
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         name = request.path_params["site"]
         if not re.match(NAME_PATTERN, name):
             raise RequestError("bad_request", f"invalid site name {name[:80]!r}; use {NAME_RULE}")
@@ -101,7 +99,6 @@ class AdminSites:
 
     async def set_many(self, request: Request) -> Response:
         """Create several sites, or replace their rights. Other sites stay."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked: Sequence[NamedSiteRequest] = (await read_request(request, SitesRequest)).sites
         wanted = {site.name: site for site in asked}
         if len(wanted) < len(asked):
@@ -144,7 +141,6 @@ class AdminSites:
 
     async def remove(self, request: Request) -> Response:
         """Remove a site that has no edges, and revoke its join tokens."""
-        self._permissions.require(request, Permission.ADMIN)
         name = request.path_params["site"]
         require_acked(await self._node.read_index())  # this node may lack an edge or a join token
         # Read the join tokens first. An edge that joins later changes one, so the write fails.

@@ -64,6 +64,8 @@ from kvp2p.runtime.tokens.token_index import token_index, whole_token
 from kvp2p.runtime.tokens.token_limits import parse_addresses
 from kvp2p.schema.admin_documents import TokenInfo, TokenList
 from kvp2p.schema.admin_requests import RightsRequest, TokenRequest
+from kvp2p.schema.routes.admin_json import RightsJson
+from kvp2p.schema.routes.native_json import NamespaceJson
 from kvp2p.store.reads.key_history import history_since_ms
 from kvp2p.store.reads.replica import Replica, View
 
@@ -107,7 +109,6 @@ class AdminTokens:
 
     async def create(self, request: Request) -> Response:
         """Create a token. Only this response contains its text."""
-        self._permissions.require(request, Permission.ADMIN)  # check before reading the body
         asked = await read_request(request, TokenRequest)
         if asked.namespaces or asked.only_in or asked.write_prefixes:
             require_acked(await self._node.read_index())  # this node may lack the latest titles
@@ -123,10 +124,7 @@ class AdminTokens:
     async def grant(self, request: Request) -> Response:
         """Add rights to the token whose id is in the path, and return it."""
         token_id = request.path_params["token_id"]
-        with self._permissions.view_for_any_token(request) as (_, caller):
-            if not caller.allows(Permission.ADMIN, None, caller.account):
-                message = f"the token {caller.name!r} needs the permission admin on its account"
-                raise RequestError("forbidden", message)
+        caller = self._permissions.token(request)
         asked = await read_request(request, RightsRequest)
         guarded(request).subject = f"{token_id} {msgspec.json.encode(asked).decode()}"
         require_acked(await self._node.read_index())  # this node may lack the token, or a title
@@ -154,8 +152,8 @@ class AdminTokens:
         """
         replica = self._permissions.replica
         token_id = request.path_params["token_id"]
-        with self._permissions.view_for_any_token(request) as (_, caller):
-            is_signing_out = bool(caller.subject) and caller.token_id == token_id
+        caller = self._permissions.token(request)
+        is_signing_out = bool(caller.subject) and caller.token_id == token_id
         if not is_signing_out:
             self._permissions.require(request, Permission.ADMIN)
         if caller.has(Permission.ADMIN):
@@ -376,7 +374,7 @@ def _requested_token(
     )
 
 
-def describe_token(permissions: ClusterPermissions, request: Request) -> dict[str, object]:
+def describe_token(permissions: ClusterPermissions, request: Request) -> RightsJson:
     """Return the token of a request, its account, its rights, and the namespaces that it may list.
 
     The console uses this to show only pages and buttons that work with the token. `?title=` selects
@@ -392,28 +390,24 @@ def describe_token(permissions: ClusterPermissions, request: Request) -> dict[st
                 continue
             totals = view.transaction.totals(namespace.namespace)
             keys = 0 if totals is None else totals.live
-            storage = {
-                "bucket_threshold": namespace.bucket_threshold,
-                "is_moving": namespace.is_moving,
-            }
-            shown = {"id": namespace.namespace.hex(), "title": namespace.title, "keys": keys}
-            shown |= {"has_flags": True} if namespace.has_flags else {}
+            listed = NamespaceJson(namespace.namespace.hex(), namespace.title, keys=keys)
+            if namespace.has_flags:
+                listed.has_flags = True
             if not view.is_edge:
-                shown["history_since_ms"] = history_since_ms(view.transaction, namespace.namespace)
-            namespaces.append(shown | storage if any(storage.values()) else shown)
+                listed.history_since_ms = history_since_ms(view.transaction, namespace.namespace)
+            if namespace.bucket_threshold or namespace.is_moving:
+                listed.bucket_threshold = namespace.bucket_threshold
+                listed.is_moving = namespace.is_moving
+            namespaces.append(listed)
         own_account = view.transaction.identity.account
         uses_keys = may_read or token.has(Permission.WRITE)  # a token for flags may be public
         account = find_account(view, token.account) if uses_keys else None
         info = None if account is None else account_info(view, account)
-    return {
-        "token": _info(token),
-        "account": info,
-        "may": {
-            "read": may_read,
-            "write": is_admin or Permission.WRITE in token.permissions,
-            "create_namespaces": token.allows(Permission.ADMIN, None, token.account),
-            "delete_namespaces": is_admin,
-            "administer_cluster": token.allows(Permission.ADMIN, None, own_account),
-        },
-        "namespaces": namespaces,
+    may = {
+        "read": may_read,
+        "write": is_admin or Permission.WRITE in token.permissions,
+        "create_namespaces": token.allows(Permission.ADMIN, None, token.account),
+        "delete_namespaces": is_admin,
+        "administer_cluster": token.allows(Permission.ADMIN, None, own_account),
     }
+    return RightsJson(_info(token), info, may, namespaces)
