@@ -26,4 +26,4 @@ class VersionRange(NamedTuple):
 # A release runs on its own version, and on that of the release before. It opens stores of all.
 CLUSTER_VERSIONS: Final = VersionRange(3, 4)
 # The edge protocol covers the links of edges, and the documents that members and edges sign.
-EDGE_PROTOCOLS: Final = VersionRange(1, 3)
+EDGE_PROTOCOLS: Final = VersionRange(3, 3)

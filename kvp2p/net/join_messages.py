@@ -32,7 +32,7 @@ _Reason = Annotated[str, length(0, REASON_CHARS_MAX)]
 class AskAuthority(ArrayStruct, frozen=True, tag=5, forbid_unknown_fields=False):
     """The first message of a new machine, with its edge protocols or its cluster versions.
 
-    With `asks_first`, it understands a `JoinQuestion`. Releases before 0.3.0 ignore that.
+    With `asks_first`, it understands a `JoinQuestion`.
     """
 
     protocol: WordField
@@ -93,7 +93,7 @@ class JoinRefusal(ArrayStruct, frozen=True, tag=9, forbid_unknown_fields=False):
 
 
 class JoinLater(ArrayStruct, frozen=True, tag=11, forbid_unknown_fields=False):
-    """The member cannot admit the machine now. Releases before 0.3.0 omit `is_token_unused`."""
+    """The member cannot admit the machine now."""
 
     reason: _Reason
     is_token_unused: bool = False  # by this request; False if its write may be stored

@@ -375,7 +375,7 @@ async def serve_joining(
         await _send(transport, AuthorityAnswer(security.authority_certificate))
         request = await transport.receive()
         # Refuse only now: the machine has checked this member, so it can trust the reason.
-        if problem := _version_problem(ask, security.cluster_version):
+        if problem := _version_problem(ask, security):
             await _send(transport, JoinRefusal(problem))
             raise HandshakeRefused(Refusal.OTHER_VERSION, problem)
         admit = _admission(request, security, ask)
@@ -400,12 +400,18 @@ async def serve_joining(
         raise HandshakeRefused(Refusal.NO_CERTIFICATE, str(error)) from error
 
 
-def _version_problem(ask: AskAuthority, cluster_version: int) -> str:
+def _version_problem(ask: AskAuthority, security: LinkSecurity) -> str:
     """Return why a machine could never open a link after it has joined, or ""."""
     offered = VersionRange(ask.oldest_version, ask.newest_version)
-    needed = EDGE_PROTOCOLS if ask.is_edge else VersionRange(cluster_version, cluster_version)
+    version = security.cluster_version
+    needed = EDGE_PROTOCOLS if ask.is_edge else VersionRange(version, version)
     if max(offered.oldest, needed.oldest) <= min(offered.newest, needed.newest):
-        return ""
+        if ask.is_edge or offered.oldest >= CLUSTER_VERSIONS.oldest or security.is_finalized:
+            return ""
+        return (  # the handshake would refuse its links
+            f"the cluster is not finalized, so it admits only members with kvp2p {__version__}. "
+            "Install that release, and try again. The join token was not used"
+        )
     what = "edge protocol" if ask.is_edge else "cluster version"
     return (
         f"the new machine supports {what} {offered}, and the cluster {needed}. Install the release "

@@ -87,6 +87,10 @@ class LinkSecurity(Protocol):
     def cluster_version(self) -> int:
         """The cluster version that this member has applied."""
 
+    @property
+    def is_finalized(self) -> bool:
+        """Whether it has stored that version. Data of an earlier release only counts as such."""
+
 
 @contextmanager
 def place_in(places: Places[trio.CancelScope], address: str) -> Iterator[trio.CancelScope]:

@@ -295,9 +295,9 @@ class _Scene:
 
     def _handle(self, event: object, *, to_edge: bool) -> list[object]:
         if to_edge:
-            return [*self._edge.handle(event, self._now())]  # type: ignore[arg-type]
+            return [*self._edge.handle(event, self._now())]
         with _member_stores()[self._written].read() as txn:
-            return [*self._publisher.handle(event, self._now(), txn)]  # type: ignore[arg-type]
+            return [*self._publisher.handle(event, self._now(), txn)]
 
     def _perform(self, effect: object, *, at_edge: bool) -> Iterator[tuple[bool, object]]:
         match effect:
@@ -387,7 +387,7 @@ def _examples() -> list[EdgeMessage]:
         messages.WriteRequest(2, 2, named, Acknowledge.DEFAULT, b"t"),
         messages.UploadChunk(1, 2, _CHUNK),
         messages.UploadEnd(2),
-        messages.OutboxRequest(bytes(16), 1, (("ab", (atomic,)),)),
+        messages.OutboxRequest(bytes(16), 1, (("ab", (atomic,)),), FIRST_EPOCH),
         messages.OutboxRequest(bytes(16), 2, (("ab", (atomic,)),), FIRST_EPOCH, (key,)),
         messages.OutboxResponse(None, "overloaded", "wait"),
         messages.WriteResponse(1_002, cbor.encode(encode_outcome(Outcome(Ending.ACKED)))),

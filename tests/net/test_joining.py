@@ -1,5 +1,6 @@
 """Joining a cluster with a join token: the conversation on the mesh port."""
 
+import re
 import ssl
 import time
 from collections.abc import AsyncIterator
@@ -34,6 +35,7 @@ from kvp2p.net.joining import (
     _connect,
     _join,
     _join_as_edge,
+    _version_problem,
     fingerprint_of,
     parse_join_token,
 )
@@ -61,6 +63,7 @@ class Security:
         self.server_context: ssl.SSLContext = contexts(node_id("a"), authority)[0]
         self.authority_certificate = shown.certificate
         self.cluster_version = CLUSTER_VERSIONS.newest
+        self.is_finalized = True
         self.admitted: dict[NodeId, bytes] = {}
         self.edges: list[EdgeRequest] = []
         self.failures: list[Exception] = []  # of the next requests
@@ -238,6 +241,25 @@ async def test_member_that_is_too_old_learns_both_versions_but_an_edge_joins() -
         assert security.asked == 0
         await _join_as_edge(token._replace(is_for_edges=True), EdgeRequest("till", b"k" * 32))
     assert len(security.edges) == 1
+
+
+@pytest.mark.parametrize(
+    ("ask", "is_finalized", "problem"),
+    [
+        (AskAuthority(PROTOCOL, False, 1, 3), True, "^$"),
+        (AskAuthority(PROTOCOL, False, 3, 4), False, "^$"),
+        (AskAuthority(PROTOCOL, True, 1, 3), False, "^$"),
+        (AskAuthority(PROTOCOL, False, 1, 3), False, "not finalized.* Install that release"),
+        (AskAuthority(PROTOCOL, False, 1, 2), True, "cluster version 1 to 2, .* Install the rel"),
+        (AskAuthority(PROTOCOL, True, 1, 2), True, "edge protocol 1 to 2, .* Install the release"),
+    ],
+)
+def test_only_the_release_before_may_join_and_a_member_of_it_needs_a_finalized_cluster(
+    ask: AskAuthority, is_finalized: bool, problem: str
+) -> None:
+    security = Security()
+    security.cluster_version, security.is_finalized = 3, is_finalized
+    assert re.search(problem, _version_problem(ask, security))
 
 
 async def test_edge_of_a_much_later_release_learns_both_protocols() -> None:

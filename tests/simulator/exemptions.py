@@ -55,8 +55,8 @@ class Exemption(Enum):
     ALL_COPIES_LOST = "Each disk that had an abandoned write was lost, or its row was damaged."
     NO_OUTBOX_HAD_IT = "A new epoch loses a write that was not queued, and its record with it."
     WRITE_WAS_NOT_KEPT = (
-        "An edge cannot send a write again after `outbox_keep_s`, after damage, if it needed the "
-        "room, or if it was applied before `finalize`."
+        "An edge cannot send a write again after `outbox_keep_s`, after damage, or if it needed "
+        "the room."
     )
     IMPORT_CANNOT_JUDGE = "A new epoch, or a removal 30 days ago, may leave no sessions of an edge."
     NO_RESEND = "The operator has rewound or adopted the edges with `--no-resend`."

@@ -286,7 +286,7 @@ def edge_change(name: str, edge: EdgeRow | None, replaces: Version) -> tuple[Put
 def edge_rewind(epoch: EpochId, *, resends: bool = True) -> tuple[Put, ...]:
     """Return the atomic write that lets edges drop their data if they are beyond an epoch's fork.
 
-    Without `resends`, which needs cluster version 3, they also drop their lost queued writes.
+    Without `resends`, they also drop their lost queued writes.
     """
     keys = (REWIND_KEY,) if resends else (REWIND_KEY, NO_RESEND_KEY)
     return tuple(Put(SYSTEM_NAMESPACE, key, epoch.hex().encode(), is_atomic=True) for key in keys)

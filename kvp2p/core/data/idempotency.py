@@ -38,12 +38,7 @@ from kvp2p.core.limits import (
 )
 
 IDEMPOTENCY_CLUSTER_VERSION: Final = 3
-IDEMPOTENCY_EDGE_PROTOCOL: Final = 3
 IDEMPOTENCY_SETTINGS_KEY: Final = b"idempotency"
-NEEDS_FINALIZE: Final = (
-    f"an idempotency key needs cluster version {IDEMPOTENCY_CLUSTER_VERSION}. Upgrade all members, "
-    "and run `kvp2p cluster finalize`"
-)
 _KeepSeconds = Annotated[int, between(1, IDEMPOTENCY_QUEUED_S_MAX)]
 _Records = Annotated[int, between(1, COUNTER_MAX)]
 _Sum = Annotated[int, between(-COUNTER_MAX, COUNTER_MAX)]

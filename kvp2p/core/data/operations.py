@@ -219,10 +219,12 @@ class UndeleteNamespace(ArrayStruct, frozen=True, tag=10):
 
 
 class OutboxHead(ArrayStruct, frozen=True, tag=11):
-    """Makes the operations after it a batch from the outbox of an edge. Cluster version 2 adds it.
+    """Makes the operations after it a batch from the outbox of an edge.
 
     The batch has the writes of a session from the number `first` on. `lengths` has the number of
     operations in each. Each write is atomic, and is accepted or refused by itself.
+
+    This release sends only the subclasses. A member of 0.3 can also send this class.
     """
 
     edge: Annotated[str, length(1, limits.EDGE_NAME_CHARS_MAX)]
@@ -238,7 +240,7 @@ class OutboxHead(ArrayStruct, frozen=True, tag=11):
 
 
 class IdempotencyKey(ArrayStruct, frozen=True, tag=12):
-    """The caller's name for an atomic write. Cluster version 3 adds it.
+    """The caller's name for an atomic write.
 
     It is the last operation of a direct write. Those of a batch are in its head.
 
@@ -280,7 +282,7 @@ class ImportedEdge(ArrayStruct, frozen=True):
 
 
 class OutboxHeadV3(OutboxHead, frozen=True, tag=13):
-    """The head of a batch from cluster version 3 on.
+    """The usual head of a batch.
 
     epoch     only this epoch may judge the batch. For another, the edge may first have to send
               earlier writes again

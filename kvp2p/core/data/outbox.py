@@ -37,7 +37,6 @@ from kvp2p.core.ids import ID_BYTES, version_ms
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 
 OUTBOX_CLUSTER_VERSION: Final = 2
-OUTBOX_EDGE_PROTOCOL: Final = 2
 FIRST_COMMIT_CLUSTER_VERSION: Final = 4
 SESSION_RANDOM_BYTES: Final = 10
 WRITE_ID_BYTES: Final = ID_BYTES + 8
@@ -56,7 +55,7 @@ class OutboxTable(StrEnum):
     WAITING = "outbox"  # an `OutboxEntry`
     FAILED = "outbox_failed"  # an `OutboxEntry` with a `code`
     APPLIED = "outbox_applied"  # the `AppliedRun` that ends with this write
-    KEPT = "outbox_kept"  # an `OutboxEntry` that is `applied`. Cluster version 3 adds the table
+    KEPT = "outbox_kept"  # an `OutboxEntry` that is `applied`
 
 
 class OutboxEntry(ArrayStruct, frozen=True, omit_defaults=True):
@@ -156,14 +155,14 @@ def split_write_id(queued: WriteId) -> tuple[bytes, int]:
     return queued[:ID_BYTES], int.from_bytes(queued[ID_BYTES:], "big")
 
 
-_ENTRY_FIELDS_OF_0_2: Final = 6
+_ENTRY_FIELDS_MIN: Final = 6  # the later ones are stored only if they are set
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_entry: Final = msgspec.msgpack.Decoder(OutboxEntry).decode
 
 
 def encode_stored(record: OutboxEntry | AppliedRun) -> bytes:
     """Return the stored value of an entry or a run."""
-    return b"\0" + _encode(short_array(record, _ENTRY_FIELDS_OF_0_2))
+    return b"\0" + _encode(short_array(record, _ENTRY_FIELDS_MIN))
 
 
 def decode_entry(stored: bytes) -> OutboxEntry:

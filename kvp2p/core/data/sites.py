@@ -164,7 +164,7 @@ class Rights(Record, frozen=True, omit_defaults=True):
     def certified(self) -> Rights:
         """Return the same rights as a certificate lists them: `write` has what `queue` implies.
 
-        An edge of 0.1.0 ignores `queue`, and would otherwise take its site for read-only.
+        The status of an edge shows this list as the patterns that its site may write.
         """
         implied = [text for text in self.queue if text not in (*self.write, *self.write_only)]
         read = tuple(text for text in self.read if text not in implied)

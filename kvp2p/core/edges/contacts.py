@@ -105,7 +105,7 @@ class ContactPage(ArrayStruct, frozen=True, forbid_unknown_fields=False):
 
     `key` is its signing key, which the asking member may not know yet. `shown` is what its own
     readers see. `started_ns` is 0 while it runs no publisher. `obstacles` says why it has lately
-    refused the batches of edges that report no reason themselves. Each page has all of them.
+    refused the links of some edges, which therefore cannot report. Each page has all of them.
 
     A later release may append fields with defaults, here and in `LastReport`.
     """

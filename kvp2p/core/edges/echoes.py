@@ -24,7 +24,6 @@ from kvp2p.core.edges.packing import pack, unpack
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import EDGE_ECHO_BYTES_MAX, EDGE_ECHOES_MAX, EDGE_MESSAGE_BYTES_MAX
 
-ECHO_EDGE_PROTOCOL: Final = 3
 LARGE_BYTES: Final = 8 * 1024  # a delta of this size delays the next one by 2 s at 32 kbit/s
 _PIECE_BYTES_MIN: Final = 32  # its id and its offset take 15
 

@@ -86,6 +86,9 @@ HOLDING_BYTES: Final = 8  # only members choose what is hashed, so collisions ar
 NONCE_BYTES: Final = 16
 KEYS_DIGEST_BYTES: Final = 4
 PIECE_ID_BYTES: Final = 8  # a collision only makes a signature invalid
+# The edge protocol that a signed document names: the first one whose readers understand it. Edges
+# store such documents, so `decode_signed` reads those of all earlier protocols.
+DOCUMENT_PROTOCOL: Final = 1
 _CONTENT_AT: Final = SIGNATURE_BYTES + 1
 _MESH_URL: Final = re.compile(r"wss://([\w.-]+|\[[\w.:%-]+\]):[0-9]{1,5}")
 
@@ -543,10 +546,10 @@ class WriteResponse(_Growing, frozen=True, tag=20):
 
 
 class OutboxRequest(_Growing, frozen=True, tag=21):
-    """The queued writes of a session from the number `first` on. Edge protocol 2 adds it.
+    """The queued writes of a session from the number `first` on.
 
-    Each write has the id of its caller's token, which is only a claim [E9]. Edge protocol 3 adds
-    `epoch` and `keys`, as in an `OutboxHeadV3`. An older member would ignore them.
+    Each write has the id of its caller's token, which is only a claim [E9]. `epoch` and `keys`
+    are those of an `OutboxHeadV3`.
     `first_commits_ms` is that of an `OutboxHeadV4`, or empty. It counts from cluster version 4 on.
     """
 
@@ -555,7 +558,7 @@ class OutboxRequest(_Growing, frozen=True, tag=21):
     writes: Annotated[
         tuple[tuple[TokenIdField, _QueuedWrite], ...], length(1, OUTBOX_BATCH_WRITES_MAX)
     ]
-    epoch: EpochField | None = None
+    epoch: EpochField
     keys: Annotated[tuple[IdempotencyKey, ...], length(0, OUTBOX_BATCH_WRITES_MAX)] = ()
     first_commits_ms: FirstCommitsField = ()
 
@@ -582,7 +585,7 @@ class Busy(_Growing, frozen=True, tag=30):
 
 
 class Echo(_Growing, frozen=True, tag=33):
-    """From a member: a Push without the pieces of a write of its receiver. Edge protocol 3 adds it.
+    """From a member: a Push without the pieces of a write of its receiver.
 
     rest   packed: a zero, and the bytes of the signed Delta that are in no piece
     holes  the offset of each piece among these bytes, and its id
@@ -676,22 +679,19 @@ def decode_message(data: bytes) -> EdgeMessage:
 
 
 def encode_body(document: SignedDocument, *, is_fast: bool = False) -> bytes:
-    """Return the body of a document, which its author then signs.
-
-    It has the oldest protocol of this release, because it may be passed on to any edge.
-    """
+    """Return the body of a document, which its author then signs."""
     if isinstance(document, EdgeCertificate):
         content = msgspec.json.encode(document_of(document))  # escapes would triple its size
     elif isinstance(document, EdgeReport):
         content = encode(document)
     else:
         content = pack(encode(document), is_fast=is_fast)
-    return bytes([EDGE_PROTOCOLS.oldest]) + content
+    return bytes([DOCUMENT_PROTOCOL]) + content
 
 
 def encode_plain_body(delta: Delta) -> bytes:
     """Return the body of a delta without compression, so that its rows can be cut out."""
-    return bytes([EDGE_PROTOCOLS.oldest]) + encode(delta)
+    return bytes([DOCUMENT_PROTOCOL]) + encode(delta)
 
 
 def decode_signed[T](signed: bytes, kind: type[T]) -> T:

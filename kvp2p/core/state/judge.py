@@ -415,10 +415,8 @@ class _Judge:
         )
 
     def _keep_sessions(self, operations: tuple[Operation, ...]) -> None:
-        state = self._state
-        for put in kept_sessions(state.system_row, operations):
-            if state.records.is_finalized:
-                self._accept(put)
+        for put in kept_sessions(self._state.system_row, operations):
+            self._accept(put)
 
     def _title_refusal(self, operations: tuple[Operation, ...]) -> Outcome | None:
         """Check the titles again, which a node has looked up in a store that may be behind."""

@@ -20,11 +20,8 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, decode_cluster_version
 from kvp2p.core.data.idempotency import (
-    IDEMPOTENCY_CLUSTER_VERSION,
     IDEMPOTENCY_SETTINGS_KEY,
-    NEEDS_FINALIZE,
     IdempotencyRecord,
     IdempotencySettings,
     ShareUse,
@@ -54,7 +51,6 @@ from kvp2p.core.state.quotas import owner_in
 
 _SUMS_PER_RECORD: Final = 16  # so many take as much room as a record, and count as one
 _NO_ACCOUNT: Final = AccountId(bytes(ID_BYTES))  # of a namespace that was just deleted
-NOT_FINALIZED: Final = not_applied("upgrade_required", NEEDS_FINALIZE)
 _REUSED: Final = not_applied(
     "idempotency_key_reused",
     "an earlier write of these keys has the same idempotency key, but other values or options. "
@@ -113,12 +109,6 @@ class RecordJudge:
         self._lifetimes_s: dict[bytes, int] = {}  # of the shares that this group has changed
 
     @cached_property
-    def is_finalized(self) -> bool:
-        """Whether the cluster has the version that adds idempotency keys [I13]."""
-        row = self._row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
-        return decode_cluster_version(row) >= IDEMPOTENCY_CLUSTER_VERSION
-
-    @cached_property
     def _settings(self) -> IdempotencySettings:
         return settings_in(self._row(SYSTEM_NAMESPACE, IDEMPOTENCY_SETTINGS_KEY))
 
@@ -134,8 +124,6 @@ class RecordJudge:
 
         Without `is_permitted`, the site lacks a right, so `attempt` will refuse the write.
         """
-        if not self.is_finalized:
-            return Ruling(NOT_FINALIZED, has_to_wait=True)
         name, fingerprint = record_key(write, key.text), fingerprint_of(write)
         if self._is_lost(name):
             return Ruling(_RECORD_LOST, has_to_wait=True)
@@ -191,8 +179,7 @@ class RecordJudge:
         names = [record_key((put,), own.text) for put, own in zip(puts, keys, strict=True)]
         share = self._share_of(puts, key)
         if (
-            not self.is_finalized
-            or len(set(names)) < len(names)
+            len(set(names)) < len(names)
             or any(map(self._is_too_old, keys))
             or any(self._is_lost(name) or self._row(IDEMPOTENCY_NAMESPACE, name) for name in names)
             or self._share_refusal(share, key, len(puts))

@@ -350,11 +350,11 @@ class ReadTransaction(Protocol):
 
     @property
     def has_outbox(self) -> bool:
-        """Whether the format of the store has the tables of an outbox. Only an edge uses them."""
+        """Whether the store has the tables of an outbox. Only a stopped, old one lacks them."""
 
     @property
     def keeps_applied(self) -> bool:
-        """Whether that format also has the table of kept writes, and idempotency keys."""
+        """The same for the table of kept writes."""
 
     @property
     def outbox_totals(self) -> OutboxTotals: ...

@@ -16,7 +16,6 @@ from kvp2p.core.data.edges import SIGNING_KEY, SigningRow, decode_row_value, sig
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import is_value, row_body, row_version
 from kvp2p.core.data.voters import Voters
-from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import FIRST_EPOCH, RESERVED_NAMESPACES, SYSTEM_NAMESPACE, NamespaceId, NodeId
 from kvp2p.core.limits import ADMISSIONS_MAX, KEY_BYTES_MAX, REMOVED_MEMBERS_MAX
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
@@ -25,16 +24,6 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 def cluster_version_of(txn: ReadTransaction) -> int:
     """Return the cluster version that this store has applied [I13]."""
     return decode_cluster_version(txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
-
-
-def require_cluster_version(txn: ReadTransaction, version: int, feature: str) -> None:
-    """Raise RequestError `upgrade_incomplete` unless this store has applied a version [I13]."""
-    if cluster_version_of(txn) < version:
-        raise RequestError(
-            "upgrade_incomplete",
-            f"{feature} needs cluster version {version}; nothing was changed. Upgrade all members, "
-            "and run `kvp2p cluster finalize`",
-        )
 
 
 def is_namespace_deleted(txn: ReadTransaction, namespace: NamespaceId) -> bool:

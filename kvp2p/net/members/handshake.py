@@ -23,7 +23,9 @@ Decides: the protocol version of a link, the identity of the peer, and which nod
 the link opens.
 Keeps true:
 * I13. A node offers the cluster versions from the one that it has applied to the newest of its
-  release. So after `finalize`, a member of an older release gets no link.
+  release. So after `finalize`, a member of an older release gets no link. One end must also have
+  stored a version that this release supports: a member of the release before may still act on an
+  earlier one, although it offers the later one too.
 * The MAC covers who proves itself, the agreed version, and both hellos. The hellos contain nonces
   (32 new random bytes for each connection) and the offered versions. So a proof is useless for
   another connection, and useless as the proof of the other node. And an attacker cannot make the
@@ -58,6 +60,11 @@ from kvp2p.core.limits import HANDSHAKE_BYTES_MAX, PEERS_MAX
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.array_codec import ArrayCodec
 from kvp2p.version import CLUSTER_VERSIONS, VersionRange
+
+_WAY_ON: Final = (
+    "install this node's release on the peer. A rolling upgrade starts from a finalized 0.3.0: "
+    "run that on all members first, or stop all members and upgrade them together"
+)
 
 NONCE_BYTES: Final = 32
 INSTANCE_BYTES: Final = 8
@@ -185,6 +192,7 @@ class LocalIdentity:
     instance: bytes
     key: bytes = field(repr=False)
     versions: VersionRange = CLUSTER_VERSIONS  # the cluster versions with which it opens a link
+    is_finalized: bool = True  # it has stored one of these versions
 
     def __post_init__(self) -> None:
         """Reject fields of a wrong length. The error text does not contain the cluster key."""
@@ -327,10 +335,13 @@ class Handshake:
 
     def _other_version(self, versions: VersionRange, *, by_peer: bool) -> HandshakeRefused:
         own = self._identity.versions
-        message = (
-            f"the peer needs cluster version {versions}, and this node {own}; install a newer "
-            f"release on {'this node' if own.newest < versions.oldest else 'the peer'}"
-        )
+        if own.newest < versions.oldest:
+            advice = "install a newer release on this node"
+        elif versions.oldest < CLUSTER_VERSIONS.oldest:
+            advice = _WAY_ON
+        else:
+            advice = "install a newer release on the peer"
+        message = f"the peer needs cluster version {versions}, and this node {own}; {advice}"
         return HandshakeRefused(Refusal.OTHER_VERSION, message, by_peer, versions=versions)
 
     def _refused_as_copy(self, refusal: CopyRefusal) -> HandshakeRefused:
@@ -349,7 +360,8 @@ class Handshake:
         cluster = hello.cluster
         local = self._identity
         self.version = min(offered.newest, local.versions.newest)
-        if self.version < max(offered.oldest, local.versions.oldest):
+        is_unfinalized = not local.is_finalized and offered.oldest < local.versions.oldest
+        if is_unfinalized or self.version < max(offered.oldest, local.versions.oldest):
             raise self._other_version(offered, by_peer=False)
         if cluster != local.cluster:
             raise HandshakeRefused(

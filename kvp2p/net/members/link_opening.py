@@ -222,7 +222,10 @@ class LinkOpener:
         identity = self._identity
         if self._security is not None:  # offer no version below the one that this node has applied
             oldest = max(identity.versions.oldest, self._security.cluster_version)
-            identity = replace(identity, versions=VersionRange(oldest, identity.versions.newest))
+            versions = VersionRange(oldest, identity.versions.newest)
+            identity = replace(
+                identity, versions=versions, is_finalized=self._security.is_finalized
+            )
         return Handshake(identity, is_dialler, self._token_bytes(NONCE_BYTES), self._copies.is_copy)
 
     async def _authenticate(

@@ -7,7 +7,7 @@ Keeps true:
 * The day has its own row, so it cannot undo a revocation or a grant. The row is written once a day
   for the whole cluster, on the condition that it is unchanged. So the day never goes back.
 * A signed-in token has no row. Its use counts for the anchor of its rule.
-* I13. No row is written before ACCESS_CLUSTER_VERSION. I9: the days in memory are limited.
+* I9: the days in memory are limited.
 In and out: tokens in, writes out. The gateways also see the tokens of all requests that they
 forward. A failed write is tried again, but the days in memory are lost when a gateway ends.
 """
@@ -23,7 +23,7 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from kvp2p.core.data.cluster_version import ACCESS_CLUSTER_VERSION, CLUSTER_VERSION_KEY
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, stored_cluster_version
 from kvp2p.core.data.edges import EDGE_PREFIX, decode_row_value
 from kvp2p.core.data.operations import Acknowledge, Condition, Delete, Ending, Put
 from kvp2p.core.data.row import is_value, row_body, row_expires_at, row_version
@@ -46,7 +46,6 @@ from kvp2p.core.limits import (
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
-from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import find_rule
 from kvp2p.schema.admin_documents import ExpiringToken
@@ -55,6 +54,7 @@ from kvp2p.store.reads.replica import Replica
 DAY_S: Final = 86_400
 # Only for tests: many of them expect that a cluster writes nothing by itself.
 INTERVAL_VARIABLE: Final = "KVP2P_TEST_TOKEN_USE_SECONDS"
+_COUNTING_CLUSTER_VERSION: Final = 3  # data with an earlier version has no last uses
 _REMEMBERED_MAX: Final = 2 * TOKENS_MAX  # also rules, and tokens that were revoked meanwhile
 
 _User = bytes | str  # the hash of a lasting token, or the name of a rule
@@ -77,7 +77,7 @@ class UsedTokens:
             self._day = day
             self._seen.clear()
         user = token.rule or token.token_hash
-        if user in self._seen or cluster_version_of(txn.ignoring_losses()) < ACCESS_CLUSTER_VERSION:
+        if user in self._seen:
             return
         if user in self._waiting or len(self._waiting) < _REMEMBERED_MAX:
             self._seen.add(user)
@@ -155,7 +155,7 @@ def _removals(txn: ReadTransaction) -> Iterator[Delete]:
 def counted_since_ms(txn: ReadTransaction) -> int | None:
     """Return a unix time since which all uses were counted, or None if they are not counted."""
     row = txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
-    if row is None or cluster_version_of(txn) < ACCESS_CLUSTER_VERSION:
+    if row is None or stored_cluster_version(row) < _COUNTING_CLUSTER_VERSION:
         return None
     return version_ms(row_version(row))
 

@@ -5,16 +5,13 @@ from random import Random
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.echoes import SentPieces, large_pieces
-from kvp2p.core.edges.edge.links import Links
 from kvp2p.core.edges.link_flow import lane_of
 from kvp2p.core.edges.messages import Echo, EdgeMessage, Graft, Prune, Push, encode
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.limits import EDGE_ECHO_BYTES_MAX, EDGE_ECHOES_MAX
-from kvp2p.version import VersionRange
 from tests.core.edges.outbox.test_edge import queue
 from tests.core.edges.world import MENU, EdgeNode, Node, World, withhold
 
@@ -38,7 +35,6 @@ class Uplink:
 
 def new_site(count: int, members: int = 1) -> tuple[World, list[EdgeNode]]:
     world = World(members)
-    world.write(cluster_version_put(2, None))
     world.set_site("shop", Rights(queue=("menu",)))
     return world, world.add_site(count)
 
@@ -107,14 +103,13 @@ def test_echo_that_passes_an_earlier_delta_is_asked_for_again() -> None:
     assert len(till.got(Echo)) == 2
 
 
-def test_other_site_and_older_edge_get_the_whole_delta(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_site_gets_the_whole_delta() -> None:
     world, (till,) = new_site(1)
     other = world.add_edge("other", "elsewhere", ("menu",), is_writable=True)
-    monkeypatch.setattr(Links, "protocols", VersionRange(1, 2))
     world.run(2)
     other.write(REPORT)
     world.run_until(lambda: other.value(b"report") and till.value(b"report"), 1)
-    assert not other.got(Echo) + till.got(Echo)
+    assert not till.got(Echo)
 
 
 def test_large_write_of_another_client_is_no_echo() -> None:
@@ -128,7 +123,6 @@ def test_large_write_of_another_client_is_no_echo() -> None:
 
 def test_only_the_last_edges_that_have_sent_the_same_bytes_get_an_echo() -> None:
     world = World()
-    world.write(cluster_version_put(2, None))
     tills = [
         world.add_edge(f"till{number}", f"shop{number}", ("menu",), is_writable=True)
         for number in range(EDGE_ECHOES_MAX + 2)

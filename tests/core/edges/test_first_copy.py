@@ -5,7 +5,7 @@ from random import Random
 from unittest.mock import Mock
 
 import pytest
-from msgspec import msgpack, structs
+from msgspec import structs
 
 from kvp2p.core.data.operations import Delete, Put, RenameNamespace
 from kvp2p.core.edges import events, patches
@@ -15,10 +15,8 @@ from kvp2p.core.edges.messages import (
     Part,
     PartRequest,
     RangeDelta,
-    decode_message,
     decode_signed,
     decoded_bytes,
-    encode,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import (
@@ -56,12 +54,6 @@ def answer_to(world: World, edge: EdgeNode, request: PartRequest) -> list[Part]:
     edge.send(edge.link_to(world.member), request)
     world.run(1)
     return edge.got(Part)
-
-
-def as_in_older_release(_: Node, message: EdgeMessage) -> EdgeMessage:
-    """Drop the fields of a request that 0.2 neither sends nor reads."""
-    known = 4 if isinstance(message, PartRequest) else None
-    return decode_message(encode(msgpack.decode(encode(message))[:known]))
 
 
 def test_new_edge_hashes_only_at_first_and_gets_many_large_parts_for_a_request(
@@ -151,21 +143,6 @@ def test_parts_that_a_relay_has_fetched_for_a_neighbour_wait_for_its_own_disk() 
     applied = relay.machine.state.counters.parts
     world.run_until(lambda: edge.has_same_rows(SECRETS), 30)
     assert relay.machine.state.counters.parts - applied == EDGE_UNSTORED_PARTS_MAX
-
-
-@pytest.mark.parametrize("old", ["edge", "member", "relay"])
-def test_node_of_an_older_release_takes_part_with_single_parts(old: str) -> None:
-    world = World()
-    relay, edge = world.add_site(2)
-    for key in range(300):
-        world.put(b"%05d" % key, Random(key).randbytes(VALUE_BYTES), SECRETS)
-    senders = {"edge": [edge], "member": [relay], "relay": [relay, edge]}[old]
-    for sender in senders:  # a node that ignores the fields acts as if they were not sent
-        sender.filter = as_in_older_release
-    world.write(RenameNamespace(SECRETS, "menu-2"))
-    world.run_until(lambda: edge.has_same_rows(SECRETS) and relay.has_same_rows(SECRETS), 5)
-    assert not any(part.has_next for sender in senders for part in sender.got(Part))
-    assert part_bytes(relay) < 1.1 * 300 * VALUE_BYTES
 
 
 def test_site_fetches_a_copy_once_although_it_is_larger_than_a_relay_keeps() -> None:

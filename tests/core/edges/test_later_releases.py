@@ -277,6 +277,7 @@ def test_edge_that_goes_back_starts_with_documents_that_it_cannot_read(
     (edge,) = world.add_site(1)
     with monkeypatch.context() as later_release:
         later_release.setattr(messages, "EDGE_PROTOCOLS", FAR_AHEAD)
+        later_release.setattr(messages, "DOCUMENT_PROTOCOL", NEXT)
         if is_certificate_later:
             edge.machine.links.renew_early()
         world.put(b"before")

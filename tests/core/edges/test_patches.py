@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from msgspec import msgpack, structs
+from msgspec import structs
 
 from kvp2p.core.data.operations import Delete, Put, RenameNamespace
 from kvp2p.core.data.row import encode_plain_row, row_version
@@ -12,9 +12,7 @@ from kvp2p.core.edges.messages import (
     Part,
     PartRequest,
     RangeDelta,
-    decode_message,
     decode_signed,
-    encode,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp
 from kvp2p.core.limits import STAMP_MAX
@@ -68,12 +66,6 @@ def finish(*edges: EdgeNode) -> None:
 
 def parts_of(edge: EdgeNode) -> list[RangeDelta]:
     return [decode_signed(part.signed, RangeDelta) for part in edge.got(Part)]
-
-
-def without_known_rows(_: Node, message: EdgeMessage) -> EdgeMessage:
-    """Cut a request as 0.2 does."""
-    fields = 4 if isinstance(message, PartRequest) else None
-    return decode_message(encode(msgpack.decode(encode(message))[:fields]))
 
 
 def test_edge_gets_only_the_changed_rows() -> None:
@@ -188,16 +180,6 @@ def test_edges_that_open_together_share_their_patches() -> None:
     reopen(world, *edges)
     finish(*edges)
     assert len(world.member.got(PartRequest)) <= 4
-
-
-@pytest.mark.parametrize("old", [0, 1])
-def test_edge_or_relay_of_an_older_release_gets_whole_runs(old: int) -> None:
-    world, edges = closed_shop(2)
-    change(world, 5)
-    edges[old].filter = without_known_rows
-    world.cut(edges[1:], world.members)
-    reopen(world, *edges)
-    finish(*edges)
 
 
 def test_patch_for_other_runs_removes_no_row() -> None:

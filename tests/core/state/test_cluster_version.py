@@ -10,11 +10,11 @@ from kvp2p.core.data.cluster_version import (
 from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.row import Kind, encode_row
-from kvp2p.core.errors import RequestError, StoreVersionError
+from kvp2p.core.errors import StoreVersionError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Stamp, version_stamp, with_stamp
 from kvp2p.core.state.apply import write_alone
 from kvp2p.core.state.batches import ApplyBatch, SnapshotBatch
-from kvp2p.core.state.system_state import cluster_version_of, require_cluster_version
+from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.core.harness import apply, new_store, value_row
 from tests.core.logs import Log, receive, snapshot
@@ -66,12 +66,3 @@ def test_first_row_of_a_snapshot_is_the_version_and_a_newer_one_is_refused() -> 
     assert first.rows[0][1] == CLUSTER_VERSION_KEY
     with pytest.raises(StoreVersionError, match=REFUSAL):
         apply(new_store(bootstrapped=False), SnapshotBatch(first, None))
-
-
-def test_feature_of_a_later_version_says_to_finalize() -> None:
-    with new_store().read() as txn:
-        require_cluster_version(txn, cluster_version_of(txn), "a rule")
-        with pytest.raises(
-            RequestError, match=rf"a rule needs cluster version {TOO_NEW}.*finalize"
-        ):
-            require_cluster_version(txn, TOO_NEW, "a rule")

@@ -168,6 +168,29 @@ def test_handshake_uses_the_highest_common_version(
         assert dialler.version == acceptor.version == agreed
 
 
+@pytest.mark.parametrize(
+    ("peer", "is_finalized", "is_linked"),
+    [
+        ((1, 2), True, False),  # 0.2
+        ((2, 3), False, False),  # 0.3 before `finalize`
+        ((2, 3), True, True),  # 0.3, which has not applied `finalize` yet
+        ((3, 3), False, True),
+        ((3, 4), False, True),
+    ],
+)
+def test_rolling_upgrade_starts_from_the_finalized_release_before(
+    peer: tuple[int, int], is_finalized: bool, is_linked: bool
+) -> None:
+    dialler, acceptor = pair(
+        dataclasses.replace(SMALL, versions=VersionRange(*peer)),
+        dataclasses.replace(GREAT, is_finalized=is_finalized),
+    )
+    if is_linked:
+        prove(dialler, acceptor)
+    else:
+        assert "starts from a finalized 0.3.0" in str(refusal_of(acceptor, start(dialler)))
+
+
 def test_refusal_of_a_later_release_may_have_more_fields() -> None:
     dialler, _ = pair(SMALL, GREAT)
     start(dialler)

@@ -19,7 +19,8 @@ class Security:
     def __init__(self, name: str) -> None:
         self.refused: set[NodeId] = set()
         self.authority_certificate = AUTHORITY.certificate
-        self.cluster_version = 1
+        self.cluster_version = 3
+        self.is_finalized = True
         self.server_context: ssl.SSLContext
         self.server_context, self._client_context = contexts(node_id(name))
 

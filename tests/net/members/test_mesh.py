@@ -455,7 +455,8 @@ class Members:
     """Admits each node that has a certificate of the cluster with its own id."""
 
     authority_certificate = ""
-    cluster_version = 1
+    cluster_version = CLUSTER_VERSIONS.oldest
+    is_finalized = True
 
     def __init__(self, node: NodeId) -> None:
         self.server_context, self._client_context = contexts(node)

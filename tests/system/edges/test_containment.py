@@ -8,7 +8,6 @@ import pytest
 
 from kvp2p.client import KeyDelete, KeyPut, Queued
 from scripts.programs.cluster.node import Node
-from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import kvp2p_at
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
@@ -82,8 +81,7 @@ def check_direct_writes(cluster: EdgeCluster, edge: Node, own: str, foreign: str
     batch = [{"op": "put", "key": key, "value": "batch"} for key in (foreign, own)]
     assert b"forbidden" in edge.ask("POST", "/v1/sales?batch", json.dumps(batch).encode()).body
     assert cluster.admin.get("sales", foreign) == before
-    if edge.checkout is None:  # an edge of 0.2 refuses the whole batch, also its valid key
-        assert cluster.admin.get("sales", own) == b"batch"
+    assert cluster.admin.get("sales", own) == b"batch"
 
 
 def test_stolen_edge_that_skips_its_checks_changes_no_key_of_another_shop(
@@ -155,23 +153,3 @@ def test_sync_reads_all_keys_with_a_token_that_has_a_write_prefix(
         "2.50",
         "of oslo",
     ]
-
-
-@pytest.mark.exhaustive
-def test_edge_of_an_earlier_release_serves_reads_and_members_check_its_writes(
-    cluster: EdgeCluster,
-) -> None:
-    run(cluster, "site grant riga --read menu --queue sales")
-    checkout = checkout_of("0.2.1") if has_history() else None
-    old = cluster.join_edge("edge-riga", site="riga", checkout=checkout)  # it needs such a name
-    till, token_id = with_new_token(cluster, old, "--read menu")
-    run(cluster, "site grant riga --write-prefix sales={site}/ --yes")
-    run(cluster, "namespace quota sales --keys 1000")
-    run(cluster, f"token grant {token_id} --write sales --write-prefix sales=riga/a")
-    wait_until(lambda: till.ask("PUT", "/v1/sales/riga/a", b"").status < 300)
-    assert till.ask("GET", "/v1/sales/oslo/1").body == b"of oslo"
-    check_direct_writes(cluster, old, "riga/b", "oslo/1")
-    check_direct_writes(cluster, till, "riga/a", "riga/b")
-    if has_history():
-        assert settled(till, "sales", KeyDelete("oslo/1")) == "forbidden"
-        assert settled(till, "sales", KeyDelete("riga/b")) == "applied", "as the guide says"

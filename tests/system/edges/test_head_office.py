@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from scripts.programs.cluster.node import Node
-from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import kvp2p_at
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.system.edges.test_outbox import QueuingShop
@@ -139,25 +138,6 @@ def test_queue_waits_for_an_undelete_or_until_the_namespace_is_deleted_forever(
     shop.settled(writes[4])
     assert states(shop, writes[3:]) == ["rejected", "applied"]
     wait_for_reason(cluster, "till", "last_failure", shop.settled(writes[3])["code"])
-
-
-@pytest.mark.long
-def test_edge_of_0_2_waits_and_drains_and_its_member_knows_the_reasons(shop: QueuingShop) -> None:
-    cluster = shop.cluster
-    checkout = checkout_of("0.2.0") if has_history() else None
-    old = cluster.join_edge("edge-old", site="shop", checkout=checkout)  # it needs such a name
-    new_namespace(cluster, old, "menu-small")
-    run(cluster, "namespace quota menu-small --keys 1")
-    for key in "ab":
-        assert old.ask("PUT", f"/v1/menu-small/{key}", b"1", Prefer="respond-async").status == 202
-    absent = old.ask("DELETE", "/v1/menu-small/c", Prefer="respond-async", If_Match="*")
-    assert absent.status == 202
-    wait_for_reason(cluster, "edge-old", "wait_reason", "quota_exceeded")
-    run(cluster, "namespace quota menu-small --keys default")
-    wait_for_reason(cluster, "edge-old", "last_failure", "precondition_failed")
-    assert (shop.value("menu-small/b"), listed(cluster, "edge-old")["wait_reason"]) == (b"1", None)
-    assert old.stop() == 0
-    cluster.admin.remove_edge("edge-old")
 
 
 @pytest.mark.exhaustive

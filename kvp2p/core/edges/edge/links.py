@@ -566,7 +566,6 @@ class Links:
         elif not self._admit(link, challenge.certificate, covered, challenge.proof):
             return
         link.nonce = challenge.nonce
-        link.protocol = min(self.protocols.newest, challenge.protocols[1])
         link.renew_sent_ns = state.now_ns
         covered = dialler_context(state.cluster, link.tls_key, link.nonce, self.protocols)
         proof = state.private_key.sign(covered)

@@ -71,7 +71,6 @@ class EdgeLink:
     url: str = ""  # the one that was dialled
     is_tunnel: bool = False
     is_open: bool = False
-    protocol: int = 0  # the newest one of both ends, if this edge has dialled
     tls_key: bytes = b""
     nonce: bytes = b""
     certificate: EdgeCertificate | None = None  # of a neighbour

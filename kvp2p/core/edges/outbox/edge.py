@@ -16,10 +16,8 @@ from typing import Final
 
 from msgspec import structs
 
-from kvp2p.core.data.idempotency import IDEMPOTENCY_EDGE_PROTOCOL
 from kvp2p.core.data.operations import NO_IDEMPOTENCY_KEY, Outcome, not_applied
 from kvp2p.core.data.outbox import (
-    OUTBOX_EDGE_PROTOCOL,
     SESSION_RANDOM_BYTES,
     OutboxEntry,
     OutboxReport,
@@ -293,9 +291,6 @@ class OutboxSender:
         moving = link if self._sent else None  # the bytes of refused batches are no progress
         if state.due_or_wake(state.patience_ends(moving, self._served_ns, _PATIENCE_NS)):
             self._callers.links.leave_member(link, "it takes no queued writes")
-        elif link.protocol < OUTBOX_EDGE_PROTOCOL:
-            self.obstacle = f"the release of the member {link.name} has no outbox; upgrade it"
-            self.obstacle_code = ""
         elif self._sent or self._is_settling or state.is_rewinding:
             return
         elif self._outbox.unstored.is_full:
@@ -330,16 +325,13 @@ class OutboxSender:
         state, link, unstored = self.state, self._link, self._outbox.unstored
         self._is_settling = False
         unstored.oldest_ms = writes[0][1].queued_ms if writes else 0
-        if link is None or link.protocol < OUTBOX_EDGE_PROTOCOL or link.number not in state.links:
+        if link is None or link.number not in state.links:
             return
         # A rewind may put earlier writes before these [O5].
         is_held = state.is_rewinding or unstored.is_full
         if not writes or is_held or not state.due_or_wake(self._send_at_ns):
             return
         request = _request_for(writes, state.epoch.id)
-        if request.keys and link.protocol < IDEMPOTENCY_EDGE_PROTOCOL:
-            self.on_failure(f"the member {link.name} knows no idempotency keys; upgrade it")
-            return
         self._sent, self._sent_ns = request, state.now_ns
         state.send(link, request)
         link.sent_pieces.add(operations for _, operations in request.writes)

@@ -6,16 +6,12 @@ Keeps true
 * E7: batches take turns, and few are at the leader at once. So other writes wait little, also when
   all edges return together. A site may have lost its right, and even refusals are committed. So
   each edge of a site without that right can cause only one write in a second.
-* I13: no batch is submitted before the cluster has the version that adds them.
 """
 
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from msgspec import structs
-
 from kvp2p.core.data.edges import removed_sessions_key, sessions_key
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.operations import (
     Ending,
     Operation,
@@ -26,35 +22,27 @@ from kvp2p.core.data.operations import (
     not_applied,
     write_bytes,
 )
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, with_first_commits
+from kvp2p.core.data.outbox import with_first_commits
 from kvp2p.core.data.outbox_sessions import OutboxReceipt, sessions_in
 from kvp2p.core.data.row import row_version
 from kvp2p.core.edges.connection import MS
 from kvp2p.core.edges.events import PublisherEffect, Submit, Transmit
-from kvp2p.core.edges.messages import LONG_WAITS, OutboxReason, OutboxRequest, OutboxResponse
+from kvp2p.core.edges.messages import OutboxRequest, OutboxResponse
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import LinkWrites
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import (
-    OUTBOX_OBSTACLES_MAX,
     PUBLISHER_QUEUED_BYTES_MAX,
     WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.core.member.events import Reply
-from kvp2p.core.state import judge_idempotent
 from kvp2p.core.state.judge_queued import OTHER_EPOCH
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import cluster_version_of
 
 _SUBMITTED_BYTES: Final = WRITE_BYTES_MAX  # with so many at the leader, further batches wait
-_OBSTACLE_NS: Final = 30_000 * MS  # an edge that still waits tries again each second
 _OVERLOADED: Final = not_applied("overloaded", "too many queued writes wait at this member")
-_NOT_FINALIZED: Final = not_applied(
-    "upgrade_required",
-    "queued writes need cluster version 2. Stop this edge until you have run `kvp2p cluster "
-    "finalize` and `kvp2p site grant --queue`; between the two, they would be rejected",
-)
 _BEHIND: Final = Outcome(Ending.UNKNOWN, "not_caught_up", "it does not show the writes yet")
 
 
@@ -64,7 +52,6 @@ class _PassedBatch(NamedTuple):
     operations: tuple[Operation, ...]
     token_ids: tuple[str, ...]
     size: int
-    is_of_0_2: bool
 
 
 def receipt_for(txn: ReadTransaction, head: OutboxHead, outcome: Outcome) -> OutboxReceipt | None:
@@ -90,20 +77,10 @@ class QueuedWrites:
         self._held: set[str] = set()  # the edges whose batches wait for `release`
         self._waiting_bytes = 0
         self._submitted: dict[int, _PassedBatch] = {}
-        self._obstacles: dict[str, tuple[OutboxReason, int]] = {}  # by edge, each with its time
 
-    def obstacles(self, now_ns: int) -> tuple[tuple[str, OutboxReason], ...]:
-        """Return why some edges of 0.2 have lately had to wait. They report no reason."""
-        return tuple(
-            (name, reason)
-            for name, (reason, at_ns) in self._obstacles.items()
-            if now_ns < at_ns + _OBSTACLE_NS
-        )
-
-    def _note_obstacle(self, name: str, outcome: Outcome, now_ns: int) -> None:
-        self._obstacles[name] = (OutboxReason.of(outcome.code, outcome.message), now_ns)
-        if len(self._obstacles) > OUTBOX_OBSTACLES_MAX:
-            del self._obstacles[next(iter(self._obstacles))]
+    def obstacles(self, _: int) -> tuple[()]:
+        """Return nothing. `PublisherMachine.obstacles` replaces this."""
+        return ()
 
     def on_request(
         self,
@@ -116,27 +93,18 @@ class QueuedWrites:
         """Take a batch. Raises RemoteProtocolError if no honest edge would send it."""
         token_ids, writes = zip(*request.writes, strict=True)
         lengths = tuple(map(len, writes))
-        version = cluster_version_of(txn)
         fields = (writer.name, edge.row.public_key, request.session, request.first, lengths)
-        head = OutboxHead(*fields)
-        if version >= IDEMPOTENCY_CLUSTER_VERSION:
-            head = OutboxHeadV3(*fields, txn.epoch.id, request.keys)
-            head = with_first_commits(head, request.first_commits_ms, version)
+        head = OutboxHeadV3(*fields, txn.epoch.id, request.keys)
+        head = with_first_commits(head, request.first_commits_ms, cluster_version_of(txn))
         operations = (head, *(operation for write in writes for operation in write))
         check_write(operations)
         size = write_bytes(operations)
-        if version < OUTBOX_CLUSTER_VERSION:
-            self._refuse(writer, _NOT_FINALIZED)
-        elif version < IDEMPOTENCY_CLUSTER_VERSION and request.keys:
-            self._refuse(writer, judge_idempotent.NOT_FINALIZED)
-        elif request.epoch not in (None, txn.epoch.id):
+        if request.epoch != txn.epoch.id:
             self._refuse(writer, OTHER_EPOCH)
         elif writer.name in self._waiting or self._waiting_bytes > PUBLISHER_QUEUED_BYTES_MAX:
             self._refuse(writer, _OVERLOADED)
         else:
-            self._waiting[writer.name] = _PassedBatch(
-                writer, head, operations, token_ids, size, is_of_0_2=request.epoch is None
-            )
+            self._waiting[writer.name] = _PassedBatch(writer, head, operations, token_ids, size)
             self._waiting_bytes += size
             if not edge.rights.queue:
                 self._held.add(writer.name)
@@ -172,14 +140,8 @@ class QueuedWrites:
         batch = self._submitted.pop(reply.request, None)
         if batch is None:
             return
-        self._obstacles.pop(batch.writer.name, None)
-        if batch.is_of_0_2 and reply.outcome.code:
-            self._note_obstacle(batch.writer.name, reply.outcome, now_ns)
         if (receipt := receipt_for(txn, batch.head, reply.outcome)) is not None:
             self._respond(batch.writer, OutboxResponse(receipt))
-        elif batch.is_of_0_2 and reply.outcome.code in LONG_WAITS:
-            # With any other code, that release would leave one member after the other.
-            self._refuse(batch.writer, structs.replace(reply.outcome, code="overloaded"))
         else:
             self._refuse(batch.writer, reply.outcome if reply.outcome.code else _BEHIND)
         self._submit_next(now_ns)

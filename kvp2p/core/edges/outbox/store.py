@@ -50,7 +50,6 @@ from kvp2p.core.limits import (
     OUTBOX_BATCH_BYTES_MAX,
     OUTBOX_BATCH_WRITES_MAX,
 )
-from kvp2p.core.state import judge_idempotent
 from kvp2p.core.state.judge_queued import site_refusal
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
 from kvp2p.core.state.system_state import cluster_version_of
@@ -60,11 +59,6 @@ FAILED: Final = OutboxTable.FAILED
 APPLIED: Final = OutboxTable.APPLIED
 KEPT: Final = OutboxTable.KEPT
 _SLICE_WRITES: Final = 5_000  # that one step removes or moves; guess
-NOT_FINALIZED: Final = not_applied(
-    "upgrade_required",
-    "queued writes need cluster version 2, which this edge has not received. Upgrade all members, "
-    "and run `kvp2p cluster finalize`",
-)
 _NOT_FAILED: Final = not_applied("write_not_found", "the write was just retried or dropped")
 _DAMAGED: Final = (
     "damage on the disk of this edge has destroyed a queued write, which may not have been "
@@ -158,9 +152,7 @@ class OutboxResult(NamedTuple):
 
 
 def outbox_state(txn: ReadTransaction) -> OutboxState:
-    """Return the state of the outbox. That of an older store is empty."""
-    if not txn.has_outbox:
-        return OutboxState()
+    """Return the state of the outbox."""
     first = next(txn.outbox(WAITING), None)
     oldest_ms = 0 if first is None else decode_entry(first[1]).queued_ms
     totals = txn.outbox_totals
@@ -178,7 +170,7 @@ def outbox_state(txn: ReadTransaction) -> OutboxState:
 
 
 def outbox_tables(txn: ReadTransaction) -> list[OutboxTable]:
-    """Return the tables of the outbox that the format of a store has."""
+    """Return the tables of the outbox that a store has. A stopped one may predate some."""
     tables = [WAITING, FAILED, APPLIED] if txn.has_outbox else []
     return [*tables, KEPT] if txn.keeps_applied else tables
 
@@ -242,8 +234,6 @@ def apply_outbox_batch(txn: WriteTransaction, batch: OutboxBatch) -> OutboxResul
 
 
 def _enqueue(txn: WriteTransaction, batch: EnqueueBatch) -> tuple[Outcome, ...]:
-    if not txn.has_outbox:
-        return (NOT_FINALIZED,) * len(batch.entries)
     outcomes = []
     added = []
     for new in batch.entries:
@@ -268,8 +258,6 @@ def _enqueue(txn: WriteTransaction, batch: EnqueueBatch) -> tuple[Outcome, ...]:
 
 def _refusal(txn: ReadTransaction, batch: EnqueueBatch, new: NewEntry) -> Outcome | None:
     write = new.entry.operations
-    if new.entry.idempotency_key is not None and not txn.keeps_applied:
-        return judge_idempotent.NOT_FINALIZED
     row = _namespace_row(txn, write[0].namespace)
     if (refusal := site_refusal(write, row, batch.rights, txn.identity.account)) is not None:
         return refusal
@@ -291,7 +279,7 @@ def _namespace_row(txn: ReadTransaction, namespace: NamespaceId) -> bytes | None
 
 
 def _drop(txn: WriteTransaction, write: WriteId) -> bool:
-    entry = find_entry(txn, FAILED, write) if txn.has_outbox else None
+    entry = find_entry(txn, FAILED, write)
     if entry is not None:
         txn.remove_from_outbox(FAILED, [write])
         _release(txn, entry.size)
@@ -333,10 +321,10 @@ def _settle(txn: WriteTransaction, receipt: OutboxReceipt, upto: WriteId | None)
 def _keep(
     txn: WriteTransaction, applied: list[tuple[WriteId, OutboxEntry]], version: Version
 ) -> None:
-    """Keep writes that have left the waiting ones, if the store has a table for them."""
+    """Keep writes that have left the waiting ones."""
     size = sum([entry.size for _, entry in applied])
     _release(txn, size)
-    if applied and txn.keeps_applied:
+    if applied:
         totals = txn.outbox_totals
         version = max(version, totals.kept_upto or VERSION_ZERO)
         kept = [(write, structs.replace(entry, applied=version)) for write, entry in applied]

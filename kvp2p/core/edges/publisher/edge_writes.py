@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final
 
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION, NEEDS_FINALIZE
 from kvp2p.core.data.operations import (
     Acknowledge,
     Delete,
@@ -61,7 +60,6 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.member.events import EndUpload, Reply, StageChunk
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_operations, encode_outcome
 from kvp2p.version import __version__
@@ -251,8 +249,6 @@ def _split_key(
     last = operations[-1]
     if not isinstance(last, IdempotencyKey):
         return operations, ()
-    if cluster_version_of(txn) < IDEMPOTENCY_CLUSTER_VERSION:
-        raise RequestError("upgrade_required", NEEDS_FINALIZE)
     namespace = _writable_namespace(txn, operations[0].namespace, rights)
     may_be_queued = rights.may_queue(namespace, txn.identity.account)
     return operations[:-1], (IdempotencyKey(last.text, site=site, may_be_queued=may_be_queued),)

@@ -43,7 +43,6 @@ from kvp2p.core.edges.connection import (
     protocol_mismatch,
 )
 from kvp2p.core.edges.echoes import (
-    ECHO_EDGE_PROTOCOL,
     cut_echo,
     large_pieces,
     pieces_by_writer,
@@ -69,7 +68,11 @@ from kvp2p.core.edges.publisher.directory import Directory, DirectoryChanges, Kn
 from kvp2p.core.edges.publisher.edge_writes import EdgeWrites, LinkWrites
 from kvp2p.core.edges.publisher.open_streams import OpenStreams, Stream
 from kvp2p.core.edges.publisher.report_calls import ReportCalls
-from kvp2p.core.edges.publisher.reports import TRUSTED_AHEAD_MS_MAX, EdgeContacts
+from kvp2p.core.edges.publisher.reports import (
+    TRUSTED_AHEAD_MS_MAX,
+    EdgeContacts,
+    ProtocolMismatches,
+)
 from kvp2p.core.edges.publisher.streams import StreamChanges, read_changes, read_range
 from kvp2p.core.edges.signatures import PrivateKey, Purpose, context, is_signed
 from kvp2p.core.edges.slices import serve_slice
@@ -118,7 +121,6 @@ class _Session:
     url: str = ""
     edge: KnownEdge | None = None  # as it was at the handshake
     stream: Stream | None = None
-    protocol: int = 0
     echoes_end_ns: int = 0
 
 
@@ -137,6 +139,7 @@ class PublisherMachine:
         self.directory = Directory()
         self._reports = EdgeContacts(self.directory)
         self.contacts = self._reports.contacts
+        self.mismatches = ProtocolMismatches()
         self._calls = ReportCalls()
         self.sessions: dict[LinkId, _Session] = {}
         self.streams = OpenStreams(self.directory)
@@ -471,8 +474,10 @@ class PublisherMachine:
         if mismatch := protocol_mismatch(own, (proof.name, proof.protocols)):
             fields: dict[str, object] = {"peer": proof.name, "reason": mismatch}
             self._emit(Notice("edge_protocol_mismatch", "warning", fields))
+            self.mismatches.note(proof.name, mismatch, self._now_ns)
             self._close(session, mismatch)
             return
+        self.mismatches.forget(proof.name)
         if not self._is_covered:
             self._close(session, "this member is catching up")
             return
@@ -486,7 +491,6 @@ class PublisherMachine:
         self._sessions_by_name[proof.name] = [*others, session]
         session.name = proof.name
         session.edge = known
-        session.protocol = min(self.protocols.newest, proof.protocols[1])
         session.heard_ns = self._now_ns
         session.writer.name = proof.name
         session.stream = self.streams.attach(known.stream, known.rights, self._txn, self._now_ns)
@@ -597,7 +601,7 @@ class PublisherMachine:
         self, session: _Session, stream: Stream, writes: Iterable[Sequence[Operation]]
     ) -> None:
         """Remember only the last large request of a link. Its edge is sure to keep that one."""
-        if session.protocol >= ECHO_EDGE_PROTOCOL and (pieces := large_pieces(writes)):
+        if pieces := large_pieces(writes):
             stream.writers.pop(session.number, None)  # the latest writer comes last
             stream.writers[session.number] = frozenset(pieces)
             session.echoes_end_ns = self._now_ns + _ECHO_NS

@@ -13,15 +13,18 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from kvp2p.core.edges.connection import MS, SILENT_MS
-from kvp2p.core.edges.messages import EdgeReport, decode_signed
+from kvp2p.core.edges.messages import EdgeReport, OutboxReason, decode_signed
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.edges.signatures import Purpose, context, is_signed
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import ClusterId
+from kvp2p.core.limits import OUTBOX_OBSTACLES_MAX
 
 _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
 TRUSTED_AHEAD_MS_MAX: Final = 5_000  # an edge overestimates the clock by its round trip; guess
 _SIGNER_BYTES: Final = 8  # an edge cannot choose the key of its successor
+PROTOCOL_MISMATCH: Final = "edge_protocol_mismatch"
+_MISMATCH_NS: Final = 120_000 * MS  # a refused edge dials some member at least once a minute
 
 
 class Contact(NamedTuple):
@@ -42,6 +45,32 @@ class Contact(NamedTuple):
     behind_ms: int = 0
     signer: bytes = b""
     number: int = 0
+
+
+class ProtocolMismatches:
+    """The last edges that were refused for their protocol. They cannot report that themselves."""
+
+    def __init__(self) -> None:
+        self._errors: dict[str, tuple[str, int]] = {}  # by edge, each with its time
+
+    def note(self, name: str, error: str, now_ns: int) -> None:
+        """Remember the error for an edge that has proved its key."""
+        self.forget(name)
+        self._errors[name] = (error, now_ns)
+        if len(self._errors) > OUTBOX_OBSTACLES_MAX:
+            del self._errors[next(iter(self._errors))]
+
+    def forget(self, name: str) -> None:
+        """Forget the error for an edge."""
+        self._errors.pop(name, None)
+
+    def recent(self, now_ns: int) -> tuple[tuple[str, OutboxReason], ...]:
+        """Return the `obstacles` of a `ContactPage`."""
+        return tuple(
+            (name, OutboxReason.of(PROTOCOL_MISMATCH, error))
+            for name, (error, at_ns) in self._errors.items()
+            if now_ns < at_ns + _MISMATCH_NS
+        )
 
 
 def signer_of(public_key: bytes) -> bytes:

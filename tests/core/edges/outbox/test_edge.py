@@ -3,8 +3,7 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.cluster_version import cluster_version_put
-from kvp2p.core.data.edges import edge_rewind, sessions_key, sessions_removal
+from kvp2p.core.data.edges import edge_rewind, sessions_removal
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import Delete, Outcome, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxReport, OutboxTotals, WriteId
@@ -20,10 +19,8 @@ from kvp2p.core.edges.outbox.store import (
     find_run,
     rebuild_outbox,
 )
-from kvp2p.core.edges.publisher.machine import PublisherMachine
-from kvp2p.core.ids import EpochId
+from kvp2p.core.ids import FIRST_EPOCH, EpochId
 from kvp2p.core.limits import EDGE_WRITES_MAX, OUTBOX_SESSIONS_MAX
-from kvp2p.version import VersionRange
 from tests.core.edges.outbox.test_leader import SALE, doomed, session_id
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, Node, World
 from tests.simulator.world.virtual_time import SECOND
@@ -31,9 +28,7 @@ from tests.simulator.world.virtual_time import SECOND
 LARGE = Put(MENU, b"large", bytes(150_000), is_atomic=True)
 
 
-def new_till(world: World, *, is_finalized: bool = True) -> EdgeNode:
-    if is_finalized:
-        world.write(cluster_version_put(2, None))
+def new_till(world: World) -> EdgeNode:
     world.set_site("till", Rights(read=("secrets",), queue=("menu",)))
     till = world.add_edge("till")
     world.run(3)
@@ -213,16 +208,6 @@ def test_edge_beyond_a_fork_queues_and_its_rewind_keeps_the_writes(till: EdgeNod
     assert till.noticed("edge_rewinds")
 
 
-def test_nothing_is_queued_or_submitted_before_finalize() -> None:
-    world = World()
-    till = new_till(world, is_finalized=False)
-    assert "finalize" in till.outcome(begin(till)).message
-    till.send(till.link_to(world.member), OutboxRequest(session_id(1), 1, (("", (SALE,)),)))
-    world.run(1)
-    assert till.got(OutboxResponse)[0].code == "upgrade_required"
-    assert world.system_row(sessions_key("till")) is None
-
-
 @pytest.mark.parametrize(
     "rights",
     [
@@ -232,7 +217,7 @@ def test_nothing_is_queued_or_submitted_before_finalize() -> None:
         Rights(read=("menu",), write_only=("secrets",), queue=("secrets",)),
     ],
 )
-def test_certificate_lets_an_older_edge_hold_and_write_the_same(
+def test_certificate_lists_the_patterns_to_queue_as_writable(
     till: EdgeNode, rights: Rights
 ) -> None:
     till.world.set_site("till", rights)
@@ -242,17 +227,6 @@ def test_certificate_lets_an_older_edge_hold_and_write_the_same(
     older = structs.replace(certified, queue=())
     assert sorted(older.held) == sorted(rights.held)
     assert sorted(older.write + older.write_only) == sorted(rights.queue)
-
-
-def test_member_of_an_older_release_gets_no_batch() -> None:
-    class OlderPublisher(PublisherMachine):
-        protocols = VersionRange(1, 1)
-
-    till = new_till(World(publisher_type=OlderPublisher))
-    queue(till)
-    till.world.run(5)
-    assert not till.world.member.got(OutboxRequest)
-    assert "upgrade it" in till.machine.outbox.problems()[0]
 
 
 def test_link_that_ends_while_a_batch_is_read_loses_nothing(till: EdgeNode) -> None:
@@ -271,7 +245,7 @@ def test_publisher_submits_few_batches_at_once_and_drops_those_of_closed_links(
     member.submitted.clear()
     link = till.link_to(member)
     for session in range(1, 5):
-        till.send(link, OutboxRequest(session_id(session), 1, (("", (LARGE,)),)))
+        till.send(link, OutboxRequest(session_id(session), 1, (("", (LARGE,)),), FIRST_EPOCH))
     till.close(link)
     world.run(1)
     assert len(member.submitted) == 2
@@ -362,7 +336,6 @@ def test_edge_still_queues_if_its_uplink_fails_during_a_change_of_the_key(till: 
 
 def test_edge_that_gets_deltas_from_a_neighbour_keeps_dialling_for_its_writes() -> None:
     world = World()
-    world.write(cluster_version_put(2, None))
     world.set_site("shop", Rights(queue=("menu",)))
     *_, till = world.add_site(5)
     world.member.filter = lambda peer, message: None if peer is till else message

@@ -22,7 +22,7 @@ from tests.simulator.world.virtual_time import SECOND
 def till() -> EdgeNode:
     world = World()
     world.write(cluster_version_put(3, None))
-    till = new_till(world, is_finalized=False)
+    till = new_till(world)
     world.cut([till], world.members)
     return till
 

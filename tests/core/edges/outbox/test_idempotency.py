@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core import limits
-from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, cluster_version_put
+from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.edges import (
     EdgeRow,
     edge_change,
@@ -289,14 +289,6 @@ def test_queue_waits_for_the_share_of_its_site(leader: Leader) -> None:
     assert leader.queue("thief", structs.replace(SALE, namespace=SECRETS)) == ""
     leader.configure(IdempotencySettings(queued_max=2))
     assert leader.queue("twin", key=IdempotencyKey(b"next")) == ""
-
-
-def test_no_record_is_written_before_finalize() -> None:
-    leader = LeaderOfTill()
-    assert leader.judge(SALE, RECEIPT).code == "upgrade_required"
-    leader.change_edge("till", public_key=b"n" * 32)
-    assert leader.system_row(removed_sessions_key("till", KEY)) is None
-    assert leader.system_row(CLUSTER_VERSION_KEY) is None
 
 
 def test_write_whose_record_is_lost_waits_or_is_unknown_at_an_only_member(leader: Leader) -> None:

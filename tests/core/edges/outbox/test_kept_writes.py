@@ -13,7 +13,6 @@ from kvp2p.core.edges.messages import OutboxRequest, OutboxResponse, Push
 from kvp2p.core.edges.outbox.store import KEPT, find_run, rebuild_outbox
 from kvp2p.core.ids import FIRST_EPOCH, EpochId
 from kvp2p.core.limits import IDEMPOTENCY_QUEUED_S, OUTBOX_KEEP_S
-from kvp2p.version import VersionRange
 from tests.core.edges.outbox.test_edge import drain, new_till, queue, restart, state
 from tests.core.edges.outbox.test_leader import FAILED, SALE, doomed, session_id
 from tests.core.edges.world import ACCOUNT, MENU, EdgeNode, World
@@ -28,7 +27,7 @@ RECEIPT = IdempotencyKey(b"receipt")
 def till() -> EdgeNode:
     world = World()
     world.write(cluster_version_put(3, None))
-    return new_till(world, is_finalized=False)
+    return new_till(world)
 
 
 def kept(edge: EdgeNode) -> list[WriteId]:
@@ -221,24 +220,6 @@ def test_wrong_clock_does_not_hide_how_long_an_edge_was_away(till: EdgeNode) -> 
     assert (drain(till), state(till, write)) == (None, UNKNOWN_CODE)
 
 
-def test_no_idempotency_key_is_taken_before_finalize() -> None:
-    till = new_till(World())
-    assert queue_receipt(till) == till.outcome(till.write(SALE, RECEIPT)).code == "upgrade_required"
-    request = OutboxRequest(session_id(1), 1, (("", (SALE,)),), keys=(RECEIPT,))
-    till.send(till.link_to(till.world.member), request)
-    till.world.run(1)
-    assert till.got(OutboxResponse)[0].code == "upgrade_required"
-
-
-def test_idempotency_key_is_not_sent_to_a_member_that_would_ignore_it(till: EdgeNode) -> None:
-    till.world.member.machine.protocols = VersionRange(1, 2)
-    restart(till)
-    queue_receipt(till)
-    till.world.run(10)
-    assert "upgrade it" in till.machine.outbox.sender.obstacle
-    assert not till.world.member.got(OutboxRequest)
-
-
 def test_member_refuses_a_batch_for_another_epoch(till: EdgeNode) -> None:
     request = OutboxRequest(session_id(1), 1, (("", (SALE,)),), epoch=NEXT)
     till.send(till.link_to(till.world.member), request)
@@ -246,13 +227,8 @@ def test_member_refuses_a_batch_for_another_epoch(till: EdgeNode) -> None:
     assert "another epoch" in till.got(OutboxResponse)[0].message
 
 
-@pytest.mark.parametrize("is_of_0_2", [False, True])
-def test_edge_stays_with_its_member_while_the_queue_waits(till: EdgeNode, is_of_0_2: bool) -> None:
+def test_edge_stays_with_its_member_while_the_queue_waits(till: EdgeNode) -> None:
     world = till.world
-    if is_of_0_2:
-        till.filter = lambda _, sent: (
-            structs.replace(sent, epoch=None) if isinstance(sent, OutboxRequest) else sent
-        )
     world.cut([till], world.members)
     write = queue(till)
     world.write(DeleteNamespace(MENU, is_undoable=True))
@@ -261,5 +237,4 @@ def test_edge_stays_with_its_member_while_the_queue_waits(till: EdgeNode, is_of_
     link = till.link_to(world.member)
     world.run(60)
     assert (state(till, write), till.link_to(world.member)) == ("waiting", link)
-    code = "overloaded" if is_of_0_2 else "namespace_not_found"
-    assert {response.code for response in till.got(OutboxResponse)} == {code}
+    assert {response.code for response in till.got(OutboxResponse)} == {"namespace_not_found"}

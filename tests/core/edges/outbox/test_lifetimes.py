@@ -30,7 +30,7 @@ def expiry_of(store: MemoryStore, key: bytes = VOUCHER.key) -> int:
 def till_at(cluster_version: int) -> EdgeNode:
     world = World()
     world.write(cluster_version_put(cluster_version, None))
-    return new_till(world, is_finalized=False)
+    return new_till(world)
 
 
 def restore_and_rewind(till: EdgeNode, backup: MemoryStore, epoch: bytes) -> None:

@@ -1,18 +1,13 @@
 """How a member learns why queued writes wait, or have failed."""
 
-import pytest
-from msgspec import structs
-
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import StoredNamespace, encode_namespace
 from kvp2p.core.edges.messages import EdgeReport, OutboxReason, PassReport
-from kvp2p.core.edges.outbox import edge, publisher
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import OUTBOX_REASON_CHARS_MAX
 from tests.core.edges.outbox.test_edge import drop, new_till, queue, restart
 from tests.core.edges.outbox.test_leader import doomed
 from tests.core.edges.world import ACCOUNT, MENU, World
-from tests.simulator.world.virtual_time import SECOND
 
 
 def set_quota(world: World, keys: int) -> None:
@@ -66,26 +61,6 @@ def test_report_has_the_last_failed_write_that_the_edge_still_keeps() -> None:
     assert code() == "precondition_failed"
     drop(till, first)
     assert code() is None
-
-
-def test_member_keeps_the_obstacles_of_some_edges_of_0_2_while_they_last(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    present = edge._request_for
-    monkeypatch.setattr(edge, "_request_for", lambda *a: structs.replace(present(*a), epoch=None))
-    monkeypatch.setattr(publisher, "OUTBOX_OBSTACLES_MAX", 1)
-    world = full_world()
-    tills = [new_till(world), world.add_edge("other", site="till")]
-    world.run(3)
-    for till in tills:
-        queue(till)
-    world.run(3)
-    obstacles = world.member.machine.outboxes.obstacles
-    assert [reason.code for _, reason in obstacles(world.now().mono_ns)] == ["quota_exceeded"]
-    assert obstacles(world.now().mono_ns + 60 * SECOND) == ()
-    set_quota(world, 1_000)
-    world.run(5)
-    assert obstacles(world.now().mono_ns) == ()
 
 
 def test_no_answer_of_a_member_makes_a_report_invalid() -> None:

@@ -18,7 +18,6 @@ from msgspec import structs
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.edges import REVOKED_PREFIX
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import (
     CreateNamespace,
@@ -251,12 +250,7 @@ class Edges(Feature):
         self._reach_none("all lost edges are imported", CURRENT_S_MAX, unfinished)
         may_forget = self.cluster.recorder.ledger.may_fork or promises.has_lasted(OUTBOX_REMOVED_S)
         for export in self._exports:
-            is_finalized = export.edge.store_format >= IDEMPOTENCY_CLUSTER_VERSION
-            if (
-                export.result
-                and is_finalized
-                and not Exemption.IMPORT_CANNOT_JUDGE.applies(may_forget)
-            ):
+            if export.result and not Exemption.IMPORT_CANNOT_JUDGE.applies(may_forget):
                 problem = Problem("O2", f"cannot be imported: {export.result}")
                 self.inspector.alarm(export.edge.name, [problem])
 

@@ -13,7 +13,7 @@ from random import Random
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.data.outbox import OutboxEntry, WriteId
 from kvp2p.core.edges.outbox.importing import ExportedEdge, OutboxImport, Result
-from kvp2p.core.edges.outbox.store import FAILED, KEPT, WAITING, outbox_tables
+from kvp2p.core.edges.outbox.store import FAILED, KEPT, WAITING
 from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
@@ -36,9 +36,8 @@ class Export:
         promises.on_exported(edge)
         with edge.store.read() as txn:
             self.entries: dict[WriteId, OutboxEntry] = entries_of(txn, WAITING, FAILED, KEPT)
-            store_format = 3 if KEPT in outbox_tables(txn) else 2
             contact_ms = txn.edge_progress.current_ms
-        self.edge = ExportedEdge(edge.name, edge.public_key, contact_ms, store_format)
+        self.edge = ExportedEdge(edge.name, edge.public_key, contact_ms, store_format=3)
         self.writes = {write.id: write for write in promises.directories[edge.store]}
         self.result: str | None = None
         self.applied: list[Queued] = []

@@ -257,7 +257,7 @@ class OutboxPromises:
         self, edge: EdgeHost, txn: ReadTransaction, receipt: Version
     ) -> Iterator[Problem]:
         entries = entries_of(txn, WAITING, FAILED)
-        kept = dict(txn.outbox(KEPT) if txn.keeps_applied else ())
+        kept = dict(txn.outbox(KEPT))
         size = sum(entry.size for entry in entries.values())
         if size != txn.outbox_totals.size or size > edge.outbox_bytes_max:
             yield Problem("I9", f"has {size} queued bytes, and counts {txn.outbox_totals.size}")
@@ -285,7 +285,7 @@ class OutboxPromises:
                 yield from self.check_applied(write, applied or VERSION_ZERO)
             elif run is not None:
                 yield from self.check_applied(write, run.version)
-                if not self._may_release(edge, txn):
+                if not self._may_release(edge):
                     yield Problem("O1", f"does not keep {write}, which was {before}")
             elif edge.store.has_had_damage if before in ("applied", "kept") else write.removals:
                 pass
@@ -299,11 +299,10 @@ class OutboxPromises:
         began_ms = EPOCH_MS + min(self._cluster.plan.clock_offsets_ms, default=0)
         return self._cluster.latest_leader_clock_ms() - began_ms >= seconds * 1_000
 
-    def _may_release(self, edge: EdgeHost, txn: ReadTransaction) -> bool:
+    def _may_release(self, edge: EdgeHost) -> bool:
         """Return whether an edge has a reason not to keep an applied write."""
         is_small = edge.outbox_bytes_max < OUTBOX_BYTES_DEFAULT
-        is_early = not txn.keeps_applied
-        has_reason = is_small or is_early or edge.store.has_had_damage or not self.resends
+        has_reason = is_small or edge.store.has_had_damage or not self.resends
         return has_reason or self.has_lasted(edge.outbox_keep_s)
 
     def applied_writes(

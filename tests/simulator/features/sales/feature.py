@@ -17,7 +17,6 @@ from msgspec import structs
 
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.idempotency import (
-    IDEMPOTENCY_CLUSTER_VERSION,
     IDEMPOTENCY_SETTINGS_KEY,
     IdempotencySettings,
 )
@@ -38,7 +37,6 @@ from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import IDEMPOTENCY_DIRECT_S, WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Write
-from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.version import CLUSTER_VERSIONS
 from tests.simulator.exemptions import Exemption
 from tests.simulator.features.edges.feature import KEPT, Edges
@@ -172,7 +170,7 @@ class Sales(Feature):
         at_edge = edges is not None and random.random() < (0.85 if sale.key.is_queued else 0.5)
         nodes: list[Host | EdgeHost] = [*(edges.mesh.edges if edges and at_edge else ())]
         node = random.choice(nodes or [*self.cluster.hosts])
-        if not (node.is_alive and _is_finalized(node)):
+        if not node.is_alive:
             ended(None)
         elif edges and isinstance(node, EdgeHost) and (sale.key.is_queued or random.random() < 0.1):
             key = structs.replace(sale.key, is_queued=True)  # a till may give up on a direct write
@@ -258,9 +256,3 @@ class Sales(Feature):
 
     def effects(self) -> dict[str, int]:
         return dict.fromkeys((self.NAME, *self.kinds), self.counts["acked"] + self.counts["copies"])
-
-
-def _is_finalized(node: Host | EdgeHost) -> bool:
-    """Return whether a gateway of a node would accept an idempotency key."""
-    with (node.store if isinstance(node, EdgeHost) else node.disk.store).read() as txn:
-        return cluster_version_of(txn) >= IDEMPOTENCY_CLUSTER_VERSION
