@@ -6,6 +6,7 @@ from kvp2p.core.data.cluster_version import (
     CLUSTER_VERSION_KEY,
     cluster_version_put,
     decode_cluster_version,
+    stored_cluster_version,
 )
 from kvp2p.core.data.log_entry import entry_of
 from kvp2p.core.data.operations import Ending
@@ -27,7 +28,9 @@ REFUSAL = f"finalized at version {TOO_NEW}, but kvp2p .* only cluster version {C
     ("value", "version"), [(b"7", 7), (b"0", 1), (b"", 1), (b"-2", 1), (b"9" * 10, 1)]
 )
 def test_invalid_row_counts_as_the_first_version(value: bytes, version: int) -> None:
-    assert decode_cluster_version(value_row(1, value)) == version
+    row = value_row(1, value)
+    assert stored_cluster_version(row) == version
+    assert decode_cluster_version(row) == max(version, CLUSTER_VERSIONS.oldest)
 
 
 def test_version_is_only_written_over_the_row_that_was_read() -> None:
@@ -53,7 +56,7 @@ def test_entry_with_a_newer_version_changes_nothing() -> None:
     with pytest.raises(StoreVersionError, match=REFUSAL):
         apply(store, ApplyBatch((entry,), may_use_reserve=False))
     with store.read() as txn:
-        assert (txn.position, cluster_version_of(txn)) == (log.position, 1)
+        assert (txn.position, cluster_version_of(txn)) == (log.position, CLUSTER_VERSIONS.oldest)
 
 
 def test_first_row_of_a_snapshot_is_the_version_and_a_newer_one_is_refused() -> None:

@@ -296,7 +296,9 @@ def test_destroyed_write_is_unknown_and_blocks_no_other(
     restart(till)
     assert drain(till) == b"2"
     assert [state(till, write) for write in writes] == [None, UNKNOWN_CODE, "applied"]
-    assert till.machine.outbox.stored.totals == OutboxTotals(0, writes[-1])
+    totals = till.machine.outbox.stored.totals
+    kept_size = 2 * OutboxEntry((SALE,), ACCOUNT, "").size
+    assert (totals.size, totals.last, totals.kept_size) == (0, writes[-1], kept_size)
 
 
 def test_edge_leaves_a_member_without_a_leader_although_bytes_move(till: EdgeNode) -> None:
