@@ -61,7 +61,7 @@ MANY_NODES_CHANCE: Final = 0.01
 SETTINGS_OF_MANY_NODES: Final = ReplicaSettings(digest_busy_ms=1_000, digest_idle_ms=5_000)
 CLIENTS_OF_MANY_NODES: Final = WorkloadPlan(sessions=12, think_ms=50.0, tired_after=200)
 SCENARIO_CHANCE: Final = 0.35  # that a run has one of the scenarios
-# Keepers, archivers and edges act every few seconds. So a run with them is longer. To make up for
+# Housekeeping, archivers and edges act every few seconds, so their runs are longer. To make up for
 # that, it has fewer nodes and slower clients.
 LONG_SAFETY_S: Final = 30.0
 LONG_NODES_MAX: Final = 5

@@ -42,7 +42,7 @@ class BucketProgress(Record, frozen=True, omit_defaults=True):
     unused_objects  how many of them no row names, and `unused_bytes` their size
     problem         why the sweep, the copy or the move does not go on, or ""
 
-    The other fields are in *counted time*: the milliseconds for which keepers have run [B8].
+    The other fields are in *counted time*: the milliseconds for which housekeeping has run [B8].
 
     counted_ms      the counted time at which this row was written
     last_sweep_ms   that at which the last sweep ended

@@ -159,10 +159,10 @@ PLANTED_ARCHIVE_BUGS: dict[str, type[ArchiverHost]] = {
 # With one of these, every seed has values in a bucket.
 PLANTED_BUCKET_BUGS: dict[str, type] = {
     "leader ignores the cutoff": bucket_bugs.CutoffIgnored,
-    "hold without the history": bucket_bugs.HistoryForgotten,
-    "hold without the archive": bucket_bugs.RetentionIgnored,
-    "archive stop shortens the hold": bucket_bugs.StopShortensHold,
-    "hold by the wall clock": bucket_bugs.HoldByWallClock,
+    "grace period without the history": bucket_bugs.HistoryForgotten,
+    "grace period without the archive": bucket_bugs.RetentionIgnored,
+    "archive stop shortens the grace period": bucket_bugs.StopShortensGracePeriod,
+    "grace period by the wall clock": bucket_bugs.GracePeriodByWallClock,
     "sweep skips hidden namespaces": bucket_bugs.HiddenNamespacesSkipped,
     "sweep from a stale store": bucket_bugs.StaleStoreScanned,
     "copy removes its source": bucket_bugs.InheritedObjectRemoved,
@@ -235,7 +235,7 @@ TRIGGERS: dict[str, tuple[str, ...]] = {
     "resent write gets a new lifetime": ("force_leader",),
     "import without sessions": ("import_outbox",),
     "copy outlives its record": ("sales", "short_records", "cut_edge"),
-    "hold by the wall clock": ("clock",),
+    "grace period by the wall clock": ("clock",),
     "copy removes its source": ("force_leader",),
     "move without a condition": ("bucket_slow",),
     "failed move counts as done": ("bucket_outage",),

@@ -5,7 +5,7 @@ import pytest
 from tests.simulator.clients.workload import WorkloadPlan
 from tests.simulator.faults.all_faults import FAULTS
 from tests.simulator.faults.nemesis import FaultPlan
-from tests.simulator.features.bucket.hosts import KeeperHost
+from tests.simulator.features.bucket.hosts import HousekeepingHost
 from tests.simulator.planted_bugs import PLANTED_BUCKET_BUGS, TRIGGERS
 from tests.simulator.run_plan import RunPlan
 from tests.simulator.simulation import Report, Simulation
@@ -16,7 +16,7 @@ from tests.tiers import sample
 pytestmark = pytest.mark.slow
 
 
-def short_run(seed: int, bug: type = KeeperHost, fault: str = "calm") -> Report:
+def short_run(seed: int, bug: type = HousekeepingHost, fault: str = "calm") -> Report:
     """Run one member, or three if it takes that for the fault."""
     nodes = 3 if fault == "force_leader" else 1
     faults = (FaultPlan(fault, 6.0),) if fault in FAULTS else ()
