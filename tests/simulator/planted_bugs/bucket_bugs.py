@@ -157,6 +157,3 @@ class FailedMoveIgnored(HousekeepingHost):
             answer(Outcome(Ending.ACKED) if is_hidden else result)
 
         super().perform(action, ended)
-
-
-StopShortensHold, HoldByWallClock = StopShortensGracePeriod, GracePeriodByWallClock

@@ -242,6 +242,3 @@ class HousekeepingHost:
 
         self.waiting += 1
         self.cluster.write(host, operation, on_outcome=ended)
-
-
-KeeperHost = HousekeepingHost
