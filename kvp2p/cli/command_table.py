@@ -69,7 +69,7 @@ COMMANDS_BY_TASK: Final[dict[str, dict[str, ListedCommand | ListedGroup]]] = {
         "put": ListedCommand("keys.put"),
         "delete": ListedCommand("keys.delete"),
         "list": ListedCommand("keys.list_keys", only_reads=True),
-        "import": ListedCommand("import_keys.import_file"),
+        "import": ListedCommand("import_keys.import_keys"),
         "export": ListedCommand("export.export", only_reads=True),
     },
     "Changes": {

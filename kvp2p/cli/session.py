@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Callable
+from dataclasses import fields, is_dataclass
 from typing import Annotated, Any
 
 import click
@@ -64,8 +65,10 @@ def given_token(text: str | None) -> TokenSource:
 def with_session(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options --url, --token and --json.
 
-    The command gets the `Session` that they describe as its first argument.
+    The command gets the `Session` that they describe as its first argument. If the type of another
+    parameter is a dataclass, each of its fields is an option, and the command gets them together.
     """
+    _, *parameters = inspect.signature(command, eval_str=True).parameters.values()
 
     def run(
         url: Url = None,
@@ -73,15 +76,32 @@ def with_session(command: Callable[..., None]) -> Callable[..., None]:
         as_json: Json = False,
         **own: Any,
     ) -> None:
+        for parameter in parameters:
+            if is_dataclass(group := parameter.annotation):
+                given = {field.name: own.pop(field.name) for field in fields(group)}
+                own[parameter.name] = parameter.annotation(**given)
         command(session_of(url, token, as_json), **own)
 
     # `parameters_of` reads the signature: the command's own parameters, then the options above
     *options, _ = inspect.signature(run, eval_str=True).parameters.values()
-    _, *own = inspect.signature(command, eval_str=True).parameters.values()
-    named = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in (*own, *options)]
+    named = [
+        member.replace(kind=member.KEYWORD_ONLY)
+        for parameter in (*parameters, *options)
+        for member in _members_of(parameter)
+    ]
     run.__signature__ = inspect.Signature(named)  # type: ignore[attr-defined]
     run.__doc__ = command.__doc__
     return run
+
+
+def _members_of(parameter: inspect.Parameter) -> list[inspect.Parameter]:
+    """Return a parameter for each field if this one is a dataclass, and otherwise this one."""
+    if not is_dataclass(parameter.annotation):
+        return [parameter]
+    return [
+        parameter.replace(name=field.name, annotation=field.type, default=field.default)
+        for field in fields(parameter.annotation)
+    ]
 
 
 def _address(option: str, url: str) -> str:

@@ -1,34 +1,90 @@
 """`kvp2p import`: copy keys from a directory, a file, or a namespace at Cloudflare.
 
-Decides: which options fit together, and which source they name. `bulk/` does the work.
+Each source has its own options here, and its own function in `tools/bulk/`.
 """
 
-from __future__ import annotations
-
 import os
-import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
 from kvp2p.cli.options.directories import Exclude, Include
 from kvp2p.cli.options.files import SaveOld, file_or_dash
 from kvp2p.cli.options.keys import Namespace, Prefix
-from kvp2p.cli.options.wait import Site, Timeout, Waits, wait_of
+from kvp2p.cli.options.wait import Site, Timeout, Waits, wait_options
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import DryRun, Yes, with_session
-from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
-from kvp2p.tools.bulk.formats.entries import DumpFormat, read_items
-from kvp2p.tools.bulk.import_run import ImportOptions, import_writes, writes_with_prefix
-from kvp2p.tools.bulk.spool import open_spool
-from kvp2p.tools.bulk.writes import PARALLEL_DEFAULT, WriteList, report_tally, sorted_writes
+from kvp2p.tools.bulk.formats.entries import DumpFormat
+from kvp2p.tools.bulk.import_run import (
+    ImportOptions,
+    import_directory,
+    import_file,
+)
+from kvp2p.tools.bulk.writes import PARALLEL_DEFAULT
 from kvp2p.tools.failures import usage
 from kvp2p.tools.session import Session
 from kvp2p.tools.standard_streams import DASH
 
 
+@dataclass(frozen=True)
+class _OfFile:
+    """The options for a file."""
+
+    dump_format: Annotated[
+        DumpFormat, Option("--format", help="The program that wrote the file.")
+    ] = DumpFormat.KVP2P
+    leases: Annotated[
+        str | None,
+        Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
+    ] = None
+
+
+@dataclass(frozen=True)
+class _OfDirectory:
+    """The options for a directory."""
+
+    exclude: Exclude = None
+    include: Include = None
+
+
+@dataclass(frozen=True)
+class _OfCloudflare:
+    """The options for a namespace at Cloudflare."""
+
+    is_exact: Annotated[
+        bool, Option("--exact", help="From Cloudflare: read singly, and keep byte order marks.")
+    ] = False
+    continues: Annotated[
+        bool, Option("--continue", help="From Cloudflare: continue an unfinished --replace.")
+    ] = False
+    overwrites: Annotated[
+        bool,
+        Option("--overwrite", help="From Cloudflare: go on although others have written here."),
+    ] = False
+
+
+@dataclass(frozen=True)
+class _OfChange:
+    """The options that say how the keys of any source are written."""
+
+    replaces: Annotated[
+        bool, Option("--replace", help="Also delete the keys that the file lacks.")
+    ] = False
+    old_values_file: SaveOld = None
+    is_dry_run: DryRun = False
+    fails_on_difference: Annotated[
+        bool, Option("--exit-code", help="With --dry-run: exit with 1 if a key differs.")
+    ] = False
+    yes: Yes = False
+    waits: Waits = False
+    site: Site = None
+    timeout: Timeout = None
+
+
 @with_session
-def import_file(
+def import_keys(
     session: Session,
+    *,
     namespace: Namespace,
     file: Annotated[
         Path | None,
@@ -38,45 +94,18 @@ def import_file(
             help="Directory or file; - is stdin.",
         ),
     ] = None,
-    dump_format: Annotated[
-        DumpFormat, Option("--format", help="The program that wrote the file.")
-    ] = DumpFormat.KVP2P,
-    leases: Annotated[
-        str | None,
-        Option(metavar="skip|keep|SECONDS", help="What to do with etcd's keys with a lease."),
-    ] = None,
+    of_file: _OfFile,
     from_cloudflare: Annotated[
         str | None,
         Option(metavar="NAMESPACE_ID", help="Read a namespace at Cloudflare, instead of a file."),
     ] = None,
-    is_exact: Annotated[
-        bool, Option("--exact", help="From Cloudflare: read singly, and keep byte order marks.")
-    ] = False,
-    continues: Annotated[
-        bool, Option("--continue", help="From Cloudflare: continue an unfinished --replace.")
-    ] = False,
-    overwrites: Annotated[
-        bool,
-        Option("--overwrite", help="From Cloudflare: go on although others have written here."),
-    ] = False,
+    of_cloudflare: _OfCloudflare,
     parallel: Annotated[
         int, Option(help="Requests in flight: batches, or large values.", min=1, max=64)
     ] = PARALLEL_DEFAULT,
     prefix: Prefix = "",
-    exclude: Exclude = None,
-    include: Include = None,
-    replaces: Annotated[
-        bool, Option("--replace", help="Also delete the keys that the file lacks.")
-    ] = False,
-    old_values_file: SaveOld = None,
-    is_dry_run: DryRun = False,
-    fails_on_difference: Annotated[
-        bool, Option("--exit-code", help="With --dry-run: exit with 1 if a key differs.")
-    ] = False,
-    yes: Yes = False,
-    waits: Waits = False,
-    site: Site = None,
-    timeout: Timeout = None,
+    of_directory: _OfDirectory,
+    change: _OfChange,
 ) -> None:
     """Copy keys from a directory, a file, or a Cloudflare namespace.
 
@@ -146,81 +175,39 @@ def import_file(
       kvp2p import settings .env --format env --prefix env/
       kvp2p import sessions --from-cloudflare 0f2ac74b498b48028cb68387c421e279
     """
+    if (file is None) == (from_cloudflare is None):
+        usage("give either a FILE or --from-cloudflare ID")
     # `is_dir` may raise
     is_directory = file is not None and file != DASH and os.path.isdir(file)  # noqa: PTH112
-    has_format = dump_format is not DumpFormat.KVP2P or leases is not None
-    for message, is_wrong in {
-        "give either a FILE or --from-cloudflare ID": (file is None) == (from_cloudflare is None),
-        f"{file} is a directory; --format and --leases are only for a file": (
-            is_directory and has_format
-        ),
-        "--format and --leases are only for a file": file is None and has_format,
-        "--exclude and --include are only for a directory": (
-            not is_directory and bool(exclude or include)
-        ),
-        "--exact, --continue and --overwrite are only for --from-cloudflare": (
-            file is not None and (is_exact or continues or overwrites)
-        ),
-        "a dry run reads all keys, and writes none; remove --continue and --overwrite": (
-            is_dry_run and (continues or overwrites)
-        ),
-        "--continue is only for --replace; without that, the same command continues": (
-            continues and not replaces
-        ),
-        "the next import would publish the file of --save-old; put it outside the directory": (
-            is_directory and old_values_file is not None and _is_below(old_values_file, file)
-        ),
-        "--exit-code is only for --dry-run": fails_on_difference and not is_dry_run,
-    }.items():
-        if is_wrong:
-            usage(message)
-    skipped = SkippedKeys(excluded=patterns_of(exclude))
-    with open_spool() as spool:
-        if file is None:
-            from kvp2p.tools.bulk.from_cloudflare.move import MoveOptions, move, read_all
-            from kvp2p.tools.bulk.from_cloudflare.source import open_source
+    if of_file != _OfFile() and (file is None or is_directory):
+        why = f"{file} is a directory; " if is_directory else ""
+        usage(f"{why}--format and --leases are only for a file")
+    if of_directory != _OfDirectory() and not is_directory:
+        usage("--exclude and --include are only for a directory")
+    if of_cloudflare != _OfCloudflare() and file is not None:
+        usage("--exact, --continue and --overwrite are only for --from-cloudflare")
+    options = _import_options(change, prefix, parallel)
+    if file is None:
+        from kvp2p.tools.bulk.from_cloudflare.move import import_from_cloudflare
 
-            assert from_cloudflare is not None
-            own_token = session.current_tokens()[0].text if not session.tokens.is_empty else None
-            with open_source(from_cloudflare, prefix, own_token, is_exact=is_exact) as source:
-                wait = wait_of(session, namespace, site, timeout, waits=waits)
-                namespace = wait.namespace if wait else session.namespace_id(namespace)
-                if not is_dry_run:
-                    options = MoveOptions(
-                        replaces=replaces,
-                        continues=continues,
-                        overwrites=overwrites,
-                        yes=yes,
-                        parallel=parallel,
-                        old_values_file=old_values_file,
-                    )
-                    move(session, namespace, source, options, wait)
-                    return
-                writes = WriteList(spool, sorted_writes(read_all(source, spool), spool))
-        elif is_directory:
-            files = read_directory(file, spool, skipped, include, prefix)
-            writes = WriteList(spool, sorted_writes(files, spool))
-        else:
-            items = read_items(file, dump_format, leases, prefix, time.time(), spool, skipped)
-            writes = writes_with_prefix(items, prefix, spool)
-        wait = wait_of(session, namespace, site, timeout, waits=waits)
-        namespace = wait.namespace if wait else namespace
-        import_options = ImportOptions(
-            prefix=prefix,
-            replaces=replaces,
-            is_dry_run=is_dry_run,
-            shows_diff=is_directory,
-            fails_on_difference=fails_on_difference,
-            yes=yes,
-            parallel=parallel,
-            old_values_file=old_values_file,
-        )
-        result = import_writes(session, namespace, writes, spool, skipped, import_options)
-    if result is not None:
-        report_tally(session, result.tally, "import", result.advice, result.counts, wait)
+        assert from_cloudflare is not None
+        import_from_cloudflare(session, namespace, from_cloudflare, options, **vars(of_cloudflare))
+    elif is_directory:
+        import_directory(session, namespace, file, options, **vars(of_directory))
+    else:
+        import_file(session, namespace, file, options, **vars(of_file))
 
 
-def _is_below(file: Path, directory: Path | None) -> bool:
-    return directory is not None and Path(os.path.realpath(file)).is_relative_to(
-        directory.resolve()
+def _import_options(change: _OfChange, prefix: str, parallel: int) -> ImportOptions:
+    if change.fails_on_difference and not change.is_dry_run:
+        usage("--exit-code is only for --dry-run")
+    return ImportOptions(
+        prefix=prefix,
+        replaces=change.replaces,
+        is_dry_run=change.is_dry_run,
+        fails_on_difference=change.fails_on_difference,
+        yes=change.yes,
+        parallel=parallel,
+        old_values_file=change.old_values_file,
+        wait=wait_options(change.site, change.timeout, waits=change.waits),
     )

@@ -3,6 +3,8 @@
 from typing import Annotated, Final
 
 from kvp2p.cli.parameters import Argument, Option
+from kvp2p.tools.failures import usage
+from kvp2p.tools.sync.sync_loop import ReportOptions
 
 DAY_S: Final = 86_400
 Namespaces = Annotated[
@@ -38,3 +40,10 @@ ReportLifetime = Annotated[
         max=DAY_S,
     ),
 ]
+
+
+def report_options(reports: str | None, name: str | None, lifetime_s: int) -> ReportOptions | None:
+    """Return the options of the report, or None without --reports. Raises Failure."""
+    if name is not None and reports is None:
+        usage("--name is only for --reports")
+    return None if reports is None else ReportOptions(reports, name, lifetime_s)

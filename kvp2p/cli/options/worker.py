@@ -2,7 +2,7 @@
 
 import ipaddress
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Annotated, Final
 
 from kvp2p.cli.parameters import Option
@@ -78,15 +78,6 @@ def checked_networks(texts: Iterable[str] | None) -> list[str]:
         return [str(ipaddress.ip_network(text)) for text in texts or []]
     except ValueError as error:
         usage(f"invalid --allow-network: {error}; it must look like 10.0.0.0/8 or 127.0.0.1")
-
-
-def require_bound(linearizable: Iterable[str], bound: Collection[str]) -> None:
-    """Check that each value of --linearizable is a KV binding."""
-    for name in linearizable:
-        if name not in bound:
-            usage(
-                f"unknown KV binding {name} in --linearizable; known: {', '.join(bound) or 'none'}"
-            )
 
 
 def listen(option: str, host: str, port: int) -> socket.socket:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from kvp2p.client.client import Client
     from kvp2p.client.mirror import MirrorProgress, ThreadMirror
 
+TIMEOUT_S_DEFAULT: Final = 30  # for the first state, and for each hook; guess
 # Guesses. A loop in a shell takes about 200 ms for each `kvp2p put`.
 QUIET_MS_DEFAULT: Final = 500
 QUIET_TIMES_MAX: Final = 10  # writes that never pause delay a state by this many quiet times

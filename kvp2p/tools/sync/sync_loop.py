@@ -6,6 +6,7 @@ Keeps true: only a signal ends the report. After any other end, the report expir
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Final, NamedTuple
 
 from kvp2p.tools.failures import REFUSED, Failure
 from kvp2p.tools.session import Session
@@ -13,6 +14,16 @@ from kvp2p.tools.sync.directory.synced_directory import SyncedDirectory
 from kvp2p.tools.sync.followed_keys import StateRefused
 from kvp2p.tools.sync.hooks import reap_orphans
 from kvp2p.tools.sync.reports import Reporter, SyncReport
+
+LIFETIME_S_DEFAULT: Final = 60
+
+
+class ReportOptions(NamedTuple):
+    """Where a machine reports. Its `name` is HOSTNAME:DIRECTORY by default."""
+
+    namespace: str
+    name: str | None = None
+    lifetime_s: int = LIFETIME_S_DEFAULT
 
 
 @contextmanager
@@ -28,20 +39,15 @@ def locked(directory: SyncedDirectory) -> Iterator[Callable[[], bool]]:
 
 
 def reporter_for(
-    stack: ExitStack,
-    session: Session,
-    directory: SyncedDirectory,
-    namespace: str | None,
-    name: str | None,
-    lifetime_s: int,
+    stack: ExitStack, session: Session, directory: SyncedDirectory, options: ReportOptions | None
 ) -> Reporter | None:
-    """Return the reporter for the options, if they ask for one. Its client closes with `stack`."""
-    if namespace is None:
+    """Return the reporter for the options, if there are any. Its client closes with `stack`."""
+    if options is None:
         return None
-    # A client of its own, because at an older node all reads wait for the last write.
+    # A client of its own. One that has written would make its reads wait for that write.
     writer = stack.enter_context(session.client())
-    name = name or f"{socket.gethostname()}:{directory.path}"
-    return Reporter(writer, namespace, name, lifetime_s)
+    name = options.name or f"{socket.gethostname()}:{directory.path}"
+    return Reporter(writer, options.namespace, name, options.lifetime_s)
 
 
 def sync_while(

@@ -13,7 +13,9 @@ import json
 import posixpath
 import re
 import shutil
+import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final
@@ -21,15 +23,16 @@ from typing import Any, Final
 import msgspec
 
 from kvp2p.core.limits import VALUE_BYTES_MAX
-from kvp2p.path_checks import is_dir, is_file
+from kvp2p.path_checks import exists, is_dir, is_file
 from kvp2p.schema.status.edges import some_of
 from kvp2p.tools.bulk.formats.git_ignored import GitCannotAnswer, ignored_among
-from kvp2p.tools.failures import REFUSED, Failure
+from kvp2p.tools.failures import REFUSED, Failure, not_written, usage
 from kvp2p.tools.ignore_patterns import IgnorePatterns
 from kvp2p.tools.output import say
 from kvp2p.tools.sync.safe_names import why_no_path
 from kvp2p.tools.workers.release import (
     ASSETS,
+    MANIFEST,
     MODULES,
     SITE,
     AssetRouting,
@@ -40,7 +43,7 @@ from kvp2p.tools.workers.release import (
     WorkerRelease,
     write_manifest,
 )
-from kvp2p.tools.workers.wrangler import WranglerUpload
+from kvp2p.tools.workers.wrangler import WranglerUpload, bundle
 
 _MODULE_TYPES: Final[dict[str, ModuleType]] = {
     "application/javascript+module": "esModule",
@@ -70,6 +73,37 @@ _SITE_MANIFEST: Final = "__STATIC_CONTENT_MANIFEST"
 _NOT_IN_SITE: Final = ("node_modules", ".*", "!.well-known")
 _NOT_IN_ASSETS: Final = ("/.assetsignore", ".wrangler", ".git")
 _HAS_SECRETS: Final = re.compile(r"(\.dev\.vars|\.env)(\.(?!example$|sample$).*)?")
+
+
+def build_project(
+    project: Path, to: Path, environment: str | None = None, without: Collection[str] = ()
+) -> tuple[WorkerRelease, list[str]]:
+    """Bundle a project into the directory `to`. An earlier release there stays if this fails.
+
+    Return the release, and the names of the secrets in the project's .dev.vars.
+    """
+    if not is_dir(project):
+        usage(f"there is no folder {project}")
+    to = to.resolve()
+    try:
+        is_used = exists(to) and not is_file(to / MANIFEST) and any(to.iterdir())
+    except OSError as error:
+        usage(f"cannot use {to}: {error.strerror}")
+    if is_used:
+        usage(f"{to} is neither empty nor a release; name another directory")
+    say("Bundling with wrangler.")
+    upload = bundle(project, environment)
+    try:
+        to.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".kvp2p-build-", dir=to.parent) as scratch:
+            (new := Path(scratch, "new")).mkdir()
+            release = build_release(upload, new, without, not_assets=(Path(scratch), to))
+            with suppress(FileNotFoundError):
+                to.rename(Path(scratch, "old"))
+            new.rename(to)
+    except OSError as error:
+        raise not_written(error.filename or to, error) from error
+    return release, list(upload.dev_secrets)
 
 
 def build_release(

@@ -19,6 +19,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from kvp2p.path_checks import is_file
+from kvp2p.tools.failures import usage
 from kvp2p.tools.session import Session
 from kvp2p.tools.sync.followed_keys import StateRefused
 from kvp2p.tools.workers.release import ASSETS, MODULES, SITE, WorkerBinding, WorkerRelease
@@ -67,6 +68,14 @@ class MachineSettings:
     variables: Mapping[str, str] = field(default_factory=dict)
     networks: Sequence[str] = ()
     allowed_flags: Collection[str] = ()
+
+
+def require_bound(machine: MachineSettings) -> None:
+    """Raise Failure unless each value of --linearizable is a KV binding."""
+    for name in machine.linearizable:
+        if name not in machine.namespaces:
+            known = ", ".join(machine.namespaces) or "none"
+            usage(f"unknown KV binding {name} in --linearizable; known: {known}")
 
 
 def front_config(first_slot: str, password: str, *, is_behind_proxy: bool) -> str:

@@ -1,4 +1,9 @@
-"""One run of `kvp2p import --from-cloudflare`: it lists all keys, and then copies 100 at a time.
+"""Copies a namespace from Cloudflare: `kvp2p import --from-cloudflare`.
+
+Cloudflare limits the rate of its API, so a copy may take hours, while the application goes on
+writing there. So this is a resumable copy with a checkpoint, followed by a cut-over. A run lists
+all keys, copies 100 at a time, and records its progress in a reserved key. At the cut-over, a last
+run with `--replace` reads all keys again, and deletes those that are gone.
 
 Decides: whether a run continues a pass (`pass_record.py` defines *pass* and *copy*), and when it
 refuses to write. A pass with `--replace` is meant for the cut-over. It removes the record at its
@@ -12,7 +17,7 @@ Keeps true:
 * Keys that Cloudflare does not list are deleted last, and only if all keys that could be read are
   stored, and if there is such a key.
 * Lists of keys wait in a spool, and so do the values of one group [I9].
-In and out: `move` prints the result, and raises Failure.
+In and out: `import_from_cloudflare` prints the result, and raises Failure.
 """
 
 from __future__ import annotations
@@ -30,15 +35,18 @@ from typing import TYPE_CHECKING
 from kvp2p.client import KeyInfo, OutcomeUnknown, RequestFailed
 from kvp2p.core.limits import BATCH_OPERATIONS_MAX
 from kvp2p.schema.status.wording import counted, format_duration, format_time
+from kvp2p.tools.bulk.formats.directory import SkippedKeys
 from kvp2p.tools.bulk.from_cloudflare.pass_record import PassRecord, PassState
 from kvp2p.tools.bulk.from_cloudflare.source import (
     CloudflareSource,
     ListedKey,
+    open_source,
     unread_among,
     unreadable,
 )
 from kvp2p.tools.bulk.import_changes import ChangeKind, is_stored, kind_of
 from kvp2p.tools.bulk.import_mark import ImportMark
+from kvp2p.tools.bulk.import_run import ImportOptions, import_writes
 from kvp2p.tools.bulk.old_values import history_bytes, require_way_back, save_old_values
 from kvp2p.tools.bulk.reads import name_groups
 from kvp2p.tools.bulk.spool import Spool, SpooledList, open_spool
@@ -46,15 +54,17 @@ from kvp2p.tools.bulk.writes import (
     RETRY_S,
     KeyWrite,
     Tally,
+    WriteList,
     report_tally,
     say_first_keys,
+    sorted_writes,
     write_all,
 )
-from kvp2p.tools.failures import REFUSED, Failure, interrupted
+from kvp2p.tools.failures import REFUSED, Failure, interrupted, usage
 from kvp2p.tools.output import confirm, escaped, say
 from kvp2p.tools.reserved_keys import is_reserved
 from kvp2p.tools.session import Session, failure_for
-from kvp2p.tools.wait import PlannedWait
+from kvp2p.tools.wait import PlannedWait, plan_wait
 
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
@@ -62,7 +72,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MoveOptions:
-    """The options of the command."""
+    """The options of a pass."""
 
     replaces: bool
     continues: bool
@@ -86,7 +96,7 @@ class _Survey:
     unlisted_bytes: int = 0
 
 
-def read_all(source: CloudflareSource, spool: Spool) -> Iterator[KeyWrite]:
+def _read_all(source: CloudflareSource, spool: Spool) -> Iterator[KeyWrite]:
     """Yield all keys with their values, as from a file, but not in order. This is for a dry run."""
 
     def read(keys: SpooledList[ListedKey]) -> Generator[KeyWrite, None, SpooledList[str]]:
@@ -103,7 +113,42 @@ def read_all(source: CloudflareSource, spool: Spool) -> Iterator[KeyWrite]:
         raise unreadable(unread)
 
 
-def move(
+def import_from_cloudflare(
+    session: Session,
+    namespace: str,
+    source_id: str,
+    options: ImportOptions,
+    *,
+    is_exact: bool = False,
+    continues: bool = False,
+    overwrites: bool = False,
+) -> None:
+    """Copy the namespace with this id at Cloudflare. Its credentials come from the environment."""
+    if options.is_dry_run and (continues or overwrites):
+        usage("a dry run reads all keys, and writes none; remove --continue and --overwrite")
+    if continues and not options.replaces:
+        usage("--continue is only for --replace; without that, the same command continues")
+    own_token = None if session.tokens.is_empty else session.current_tokens()[0].text
+    with open_source(source_id, options.prefix, own_token, is_exact=is_exact) as source:
+        wait = None if options.wait is None else plan_wait(session, namespace, options.wait)
+        namespace = wait.namespace if wait else session.namespace_id(namespace)
+        if options.is_dry_run:
+            with open_spool() as spool:
+                writes = WriteList(spool, sorted_writes(_read_all(source, spool), spool))
+                import_writes(session, namespace, writes, spool, SkippedKeys(), options)
+            return
+        of_pass = MoveOptions(
+            replaces=options.replaces,
+            continues=continues,
+            overwrites=overwrites,
+            yes=options.yes,
+            parallel=options.parallel,
+            old_values_file=options.old_values_file,
+        )
+        _move(session, namespace, source, of_pass, wait)
+
+
+def _move(
     session: Session,
     namespace: str,
     source: CloudflareSource,
