@@ -22,12 +22,12 @@ from kvp2p.http.api.metrics import parse_sample
 from kvp2p.testing import LocalCluster
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
-from tests.cli.bulk.cloudflare_stand_in import SOURCE_ID, running_stand_in
 from tests.http.api.sign_in.rig import signer
 from tests.interface.facts import Facts
 from tests.interface.json_schemas import add_result, json_type
 from tests.programs import KVP2P, running_program
 from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
+from tests.tools.bulk.cloudflare_stand_in import SOURCE_ID, running_stand_in
 from tests.waiting import wait_until
 
 _TYPE_FIELD: Final = "$type"
