@@ -63,6 +63,25 @@ MAY_NOT_IMPORT = {
     "server/supervisor": ("server.offline",),
 }
 
+# The packages that a node runs. `core`, `schema` and `net` also serve programs outside a node.
+NODE_PACKAGES = ("core", "store", "net", "runtime", "http", "server")
+# The only files of a node that import the client, because they send requests.
+NODE_FILES_THAT_SEND = ("kvp2p/http/api/admin/other_nodes.py",)
+# All that these packages may import of kvp2p, besides themselves and TOP_MODULES. `core.*` stands
+# for the modules at the top of core/, without its folders.
+MAY_ONLY_IMPORT = {
+    "schema": ("core",),
+    "client": (
+        "core",
+        "schema",
+        "net.addresses",
+        "net.http_response",
+        "net.name_lookups",
+        "net.tls.contexts",
+    ),
+    "tools": ("core.*", "schema", "client", "net.addresses"),
+}
+
 # The core has no clock, no randomness, no I/O and no logging. So it must not import these modules.
 NOT_IN_CORE = {
     "asyncio",
@@ -208,6 +227,42 @@ def import_outside_its_layer(path: str, text: str) -> Iterator[str]:
         if f"{name}.".startswith((*forbidden, "scripts.", "tests.")) or (
             package == "core" and is_impure
         ):
+            yield f"{path}:{line}: this file may not import {name}"
+
+
+def import_of_internals(path: str, text: str) -> Iterator[str]:
+    """Find imports that MAY_ONLY_IMPORT does not list. So a tool works as any other client does."""
+    top, package, *_ = path.split("/")
+    if top != "kvp2p" or package not in MAY_ONLY_IMPORT:
+        return
+    allowed = [package, *MAY_ONLY_IMPORT[package], *(Path(name).stem for name in TOP_MODULES)]
+    if "core.*" in allowed:
+        allowed += [f"core.{file.stem}" for file in ROOT.glob("kvp2p/core/*.py")]
+    prefixes = tuple(f"kvp2p.{name}." for name in allowed)
+    for line, name in imported_modules(path, text):
+        if name.startswith("kvp2p.") and not f"{name}.".startswith(prefixes):
+            yield f"{path}:{line}: {package}/ may not import {name}"
+
+
+def import_of_the_client_in_a_node(path: str, text: str) -> Iterator[str]:
+    """Find files of a node that import client/, but send no requests. Its types are in schema/."""
+    top, package, *_ = path.split("/")
+    if top == "kvp2p" and package in NODE_PACKAGES and path not in NODE_FILES_THAT_SEND:
+        for line, name in imported_modules(path, text):
+            if f"{name}.".startswith("kvp2p.client."):
+                yield f"{path}:{line}: a node may not import {name}; use schema/"
+
+
+def import_of_the_command_line(path: str, text: str) -> Iterator[str]:
+    """Find imports of click or cli/ in the rest of the package, and of a tool in TOP_MODULES.
+
+    Any file may import a top module, so one that imported these would defeat the other rules.
+    """
+    if not path.startswith("kvp2p/") or path.startswith(("kvp2p/cli/", "kvp2p/__main__.py")):
+        return
+    forbidden = ("click.", "kvp2p.cli.", *(["kvp2p.tools."] if path.count("/") == 1 else []))
+    for line, name in imported_modules(path, text):
+        if f"{name}.".startswith(forbidden):
             yield f"{path}:{line}: this file may not import {name}"
 
 
@@ -411,6 +466,9 @@ def line_too_long(path: str, text: str) -> Iterator[str]:
 
 PYTHON_RULES: list[Rule] = [
     import_outside_its_layer,
+    import_of_internals,
+    import_of_the_client_in_a_node,
+    import_of_the_command_line,
     import_of_a_command,
     script_that_imports_tests,
     name_that_some_builds_lack,
@@ -491,6 +549,11 @@ def test_modules_have_no_circular_imports() -> None:
     assert import_cycle(package_imports()) == []
 
 
+@pytest.mark.parametrize("path", NODE_FILES_THAT_SEND)
+def test_each_node_file_that_may_import_the_client_still_does(path: str) -> None:
+    assert any(import_of_the_client_in_a_node("kvp2p/http/a.py", (ROOT / path).read_text()))
+
+
 def test_no_module_imports_the_top_of_the_package() -> None:
     assert [module for module, names in package_imports().items() if "kvp2p" in names] == []
 
@@ -560,6 +623,7 @@ def test_project_files_include_known_files() -> None:
 
 LONG_LINE = "x" * (LINE_CHARS_MAX + 1)
 A_COMMAND = "kvp2p/cli/commands/a.py"
+A_TOOL = "kvp2p/tools/bulk/a.py"
 
 # Rule, path, content and number of faults. For most rules there is also a similar file without
 # faults.
@@ -575,6 +639,20 @@ EXAMPLES: list[tuple[Rule, str, str, int]] = [
     (import_outside_its_layer, "kvp2p/cli/a.py", "from scripts import simulator\n", 1),
     (import_outside_its_layer, "kvp2p/limits.py", "", 1),
     (import_outside_its_layer, "kvp2p/utils/a.py", "", 1),
+    (import_outside_its_layer, "kvp2p/http/a.py", "from kvp2p.tools.sync import reports\n", 1),
+    (import_of_internals, A_TOOL, "from kvp2p import store, runtime, http, server, testing\n", 5),
+    (import_of_internals, A_TOOL, "from kvp2p.core.data.row import join_metadata\n", 1),
+    (import_of_internals, A_TOOL, "def f():\n    from ...net import addresses, free_ports\n", 1),
+    (import_of_internals, A_TOOL, "from kvp2p.core import errors, limits\n", 0),
+    (import_of_internals, A_TOOL, "from kvp2p import client, replica, schema, tools\n", 0),
+    (import_of_internals, "kvp2p/schema/a.py", "from kvp2p import core, net, store\n", 2),
+    (import_of_internals, "kvp2p/client/a.py", "import kvp2p.store.reads, kvp2p.net.link\n", 2),
+    (import_of_internals, "kvp2p/client/a.py", "import kvp2p.schema, kvp2p.net.addresses\n", 0),
+    (import_of_the_client_in_a_node, "kvp2p/http/a.py", "from kvp2p.client import KeyInfo\n", 1),
+    (import_of_the_client_in_a_node, NODE_FILES_THAT_SEND[0], "import kvp2p.client\n", 0),
+    (import_of_the_command_line, A_TOOL, "import click\nfrom kvp2p.cli import session\n", 2),
+    (import_of_the_command_line, "kvp2p/extras.py", "from kvp2p import cli, client, tools\n", 2),
+    (import_of_the_command_line, A_COMMAND, "import click, kvp2p.cli.session\n", 0),
     (import_of_a_command, A_COMMAND, "from kvp2p.cli.commands.undo import point_of\n", 1),
     (import_of_a_command, A_COMMAND, "def f():\n    from . import keys\n", 1),
     (import_of_a_command, A_COMMAND, "if TYPE_CHECKING:\n    from .wait import Site\n", 1),
