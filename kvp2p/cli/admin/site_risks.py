@@ -38,7 +38,7 @@ def warn_of_risks(
     warn_of_open_prefixes(text for rights in granted.values() for _, text in rights.write_prefixes)
     if not (checked := list(islice(written, _CHECKED_MAX))):
         return
-    with suppress(Failure):  # a member of 0.2 has no quotas of namespaces
+    with suppress(Failure):  # the rights are stored, so a missing warning must not fail
         for namespace in {namespace.id: namespace for _, namespace in checked}.values():
             _warn_of_missing_quota(session, namespace)
         with session.client() as client:

@@ -368,8 +368,8 @@ def finalize(
     Until then, the members write only what the release before can read, and each can go back to
     it. Afterwards none can, and neither can an upgraded edge that has heard of it.
 
-    All members must answer, and support the new version. Edges of older releases keep working,
-    without the new features. This command names them. Make a backup first.
+    All members must answer, and support the new version. Edges of the release before keep
+    working, without the new features. This command names them. Make a backup first.
 
     Examples:
       kvp2p cluster finalize --dry-run
@@ -388,7 +388,10 @@ def finalize(
         if names:
             say(f"Edges that {what}: {some_of(names, len(names))}.")
     if result.older_edges or result.unknown_edges:
-        say("An older edge keeps working, without the new features. `kvp2p edge list` shows all.")
+        say(
+            "An edge of the release before keeps working, without the new features. "
+            "`kvp2p edge list` shows all."
+        )
     if dry_run:
         report(session, result, f"The cluster version would rise from {present} to {target}.")
         return
@@ -507,7 +510,7 @@ def idempotency(
     keep_s = None if keep is None else parse_duration_s(keep)
     if keep_s is not None and not yes:
         before_s = session.ask(SettingsInfo, "GET", "/settings").idempotency_keep_s
-        if before_s is not None and keep_s < before_s:
+        if keep_s < before_s:
             question = f"Forget idempotency keys sooner than {format_duration(1_000 * before_s)}?"
             confirm(question, "nothing was changed")
     change = SettingsRequest(
@@ -517,12 +520,6 @@ def idempotency(
     )
     body = change if change.changes() else None
     settings = session.ask(SettingsInfo, "PUT" if body else "GET", "/settings", body)
-    if settings.idempotency_keep_s is None:
-        raise Failure(
-            REFUSED,
-            "upgrade_required",
-            "the release of this member has no idempotency keys; upgrade it",
-        )
     if session.as_json:
         print_json(settings)
         return

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from kvp2p.cli.options.keys import Encoded, ExpiresIn, IfVersion, Key, Namespace, key_of
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import check_version, with_session
-from kvp2p.client import Found, PastVersion, RequestFailed
+from kvp2p.client import Found, PastVersion
 from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX
 from kvp2p.schema.status.wording import listed
 from kvp2p.tools.failures import NOT_FOUND, REFUSED, Failure, usage
@@ -65,7 +65,8 @@ def history(
     name = key_of(key, encoded=encoded)
     limit = limit or sys.maxsize
     with session.reader() as client:
-        versions = _versions(client, namespace, name, min(limit + 1, sys.maxsize))
+        newest_first = client.history(namespace, name, authors=True)
+        versions = list(islice(newest_first, min(limit + 1, sys.maxsize)))
     if not versions:
         message = (
             f"the key {escaped(key)!r} does not exist, and this node has no old versions of it"
@@ -83,15 +84,6 @@ def history(
             say("There are older versions. Use a higher --limit.")
     if remark := _why_authors_are_missing(versions):
         say(remark)
-
-
-def _versions(client: Client, namespace: str, key: str, count: int) -> list[PastVersion]:
-    try:
-        return list(islice(client.history(namespace, key, authors=True), count))
-    except RequestFailed as error:
-        if error.code != "bad_query":  # a node of release 0.2 does not know the parameter
-            raise
-    return list(islice(client.history(namespace, key), count))
 
 
 def _why_authors_are_missing(versions: list[PastVersion]) -> str:

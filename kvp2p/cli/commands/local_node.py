@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from msgspec import structs
-
 from kvp2p.cli.deploy import FILES, path_of
 from kvp2p.cli.options.local_node import (
     Advertise,
@@ -33,10 +31,9 @@ from kvp2p.cli.options.local_node import (
 )
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.cli.session import Json, Yes
-from kvp2p.client import OutboxSummary
 from kvp2p.core.errors import JoinUnconfirmed
 from kvp2p.net.tls.names import advice_on_missing
-from kvp2p.schema.status.edges import SAVE_OUTBOX, format_outbox
+from kvp2p.schema.status.edges import SAVE_OUTBOX
 from kvp2p.schema.status.wording import format_size
 from kvp2p.tools.failures import INTERRUPTED, REFUSED, UNFINISHED, UNKNOWN, Failure, usage
 from kvp2p.tools.output import (
@@ -80,16 +77,11 @@ def _create_after_question(
 ) -> Created:
     """Create an edge. If it replaces one that may have queued writes, warn and ask first."""
     try:
-        created = create(wait=wait)
+        return create(wait=wait)
     except JoinUnconfirmed as warning:
         wait.asks_first = wait.may_be_admitted = False
         say(f"Warning: {warning}")
         say(SAVE_OUTBOX)
-    else:
-        left = created.replaced_outbox  # a member of 0.2 does not ask first
-        if left and (writes := format_outbox(OutboxSummary(**structs.asdict(left)))):
-            say(f"Warning: the old {name} has reported queued writes: {writes}. {SAVE_OUTBOX}")
-        return created
     if not is_confirmed:
         confirm(f"Replace {name} for good?", "nothing was replaced")
     return create(wait=wait)

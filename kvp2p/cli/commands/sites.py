@@ -7,7 +7,6 @@ differ, so it can be repeated. If it stops early, it says which of them it has w
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
@@ -69,17 +68,6 @@ class _Change(NamedTuple):
     def action(self) -> str:
         return "create" if self.before is None else "remove" if self.after is None else "change"
 
-    @property
-    def concerns_queue(self) -> bool:
-        """Whether the request must name that right. Members of 0.1.0 reject its field."""
-        return any(rights.queue for rights in (self.before, self.after) if rights)
-
-    @property
-    def write_prefixes(self) -> dict[str, list[str]] | None:
-        """That field of the request, or None if it needs none. Members of 0.2 reject it."""
-        is_needed = any(rights.write_prefixes for rights in (self.before, self.after) if rights)
-        return prefix_lists(self.after.write_prefixes) if is_needed and self.after else None
-
 
 @with_session
 def grant(
@@ -120,7 +108,7 @@ def grant(
     _require_valid(name, after := before.joined(added))
     withdrawn = withdrawn_rights(before, after, namespaces)
     confirm_withdrawal({name: withdrawn}, yes=yes)
-    with _naming_the_upgrade(), session.client() as client:
+    with session.client() as client:
         site = client.grant_to_site(
             name,
             read=added.read,
@@ -163,15 +151,14 @@ def change(
         shown, (before, namespaces) = before, _read_site(session, name)
         if before == shown:  # otherwise the site has changed while the question was open
             break
-    step = _Change(name, before, rights)
-    with _naming_the_upgrade(), session.client() as client:
+    with session.client() as client:
         site = client.set_site(
             name,
             read=rights.read,
             write=rights.write,
             write_only=rights.write_only,
-            queue=rights.queue if step.concerns_queue else None,
-            write_prefixes=step.write_prefixes,
+            queue=rights.queue,
+            write_prefixes=prefix_lists(rights.write_prefixes),
         )
     _print_site(session, site, _unmatched(namespaces, [rights]), withdrawn)
     if not session.as_json and before not in (NO_RIGHTS, rights):
@@ -332,8 +319,7 @@ def import_sites(
         }
         if confirm_withdrawal(withdrawn, yes=yes):
             _require_unchanged(session, present)
-        with _naming_the_upgrade():
-            _apply(session, changes)
+        _apply(session, changes)
         granted = {step.name: step.after for step in changes if step.after}
         warn_of_risks(session, granted, namespaces)
     kept = [] if prune else [site.name for site in absent]
@@ -356,20 +342,6 @@ def import_sites(
     same = len(names) - len(changes)
     verb = "Would write" if dry_run else "Wrote"
     say(f"{verb} {counted(len(changes), 'site')}; {same} without a difference.")
-
-
-@contextmanager
-def _naming_the_upgrade() -> Iterator[None]:
-    """Explain why a member of an earlier release refuses a right, or `grant`."""
-    try:
-        yield
-    except Failure as failure:
-        # The commands have checked all other fields.
-        if failure.message.startswith(("unknown field", "sites must be")):
-            failure.advice = "For this right, upgrade all members and run `kvp2p cluster finalize`."
-        elif failure.code == "route_not_found":
-            failure.advice = "Ask a member of 0.3.0 or later, or name all rights with `site set`."
-        raise
 
 
 def _as_in_file(rights: Rights | None) -> dict[str, object] | None:
@@ -444,8 +416,8 @@ def _batches(changes: Iterable[_Change]) -> Iterator[list[NamedSiteRequest]]:
             rights.read,
             rights.write,
             rights.write_only,
-            rights.queue if step.concerns_queue else msgspec.UNSET,
-            msgspec.UNSET if step.write_prefixes is None else step.write_prefixes,
+            rights.queue,
+            prefix_lists(rights.write_prefixes),
             name=step.name,
         )
         for step in changes

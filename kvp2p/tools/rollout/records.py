@@ -72,7 +72,7 @@ class StageRecord(MapStruct, frozen=True, kw_only=True):
     `rollout` and `owner` are random: one for the whole rollout, and one for each of its processes.
     `files` is the digest of the directory, and `plan` that of the saved plan, or "". `stages` and
     `reports` are ids of namespaces. `changed` is a version of this key from which on the
-    change was whole. Releases before 0.3.0 lack the last three fields, and drop them.
+    change was whole. A record from before release 0.3.0 lacks the last three fields.
     """
 
     format: Literal[1] = field(name="format")

@@ -4,7 +4,7 @@ Decides:
 * The report of a site counts only for the stages that this site holds. A removed site holds none.
 * A report without a site counts for all stages, unless the rollout demands sites.
 * While no site has a write prefix for the reports, a key such as `eu/till-1` has a site only if
-  `eu` is a site that uses them. Machines of 0.2 may have such names.
+  `eu` is a site that uses them. A machine at a member may have such a name.
 Keeps true:
 * Only the key decides, because members check who writes it. A value can claim anything.
 * No rollout begins or continues while a site may write a report without its own name.
@@ -29,7 +29,6 @@ from kvp2p.tools.sync.reports import parse_report, site_in
 if TYPE_CHECKING:
     from kvp2p.client.client import Client
 
-_CANNOT_ANSWER: Final = ("route_not_found", "member_required")  # a member of 0.2, or an edge
 _DELETES_MAX: Final = 20  # in the advice; a forger may have written any number of reports
 
 
@@ -56,14 +55,14 @@ class ReportScope:
 
 
 def sites_of(client: Client, namespace: str) -> list[SiteAccess] | None:
-    """Return the sites with a right in a namespace, or None if the node cannot know them.
+    """Return the sites with a right in a namespace, or None at an edge, which cannot know them.
 
     This needs no leader, so it never delays the watch over a stage.
     """
     try:
         return client.namespace_sites(namespace)
     except RequestFailed as error:
-        if error.code not in _CANNOT_ANSWER:
+        if error.code != "member_required":
             raise
         return None
 
@@ -93,7 +92,7 @@ def require_own_prefixes(client: Client, reports: str) -> None:
     """Refuse unless members check that each site writes only its own reports."""
     if (sites := sites_of(client, reports)) is None:
         message = "this node cannot say which sites may write reports"
-        raise Failure(REFUSED, "refused", message, "Ask a member of 0.3.0 or later.")
+        raise Failure(REFUSED, "refused", message, "Ask a member.")
     if not (forgers := possible_forgers(sites)):
         return
     found = client.find_namespace(reports)

@@ -115,7 +115,7 @@ class StageHealth:
                     self._running_since.setdefault(name, time.monotonic())
 
     def _read_scopes(self, stages: Collection[Stage]) -> None:
-        """Ask which sites hold some stages now. A member of 0.2 changes no scope."""
+        """Ask which sites hold some stages now. An edge cannot say, and changes no scope."""
         if not (self._scopes and stages):
             return
         self._scopes_read_at = time.monotonic()

@@ -53,8 +53,7 @@ class SyncReport(MapStruct, frozen=True):
     `process` is random, and new at each start. `sync --once` has none.
     `last_refusal` is for the console: the undo of a rollout ends a refusal within a second.
 
-    After a clean end, `ended` replaces `running`. So no later roll call waits for the machine, not
-    even one of an earlier release.
+    After a clean end, `ended` replaces `running`. So no later roll call waits for the machine.
     """
 
     running: dict[str, str | None] = field(name="running")
@@ -98,7 +97,7 @@ class Reporter:
         self._namespace = namespace
         self._name = name
         self._key = name  # until an edge names its site
-        self._last_key = name  # at the start, that of an earlier process of 0.2
+        self._last_key: str | None = None  # of the last report that was stored
         self._lifetime_s = lifetime_s
         self._report: SyncReport | None = None
         self._is_due = threading.Event()
@@ -164,6 +163,6 @@ class Reporter:
     def _delete_moved_report(self) -> None:
         """A report under an earlier key would look like a silent machine."""
         last, self._last_key = self._last_key, self._key
-        if last != self._key:
+        if last is not None and last != self._key:
             with suppress(RequestFailed, OutcomeUnknown):  # it then expires
                 self._client.delete(self._namespace, last)

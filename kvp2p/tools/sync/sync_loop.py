@@ -44,7 +44,7 @@ def reporter_for(
     """Return the reporter for the options, if there are any. Its client closes with `stack`."""
     if options is None:
         return None
-    # A client of its own. One that has written would make its reads wait for that write.
+    # A client of its own, which tries each node only once: the reporter retries by itself.
     writer = stack.enter_context(session.client())
     name = options.name or f"{socket.gethostname()}:{directory.path}"
     return Reporter(writer, options.namespace, name, options.lifetime_s)

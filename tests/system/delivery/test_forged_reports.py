@@ -177,10 +177,9 @@ def test_unwanted_and_large_values_take_no_room(
     wait_until(lambda: mirror.snapshot() == {"berlin/b": b"2"})
 
 
-def test_machine_takes_its_report_along_to_its_site(fleet: Fleet, cluster: EdgeCluster) -> None:
+def test_report_behind_an_edge_has_the_name_of_its_site(fleet: Fleet, cluster: EdgeCluster) -> None:
     fleet.kv.set_site("kiel", read=[stage := fleet.namespace(OLD)], write_only=[fleet.health])
     edge = cluster.join_edge("kiel-1", site="kiel")
-    fleet.kv.put(fleet.health, "till", msgspec.json.encode(SyncReport({stage: None})))  # as 0.2
     options = ("--to", "till", "--once", "--url", edge.url, "--reports", fleet.health)
     for name in ("till", "kiel/own"):
         fleet.run("sync", stage, *options, "--name", name, "--report-lifetime", 600)

@@ -187,7 +187,7 @@ def test_debian_tree_follows_changes_in_place_and_a_bad_one_is_undone(
         machine = fleet.machine("nginx", space, "--in-place", *hooks)
         for number in range(20):
             change_to(f"return 200 {number}")
-            wait_until(lambda text=b"%d" % number: get(port, "/api")[1] == text)  # type: ignore[misc]
+            wait_until(lambda text=b"%d" % number: get(port, "/api")[1] == text)
         good = files_in(tree)
         change_to("retrun 200 bad")
         machine.wait_for('unknown directive "retrun"')

@@ -141,9 +141,9 @@ def test_late_upload_of_a_paused_rollout_is_refused_after_the_undo(fleet: Fleet,
 
 
 @pytest.mark.exhaustive
-def test_release_0_1_0_serves_rollouts_also_when_its_leader_dies(short_tmp_path: Path) -> None:
+def test_release_before_serves_rollouts_also_when_its_leader_dies(short_tmp_path: Path) -> None:
     """In a copy without the history, the nodes run the working tree."""
-    checkout = checkout_of("0.1.0") if has_history() else None
+    checkout = checkout_of("0.3.0") if has_history() else None
     with running_cluster(3, checkout=checkout) as cluster, ExitStack() as stack:
         fleet = Fleet(",".join(cluster.urls), cluster.token, short_tmp_path, stack)
         roll_out_bad_and_good(fleet)

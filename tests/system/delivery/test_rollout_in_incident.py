@@ -297,9 +297,9 @@ def test_status_shows_an_invalid_record_beside_the_other_stages(fleet: Fleet) ->
 
 
 @pytest.mark.exhaustive
-def test_release_0_2_and_this_one_take_over_from_each_other(fleet: Fleet) -> None:
+def test_release_before_and_this_one_take_over_from_each_other(fleet: Fleet) -> None:
     """In a copy without the history, both are the working tree."""
-    released = (python_of(checkout_of("0.2.1") if has_history() else None), "-m", "kvp2p")
+    released = (python_of(checkout_of("0.3.0") if has_history() else None), "-m", "kvp2p")
     _, closes = tills(fleet, stage := fleet.namespace(OLD), "stays", "closes")
     options = ("--to", "older", "--reports", fleet.health, "--name", "older")
     fleet.start("sync", stage, *options, program=released)

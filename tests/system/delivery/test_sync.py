@@ -278,7 +278,7 @@ def test_reader_never_sees_a_part_of_an_atomic_write(fleet: Fleet) -> None:
     def write() -> None:
         for number in range(1, 51):
             fleet.kv.write(space, [KeyPut(name, f"{number} " * 9_000) for name in names])
-            wait_until(lambda wanted=number: seen == wanted)  # type: ignore[misc]
+            wait_until(lambda wanted=number: seen == wanted)
 
     seen = 0
     with ThreadPoolExecutor() as threads:

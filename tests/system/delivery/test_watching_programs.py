@@ -103,7 +103,7 @@ def test_traefik_follows_changes_and_a_broken_route_fails_its_rollout(
             changes = [KeyPut(f"{number // 2}.yml", route(str(number)))]
             gone = [] if number % 2 else [KeyDelete(f"{number // 2 - 1}.yml")]
             fleet.kv.write(space, [*changes, *gone])
-            wait_until(lambda new=number: routes(new - 1, new, "shop") == [404, 200, 200])  # type: ignore[misc]
+            wait_until(lambda new=number: routes(new - 1, new, "shop") == [404, 200, 200])
 
         def is_refused() -> bool:
             assert routes("refused") == [404]

@@ -18,7 +18,7 @@ def writer(name: str, *prefixes: str) -> SiteAccess:
     [
         (["paris/"], True, []),
         (["paris/"], False, WITHOUT_SITE),
-        ([], False, ["removed/till", *WITHOUT_SITE]),  # a machine of 0.2 may have this name
+        ([], False, ["removed/till", *WITHOUT_SITE]),  # a machine at a member may have this name
     ],
 )
 def test_report_of_a_site_counts_only_if_that_holds_the_stage(
