@@ -1,12 +1,11 @@
-"""The command line `kvp2p`.
+"""The command line `kvp2p`. It reads options, calls the client or a tool, and prints.
 
-`main.py` finds a command in `command_table.py`, and runs it. `failures.py` has the exit codes.
+A command is a function: its signature declares the options, and its docstring is the help page.
+`main.py` finds it in `command_table.py`, and `parameters.py` describes it to click. The work of
+`import`, `sync`, `rollout` and `worker` is in `tools/`, and so are the exit codes (`failures.py`).
 
     commands/  one function for each command; no module imports these
     options/   the arguments and options that several commands share
-    admin/     what the commands for operators share: members, grants, object stores
-    bulk/      the work of `import`, `export` and `undo`
-    delivery/  the work of `sync`, `run` and `rollout`
-    workers/   the work of `dev` and `worker`
+    admin/     what the commands for operators share: members, grants, object stores, backups
     deploy/    the files that `deploy` prints
 """

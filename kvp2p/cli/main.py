@@ -1,5 +1,8 @@
 """The program `kvp2p`: how it finds and runs a command, and how it reports errors.
 
+A short command spends most of its time on imports. So the commands are loaded lazily: click sees
+only their names, until one is chosen. Each error ends here, and becomes a message and an exit code.
+
 Decides: results go to stdout, remarks and errors to stderr.
 Keeps true: errors are one sentence, never a traceback. With --json, an error is also a JSON
 document on stdout. Arguments are UTF-8, like the output, whatever the locale is. No command

@@ -2,7 +2,7 @@
 
 Keeps true: a command exits with 4 when a write was sent but not confirmed, and only then [I10].
 After Ctrl-C, it exits with 4 if a write may have been sent, and with 130 otherwise.
-In and out: commands raise `Failure`; `main.py` prints it.
+In and out: commands and tools raise `Failure`; `cli/main.py` prints it.
 """
 
 from typing import Final, NoReturn

@@ -1,6 +1,7 @@
 """`kvp2p export`: copy a namespace to a file in Cloudflare's bulk format.
 
-Decides: which options fit together, and which source they name. `bulk/` does the work.
+Decides: which options fit together, and which source they name. `tools/bulk/export.py` reads
+a node, and `admin/store_export.py` a backup or an archive.
 """
 
 from __future__ import annotations

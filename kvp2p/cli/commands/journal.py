@@ -2,7 +2,7 @@
 
 Keeps true: only --discard removes rows. A list or an export fails if a journal changes meanwhile.
 In and out: one request for each slice of a journal (see `http/api/admin/journal.py`).
-`bulk/journal_export.py` makes the files.
+`tools/bulk/journal_export.py` makes the files.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""`kvp2p undo`: bring keys back to an earlier state. `bulk/undo.py` has the steps."""
+"""`kvp2p undo`: bring keys back to an earlier state. `tools/bulk/undo.py` has the steps."""
 
 from __future__ import annotations
 

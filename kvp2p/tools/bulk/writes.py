@@ -1,5 +1,10 @@
 """Sends many writes to one namespace: for `kvp2p import`, `undo` and `delete --prefix`.
 
+One request for each key would be too slow, and all at once would overload the node. So this is a
+pipeline with a bounded window: small writes share a batch, a few requests are in flight at a time,
+and the rest wait on the disk. Each answer is counted, so a run that ends early can say how far it
+came.
+
 Decides: which writes share a request, how many requests are in flight, and after which errors no
 more are sent. Callers pass the writes in the order of their keys. Then a request changes few pages
 of a store, and not one or two for each key.

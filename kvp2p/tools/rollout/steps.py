@@ -1,5 +1,9 @@
 """The course of a rollout: claim all stages, change one after the other, and finish or undo.
 
+No write is atomic across namespaces, so a rollout is a saga: a series of steps, each with a step
+that compensates it. A stage saves its old values, changes, and is watched for the time of the bake.
+If one fails, all stages so far get their old values back.
+
 Decides: when the check runs, and which of its failures count.
 Keeps true:
 * A check that has failed before a change never fails that change. The stage stays as it is, unless

@@ -1,5 +1,9 @@
 """The steps of `kvp2p sync` for each state of the keys: build, check, switch, check, reload.
 
+A bad state must not stay in front of a program. So each one is tried like a deployment with a
+rollback: the new files are built aside, and switched in. The user's check and reload then judge
+them. If either fails, the last good files return, and the state is *refused*.
+
 Decides:
 * When a refused state is tried again. It is not if it was shown, and the old state then worked: the
   program would see the bad files again. All other causes may pass, such as a full disk.

@@ -1,5 +1,9 @@
 """Keeps one release running on a socket, for `kvp2p dev` and `kvp2p worker serve`.
 
+workerd loads its code only at its start, but a deployment must lose no request. So this is a
+blue-green deployment on one machine: a small proxy keeps the socket, and switches from the process
+of the old release to that of the new one when it is ready. A thread supervises all processes.
+
 Decides:
 * The *front* is a workerd that has the socket. A release runs in another one, in one of two slots.
 * A new release starts beside the old one. Then the front switches, and the old one drains.

@@ -1,5 +1,9 @@
 """The directory of `kvp2p sync`: which files are its own, and the steps of a switch.
 
+A switch changes many files, and the machine may crash at any point. So it uses an undo log: before
+the first file changes, a record on the disk says how to bring the old files back. That is the *way
+back*. The next start reads the record, and takes an unchecked switch back, or repeats its reload.
+
 A layout shows the files. Its *own folder* has the record, and contents under plain numbers:
 
     lock, record      the record is a `DirectoryRecord`
