@@ -1,4 +1,4 @@
-"""The public interface of kvp2p as facts, so that a test can compare it with that of each release.
+"""The public interface of kvp2p as facts, so that a test can compare it with the release before.
 
 `scripts/save_interface` saves them in `tests/releases/RELEASE/interface/`, one file for each part.
 

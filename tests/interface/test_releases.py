@@ -1,4 +1,4 @@
-"""The present interface keeps the promises of each release."""
+"""The present interface keeps the promises of the release before."""
 
 import json
 from pathlib import Path
@@ -13,10 +13,6 @@ from tests.interface.main import PARTS, RELEASES, save
 # limit of a message may rise with a new cluster version. Never edit the files of a release.
 ACCEPTED = frozenset(
     {
-        # Only a store of format 3 has the new fields, and 0.2 cannot open it. Without them, the
-        # bytes are those of 0.2 (`short_array`), as the saved records of the releases show.
-        "outbox message: fields was 6, and is now 9",
-        "outbox record: fields was 2, and is now 4",
         # The ninth is written only from cluster version 4 on, when 0.3 cannot open the store.
         "outbox message: fields was 8, and is now 9",
         # They stopped at a page with the exit code 0, so a script took a part for all.

@@ -6,17 +6,13 @@ must be read back comes from what it has sent, and not from what the nodes retur
 
 import argparse
 import json
-import lzma
 import shutil
-import socket
 import sys
-import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
-from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,14 +24,15 @@ from kvp2p.server.offline.data_directory import create_cluster, create_edge, cre
 from kvp2p.version import __version__
 from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
+from scripts.programs.other_commits import checkout_of
 from tests.releases import saved_files
+from tests.releases.save_tools import files_of_tools
 from tests.releases.saved_files import CHECKSUMS, EDGES, HOST, MEMBERS, OBJECT_URLS, described
 from tests.system.cluster.rig import free_ports, kvp2p_at
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until
 
 YEAR_2200: Final = 7_258_118_400
-BYTES_MAX: Final = 700_000  # each release adds this much to the repository
 MASTER_KEY: Final = "file:../master.key"
 ARCHIVE_KEY: Final = "a1" * 32
 COPIED: Final = ("tests/core/wire/saved_messages.txt", "tests/store/saved_records.txt")
@@ -267,22 +264,6 @@ def _files_in(folder: Path) -> Iterator[Path]:
             yield from (folder / name).glob(pattern)
 
 
-def _packed(folder: Path) -> bytes:
-    plain = BytesIO()
-    with tarfile.open(None, "w", plain) as tar:
-        for path in sorted(_files_in(folder)):
-            member = tarfile.TarInfo(str(path.relative_to(folder)))
-            member.size = path.stat().st_size
-            tar.addfile(member, BytesIO(path.read_bytes()))
-    # A short name would occur by chance.
-    for private in (str(folder), str(ROOT), str(Path.home()), socket.gethostname()):
-        is_telling = len(private) > 4 and private != "localhost"
-        assert not (is_telling and private.encode() in plain.getvalue()), f"a file has {private}"
-    packed = lzma.compress(plain.getvalue())
-    assert len(packed) <= BYTES_MAX, f"the files have {len(packed)} bytes; the limit is {BYTES_MAX}"
-    return packed
-
-
 def _run_cluster() -> tuple[bytes, dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="kvp2p-") as name:
         with ExitStack() as stack:
@@ -297,7 +278,8 @@ def _run_cluster() -> tuple[bytes, dict[str, Any]]:
         for node in cluster.nodes.values():
             with Replica(node.directory) as replica:
                 assert replica.get("menu", "last") == b"write"
-        return _packed(Path(name)), cluster.expected
+        folder = Path(name)
+        return saved_files.packed(folder, _files_in(folder), private=folder), cluster.expected
 
 
 def refusal(release: str, *, replaces: bool) -> str:
@@ -311,22 +293,50 @@ def refusal(release: str, *, replaces: bool) -> str:
     return ""
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/save_bytes", description=__doc__)
-    parser.add_argument("--replace", action="store_true", help="if it is not released yet")
-    if reason := refusal(__version__, replaces=parser.parse_args().replace):
-        sys.stderr.write(reason + "\n")
-        return 1
+def _save_stores() -> None:
     packed, expected = _run_cluster()
     target = saved_files.saved_folder(__version__)
-    target.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(target, ignore_errors=True)
+    target.mkdir(parents=True)
     (target / saved_files.FILES).write_bytes(packed)
     (target / saved_files.EXPECTED).write_text(json.dumps(expected, indent=1) + "\n")
     for copied in COPIED:
         shutil.copy(ROOT / copied, target)
     kept = [line for line in CHECKSUMS.read_text().splitlines() if f" {__version__}/" not in line]
     CHECKSUMS.write_text("\n".join([*kept, *saved_files.checksum_lines(__version__), ""]))
-    sys.stdout.write(f"Saved {len(packed)} bytes in {target.relative_to(ROOT)}\n")
+
+
+def add_files_of_tools(release: str, checkout: Path | None) -> None:
+    """Save the files that a release lacks. Its other files and their checksums stay."""
+    with tempfile.TemporaryDirectory(prefix="kvp2p-") as folder:
+        files = files_of_tools(release, checkout, Path(folder))
+    lines = CHECKSUMS.read_text().splitlines()
+    for name, content in files.items():
+        path = saved_files.saved_folder(release) / name
+        if not any(line.endswith(f" {release}/saved/{name}") for line in lines):
+            path.write_bytes(content)
+            lines += [line for line in saved_files.checksum_lines(release) if line.endswith(name)]
+    CHECKSUMS.write_text("\n".join([*sorted(lines, key=lambda line: line.split()[1]), ""]))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/save_bytes", description=__doc__)
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--replace", action="store_true", help="if it is not released yet")
+    choice.add_argument(
+        "--add-to",
+        choices=saved_files.RELEASES,
+        help="only add the files of tools that an earlier release lacks, with its own code",
+    )
+    options = parser.parse_args()
+    release = options.add_to or __version__
+    if not options.add_to:
+        if reason := refusal(release, replaces=options.replace):
+            sys.stderr.write(reason + "\n")
+            return 1
+        _save_stores()
+    add_files_of_tools(release, checkout_of(release) if options.add_to else None)
+    sys.stdout.write(f"Saved in {saved_files.saved_folder(release).relative_to(ROOT)}\n")
     return 0
 
 

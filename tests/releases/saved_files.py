@@ -2,19 +2,26 @@
 
 import json
 import lzma
+import socket
 import tarfile
+from collections.abc import Iterable
 from hashlib import sha256
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
 from kvp2p.client import Found, KeyInfo
 from kvp2p.runtime.config import CONFIG_FILE, edit_settings
+from scripts.programs import ROOT
 from tests.system.cluster.rig import free_ports
 
 FOLDER: Final = Path(__file__).parent
 CHECKSUMS: Final = FOLDER / "checksums.txt"
 FILES: Final = "files.tar.xz"
 EXPECTED: Final = "expected.json"
+TOOLS: Final = "tools.tar.xz"
+OUTBOX: Final = "outbox.json"
+BYTES_MAX: Final = 700_000  # each release adds this much to the repository
 RELEASES: Final = sorted(path.parent.name for path in FOLDER.glob("*/saved"))
 
 MEMBERS: Final = ("member", "encrypted-member")
@@ -23,6 +30,13 @@ EDGES: Final = ("edge", "encrypted-edge")
 HOST: Final = "127.0.0.201"
 # The working directory of a node is its data directory. So these URLs name no folder of a machine.
 OBJECT_URLS: Final = {name: f"file:///proc/self/cwd/{name}" for name in ("archive", "bucket")}
+
+# The content of TOOLS. The saved files of all releases have these values, so they never change.
+STAGES: Final = ("canary", "rest")
+OLD_FILES: Final = {"changed": "old", "deleted": "old", "kept": "same"}
+NEW_FILES: Final = {"added": "new", "changed": "new", "kept": "same"}
+VARIABLES: Final = {"APP_CITY": "Köln", "APP_EMPTY": ""}
+RUN_OPTIONS: Final = ("settings", "--prefix", "env/", "--allow", "APP_*")
 
 
 def saved_folder(release: str) -> Path:
@@ -37,9 +51,31 @@ def checksum_lines(release: str) -> list[str]:
     ]
 
 
-def unpack(release: str, folder: Path) -> dict[str, Any]:
+def releases_with(file: str) -> list[str]:
+    """Return the releases that have a saved file."""
+    return [release for release in RELEASES if (saved_folder(release) / file).exists()]
+
+
+def packed(folder: Path, paths: Iterable[Path], *, private: Path) -> bytes:
+    """Return a compressed tar of files in a folder. None may name `private`, or this machine."""
+    plain = BytesIO()
+    with tarfile.open(None, "w", plain) as tar:
+        for path in sorted(paths):
+            member = tarfile.TarInfo(str(path.relative_to(folder)))
+            member.size = path.stat().st_size
+            tar.addfile(member, BytesIO(path.read_bytes()))
+    # A short name would occur by chance.
+    for name in (str(private), str(ROOT), str(Path.home()), socket.gethostname()):
+        is_telling = len(name) > 4 and name != "localhost"
+        assert not (is_telling and name.encode() in plain.getvalue()), f"a file has {name}"
+    content = lzma.compress(plain.getvalue())
+    assert len(content) <= BYTES_MAX, f"{len(content)} bytes; the limit is {BYTES_MAX}"
+    return content
+
+
+def unpack(release: str, folder: Path, file: str = FILES) -> dict[str, Any]:
     """Write the files of a release into a folder. Return what must be read back."""
-    with lzma.open(saved_folder(release) / FILES) as stream, tarfile.open(None, "r", stream) as tar:
+    with lzma.open(saved_folder(release) / file) as stream, tarfile.open(None, "r", stream) as tar:
         for member in tar:
             content = tar.extractfile(member)
             assert content is not None, "it has only files"

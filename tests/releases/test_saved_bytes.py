@@ -15,7 +15,11 @@ from kvp2p.core.errors import KvError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
 from kvp2p.core.state.namespace_table import NamespaceTable
 from kvp2p.runtime.tokens.url_tokens import UrlTokenClaims, parse_url_token
+from kvp2p.server.offline.backup import make_backup
+from kvp2p.server.offline.encrypt_node import encrypt_node
+from kvp2p.server.offline.restore_backup import restore_backup
 from kvp2p.store.checks.scrub import scrub
+from kvp2p.store.compaction import compact_store
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads import replica as reads
 from kvp2p.store.reads.key_history import versions_of
@@ -116,14 +120,16 @@ def test_each_record_is_decoded_and_encoded_to_the_same_bytes(release: str) -> N
         assert example.encode(record) == raw, name
 
 
+@pytest.mark.parametrize("is_migrated", [False, True])
 @pytest.mark.parametrize("name", [*MEMBERS, *EDGES])
 def test_store_of_a_stopped_node_has_its_keys_history_and_log(
-    saved: Saved, release: str, name: str
+    saved: Saved, release: str, name: str, *, is_migrated: bool
 ) -> None:
     node = saved.folder / name
     expected = saved.expected
-    with LmdbStore.open(node / "store") as store:
-        upgrade_store(store)
+    if is_migrated:
+        with LmdbStore.open(node / "store") as store:
+            upgrade_store(store)
     assert scrub(node / "store", on_found=print, is_consistent=True).damaged == 0
     with Replica(node) as replica:
         saved.assert_keys(replica, ["menu", "features"])
@@ -154,6 +160,20 @@ def test_store_of_a_stopped_node_has_its_keys_history_and_log(
             hidden = NamespaceId(bytes.fromhex(expected["hidden_namespace"]))
             assert list(NamespaceTable().following(txn).hidden) == [hidden]
             assert txn.row(hidden, b"kept") is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [MEMBERS[0], EDGES[0]])
+def test_stopped_node_is_compacted_encrypted_and_backed_up_in_its_own_format(
+    saved: Saved, name: str
+) -> None:
+    node = saved.folder / name
+    compact_store(node / "store")
+    encrypt_node(node, f"file:{saved.folder}/master.key")
+    made = make_backup(node, saved.folder / "later.backup")
+    assert made.manifest.cluster_version == saved.expected["cluster_version"]
+    with Replica(restore_backup(made.file, saved.folder / "new").directory) as replica:
+        saved.assert_keys(replica, ["menu", "features"])
 
 
 def iter_until_ready(changes: Iterator[Any]) -> Iterator[Any]:

@@ -1,4 +1,4 @@
-"""This release encodes the messages of each release as that release did, or appends fields."""
+"""This release encodes the messages of the release before as that did, or appends fields."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -11,7 +11,7 @@ from kvp2p.core.edges import messages as edges
 from kvp2p.core.edges.packing import unpack
 from kvp2p.runtime.ipc.messages import SOCKET_VERSION, Hello
 from tests.core.wire.test_saved_messages import FORMATS
-from tests.releases.saved_files import RELEASES, saved_folder
+from tests.releases.saved_files import releases_with, saved_folder
 
 # The arrays of the protocols whose messages may grow. A signed one begins with its edge protocol.
 ARRAY_OF: Final[dict[str, Callable[[bytes], Any]]] = {
@@ -35,7 +35,7 @@ def is_kept(protocol: str, saved: bytes) -> bool:
     return bool(ARRAY_OF[protocol](encoded)[: len(before)] == before)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", releases_with("saved_messages.txt"))
 def test_each_message_keeps_its_fields(release: str) -> None:
     text = (saved_folder(release) / "saved_messages.txt").read_text()
     lines = [line.split(" ", 2) for line in text.splitlines()]

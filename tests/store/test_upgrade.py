@@ -34,7 +34,7 @@ from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.records import with_checksums
 from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
 from kvp2p.store.tables.upgrade_steps import UPGRADE_STEPS
-from kvp2p.version import CLUSTER_VERSIONS, VersionRange, __version__
+from kvp2p.version import CLUSTER_VERSIONS, __version__
 from tests.store.disk_shim import shim_environment
 from tests.store.successor import ADDS_TABLE, RELEASE, REWRITES_ROWS, ROWS_PER_SLICE
 from tests.store.test_saved_records import EXAMPLES
@@ -263,18 +263,3 @@ def test_edge_runs_on_a_newer_cluster_version_and_a_member_does_not(node: Path) 
         upgrade.require_runnable(store)
         upgrade.upgrade_store(store)
     assert stored_format(node) == before
-
-
-def test_store_that_is_too_old_is_refused_with_the_next_step(
-    node: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (upgrade, store_format):
-        monkeypatch.setattr(module, "CLUSTER_VERSIONS", VersionRange(98, 99))
-    version = CLUSTER_VERSIONS.newest
-    message = f"version {version}, .* only 98 to 99. First run .* both {version} and 98, and run"
-    with pytest.raises(StoreVersionError, match=message):
-        Replica(node)
-    with LmdbStore.open(node / "store") as store:
-        with pytest.raises(StoreVersionError, match=message):
-            upgrade.require_runnable(store)
-        assert upgrade.format_of(store).version == version

@@ -38,7 +38,7 @@ UPGRADE_STEPS: Final[dict[int, UpgradeStep]] = {
     ),
     3: UpgradeStep(oldest_reader=1, tables=(str(OutboxTable.KEPT),)),
     # The rows that the history has stay where they are (`history_shares.py`).
-    SHARES_CLUSTER_VERSION: UpgradeStep(oldest_reader=1),
+    SHARES_CLUSTER_VERSION: UpgradeStep(oldest_reader=3),
 }
 
 

@@ -15,7 +15,6 @@ from kvp2p.store.tables.layout import HISTORY, ROWS
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from scripts.programs.cluster.node import Node
-from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import choose_voters, exchange, kvp2p_at, running_cluster
 from tests.system.disks.nodes import cluster_with_things, damage_of, new_key
 from tests.system.disks.test_scrub_of_a_running_node import scrub
@@ -89,20 +88,14 @@ def test_no_request_reaches_the_records(cluster: EdgeCluster) -> None:
 
 
 @pytest.mark.exhaustive
-def test_edges_of_all_releases_get_no_record_and_work_as_before(cluster: EdgeCluster) -> None:
+def test_edges_get_no_record(cluster: EdgeCluster) -> None:
     cluster.admin.set_site("all", read=["*", RESERVED], queue=["menu"])
-    checkout = checkout_of("0.2.0") if has_history() else None
-    old = cluster.join_edge("edge-old", site="all", checkout=checkout)
     new = cluster.join_edge("new", site="all")
     before = int(cluster.admin.get("menu", "sold") or 0)
     QueuingShop(cluster, new).queue("POST", "/v1/menu", SALE, KV_Idempotency_Key="queued")
     assert sell(new, "direct") == (200, False)
-    assert sell(old, "older")[0] == (400 if checkout else 200)
-    QueuingShop(cluster, old).increment("sold")
-    total = b"%d" % (before + (3 if checkout else 4))
-    for edge in (old, new):
-        wait_until(lambda edge=edge: edge.ask("GET", "/v1/menu/sold").body == total)
-        assert (records_at(edge), edge.status()["problems"]) == ([], [])
+    wait_until(lambda: new.ask("GET", "/v1/menu/sold").body == b"%d" % (before + 2))
+    assert (records_at(new), new.status()["problems"]) == ([], [])
     cluster.admin.wait("menu")
 
 
