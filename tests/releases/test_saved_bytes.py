@@ -98,6 +98,23 @@ def test_saved_bytes_are_unchanged() -> None:
     assert "0.1.0" in RELEASES
 
 
+def test_release_runs_beside_the_minor_release_before_and_no_earlier_one() -> None:
+    """After a release, the older gates may stay until a cluster version or a release is added."""
+
+    def minor(release: str) -> list[int]:
+        return [int(number) for number in release.split(".")[:2]]
+
+    before = max((name for name in RELEASES if minor(name) < minor(__version__)), key=minor)
+    expected = json.loads((saved_folder(before) / saved_files.EXPECTED).read_text())
+    version = expected["cluster_version"]
+    assert CLUSTER_VERSIONS.includes(version)
+    if ".dev" not in __version__ or CLUSTER_VERSIONS.newest > version:
+        assert CLUSTER_VERSIONS.oldest == version
+        interfaces = [path.parent.name for path in saved_files.FOLDER.glob("*/interface")]
+        kept = [*interfaces, *saved_files.releases_with("saved_messages.txt")]
+        assert min(map(minor, kept)) == minor(before)
+
+
 def test_program_replaces_no_bytes_of_a_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -214,7 +214,7 @@ def _rewrite_indexes(
 ) -> Iterator[EncryptionProgress]:
     """Rewrite the tables that are not encrypted.
 
-    After an interruption this begins again: release 0.1.0 could not continue from such a table.
+    After an interruption this begins again, because the stored progress names no such table.
     """
     for table in [name for name in store.environment.tables if name not in CONTEXTS]:
         after: bytes | None = b""

@@ -47,10 +47,7 @@ _ACTIONS: Final[dict[str, Callable[..., Any]]] = {
 
 
 def perform(checkout: Path | None, directory: Path, action: str, **parameters: object) -> Any:
-    """Perform an action on a data directory, and return its result. Raises CannotError.
-
-    Releases up to 0.2.1 join as an edge if the name of the directory begins with "e".
-    """
+    """Perform an action on a data directory, and return its result. Raises CannotError."""
     if checkout is None:
         try:
             return _ACTIONS[action](directory, **parameters)
