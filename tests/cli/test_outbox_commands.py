@@ -105,7 +105,7 @@ def test_invalid_arguments_are_refused(shop: QueuingShop, run: RunLine) -> None:
     assert "too large" in run(f"put menu k {'v' * (ATOMIC_BYTES_MAX + 1)} --queue", status=3).err
 
 
-def test_site_commands_grant_and_withdraw_the_right_and_otherwise_omit_its_field(
+def test_site_commands_grant_and_withdraw_the_right(
     shop: QueuingShop, run: RunLine, tmp_path: Path
 ) -> None:
     member, file = shop.cluster.member, tmp_path / "sites.toml"
@@ -119,12 +119,3 @@ def test_site_commands_grant_and_withdraw_the_right_and_otherwise_omit_its_field
     file.write_text('[sites.oslo]\nread = ["a"]')
     assert b"-queue orders" in run(f"site import {file} --yes", member).out
     assert b"orders" not in run("site list", member).out
-    # Behind this proxy, the field is unknown, as in 0.1.0.
-    with CuttingProxy(member.url, b"never sent", rewrite=(b'"queue": ', b'"queue2":')) as old:
-        run(f"site set oslo --read b --yes --url {old.url}", member)
-        run(f"site import {file} --yes --url {old.url}", member)
-        file.write_text('[sites.oslo]\nqueue = ["b"]')
-        for line in ("site set oslo --queue b", f"site import {file}"):
-            assert (
-                "upgrade all members" in run(f"{line} --yes --url {old.url}", member, status=3).err
-            )

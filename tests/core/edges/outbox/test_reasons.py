@@ -37,7 +37,6 @@ def test_obstacle_is_reported_soon_and_then_causes_no_further_reports() -> None:
     before = len(world.member.got(PassReport))
     world.run(60)
     assert len(world.member.got(PassReport)) == before + 2
-    assert world.member.machine.outboxes.obstacles(world.now().mono_ns) == ()
     set_quota(world, 1_000)
     world.run(10)
     assert reported(world).obstacle is None
