@@ -48,7 +48,6 @@ from kvp2p.http.api.contacts import ContactCollector
 from kvp2p.http.api.endpoints import Binding, Endpoints
 from kvp2p.http.api.guard import ApiGuard
 from kvp2p.http.api.history_metrics import history_samples
-from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.api.metrics import CERTIFICATE_EXPIRY, METRIC_HELP, TOKEN_EXPIRY, exposition
 from kvp2p.http.api.namespace_sites import SitesRoute
 from kvp2p.http.api.outbox import OutboxRoutes
@@ -69,6 +68,7 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, expiring_tokens
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.schema.admin_documents import NodeStatus
+from kvp2p.schema.routes.admin_json import RightsJson
 from kvp2p.schema.status.tokens import NAMED_MAX
 from kvp2p.store.reads.replica import Replica
 
@@ -270,17 +270,17 @@ class Api:
         except RemoteProtocolError as error:
             raise NodeUnavailable(f"the node sent invalid metrics: {error}") from error
 
-    async def own_token(self, request: Request) -> Response:  # async is required by Endpoints
+    async def own_token(self, request: Request) -> RightsJson:  # async is required by Endpoints
         """Return the token of the request, and what it may see and do."""
-        return json_response(describe_token(self._permissions, request))
+        return describe_token(self._permissions, request)
 
-    async def status(self, request: Request) -> Response:
+    async def status(self, request: Request) -> NodeStatus:
         """Return the node's status, and the totals of each namespace."""
         seen = None
         if self._replica.is_edge:
             with self._permissions.view_for_any_token(request) as (view, token):
                 seen = self._permissions.namespaces(view, token)
-        return json_response(await self._status(seen))
+        return await self._status(seen)
 
     async def _status(self, seen: Sequence[StoredNamespace] | None = None) -> NodeStatus:
         status = await self._query_node("status", NodeStatus)

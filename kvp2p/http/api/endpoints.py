@@ -1,14 +1,17 @@
 """The router of the api process: binds a handler to each row of the table of routes.
 
 Before a handler runs, `ApiGuard` admits the request, and the router checks what the row declares:
-the query parameters, and then the permission. So no body is read for a caller without it. Each
-error that a handler raises becomes a response here, and each response is logged and counted.
+the query parameters, and then the permission. So no body is read for a caller without it.
+
+A handler returns the row's type, which is sent with the row's status. If it needs headers, or has
+no JSON, it returns a whole response. Each error that it raises becomes a response here.
 """
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 
 import structlog
+from msgspec import Struct
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -18,13 +21,13 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.errors import NodeUnavailable, RequestError, StoreError
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import ApiGuard, guarded
-from kvp2p.http.api.json_responses import error_response, has_begun_write
+from kvp2p.http.api.json_responses import error_response, has_begun_write, json_response
 from kvp2p.http.consistency import is_linearizable, not_linearizable
 from kvp2p.runtime.audit.audit_log import Operation
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.routes.table import API_ROUTES, ApiRoute
 
-Handler = Callable[[Request], Awaitable[Response]]
+Handler = Callable[[Request], Awaitable[Response | Struct]]
 Binding = tuple[Handler, Operation | None]  # with its operation in the audit log
 
 _LOG = structlog.get_logger("kvp2p.api")
@@ -73,7 +76,8 @@ class Endpoints:
                 _require_known_query(request, row.query_names)
             await self._wait_if_linearizable(request)
             self._permissions.require_access(request, row.access)
-            return await handler(request)
+            found = await handler(request)
+            return found if isinstance(found, Response) else json_response(found, row.successes[0])
         except RequestError as error:
             return error_response(
                 error.code, error.message, error.limit, retry_after_s=error.retry_after_s

@@ -103,7 +103,7 @@ class OutboxRoutes:
                 )
             yield view, token
 
-    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+    async def list(self, request: Request) -> OutboxPage:  # async is required by Endpoints
         """Return a page of the writes that the query selects, and that the token may see."""
         with self._view(request) as (view, token):
             query = _parse_query(request)
@@ -118,7 +118,7 @@ class OutboxRoutes:
                 size += entry.size + len(entry.message)
                 if query.selects(entry, namespace) and _may_see(token, entry):
                     page.writes.append(self._described(token, write, entry))
-        return json_response(page)
+        return page
 
     def _described(self, token: Token, write: WriteId, entry: OutboxEntry) -> QueuedWrite:
         if state_of_entry(entry) == "waiting" and write <= self._node.readiness.judged_upto:
@@ -140,14 +140,14 @@ class OutboxRoutes:
         summary = OutboxSummary(waiting=state.waiting, failed=state.failed, age_ms=age_ms)
         return OutboxPage(edge=self._replica.node_name, summary=summary, writes=[], cursor=None)
 
-    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+    async def show(self, request: Request) -> QueuedWrite:  # async is required by Endpoints
         """Return the state of one write."""
         with self._view(request) as (view, token):
             txn = view.transaction
             write = _write_in_path(request)
             kept, version = find_entry(txn, KEPT, write), _applied_version(txn, write)
             if version is None:
-                return json_response(self._described(token, write, _entry(txn, token, write)))
+                return self._described(token, write, _entry(txn, token, write))
             if txn.epoch.has_dropped(version):
                 raise RequestError(
                     "version_lost",
@@ -155,9 +155,8 @@ class OutboxRoutes:
                     "check its keys",
                 )
         if kept is not None and _may_see(token, kept):
-            return json_response(describe_entry(write, kept))
-        applied = QueuedWrite(id=write.hex(), state="applied", min_version=version.hex())
-        return json_response(applied)
+            return describe_entry(write, kept)
+        return QueuedWrite(id=write.hex(), state="applied", min_version=version.hex())
 
     async def retry(self, request: Request) -> Response:
         """Queue a rejected or unknown write again, with a new id, behind the waiting ones."""

@@ -12,10 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import trio
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.errors import NodeUnavailable, RequestError
-from kvp2p.http.api.json_responses import json_response
 from kvp2p.schema.routes.admin_json import IntervalJson, TrafficJson
 
 # Gateways report once a second. In a shorter interval, one late report would distort the rate.
@@ -56,12 +54,12 @@ class TrafficHistory:
                 continue
             self.intervals.add(round(time.time() / INTERVAL_S) * INTERVAL_S, samples)
 
-    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+    async def show(self, request: Request) -> TrafficJson:  # async is required by Endpoints
         """Return the intervals that end later than the query parameter `after`."""
         after = request.query_params.get("after", "0")
         if not (after.isascii() and after.isdigit() and len(after) <= 12):
             raise RequestError("bad_query", "after must be a time in unix seconds")
-        return json_response(self.document(int(after)))
+        return self.document(int(after))
 
     def document(self, after: int) -> TrafficJson:
         """Return the intervals that end later than a time in unix seconds, and their scales."""

@@ -18,7 +18,6 @@ from urllib.parse import quote
 
 import trio
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import StoredNamespace
@@ -33,7 +32,6 @@ from kvp2p.http.api.admin.edge_claims import transfer_of
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.contacts import LEADER_MS, ContactCollector
 from kvp2p.http.api.guard import guarded
-from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.fair_shares import Shares
@@ -68,7 +66,7 @@ class Waits:
         self._judge = judge
         self._places = Shares()
 
-    async def wait(self, request: Request) -> Response:
+    async def wait(self, request: Request) -> Arrival:
         """Return the `Arrival` when it is complete, or when the time is over."""
         with self._permissions.view_for_any_token(request) as (view, _):
             if view.is_edge:
@@ -82,7 +80,7 @@ class Waits:
         self._places.require(holder, WAITS_MAX, "waits")
         self._places.add(holder)
         try:
-            return json_response(await self._wait(request, query))
+            return await self._wait(request, query)
         finally:
             self._places.release(holder)
 

@@ -82,8 +82,10 @@ class ApiRoute(NamedTuple):
 
 def _admin(line: str, *row: Any, **fields: Any) -> ApiRoute:
     """Return a row below /admin/v1/. By default, it needs a member and an admin of the cluster."""
-    fields = {"access": Access.CLUSTER_ADMIN, "needs_member": True} | fields
-    return ApiRoute(line.replace(" ", f" {ADMIN_PREFIX}"), *row, is_administration=True, **fields)
+    route = ApiRoute(line.replace(" ", f" {ADMIN_PREFIX}"), *row)._replace(
+        access=Access.CLUSTER_ADMIN, needs_member=True, is_administration=True
+    )
+    return route._replace(**fields)
 
 
 _public: Final = partial(ApiRoute, access=Access.PUBLIC)

@@ -4,9 +4,9 @@
     compatibility  Cloudflare's behaviour and that of kvp2p: the cases of tests/system/conformance
     error-codes    all error codes: kvp2p/schema/error_statuses.py
     limits         the limits that users can meet: kvp2p/core/limits.py
-    routes         the admin routes: kvp2p/schema/routes/table.py
     settings       all settings: the `#:` comments of the settings classes
     metrics        all metrics and alerts: metrics.py and alerts.yml in kvp2p/
+    routes         the admin routes: kvp2p/schema/routes/table.py
 
 Exit status: 0 done; 1 the tests of `compatibility` failed, and nothing was written; 2 wrong usage.
 """
@@ -52,9 +52,6 @@ TABLES: Final = {
     "limits": Table(
         ROOT / "kvp2p/docs/reference/limits.md", limits_table.markdown, limits_table.put_into
     ),
-    "routes": Table(
-        ROOT / "kvp2p/docs/reference/http-api.md", routes_table.markdown, routes_table.put_into
-    ),
     "settings": Table(
         ROOT / "kvp2p/docs/reference/settings.md",
         reference_tables.settings,
@@ -62,6 +59,9 @@ TABLES: Final = {
     ),
     "metrics": Table(
         ROOT / "kvp2p/docs/reference/metrics.md", metrics_table.markdown, metrics_table.put_into
+    ),
+    "routes": Table(
+        ROOT / "kvp2p/docs/reference/http-api.md", routes_table.markdown, routes_table.put_into
     ),
 }
 

@@ -3,9 +3,10 @@
 import json
 import re
 from pathlib import Path
-from typing import get_args
+from typing import get_args, get_type_hints
 
 import pytest
+from starlette.responses import Response
 
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.http import json_operations
@@ -99,9 +100,12 @@ async def test_each_route_of_administration_rejects_other_query_parameters(
                 assert f"{fault} query parameter '{word}'" in reply.text, line
 
 
-async def test_missing_or_extra_handler_fails_at_once(short_tmp_path: Path) -> None:
+async def test_each_row_needs_one_handler_that_returns_its_type(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         bindings = rest.api._bindings()
+        for row in API_ROUTES:
+            handler, _ = bindings[row.operation_id]
+            assert get_type_hints(handler)["return"] in {row.returns, Response}, row.line
         bindings["list_secrets"] = bindings.pop("list_tokens")
         with pytest.raises(AssertionError, match="'list_secrets', 'list_tokens'"):
             rest.api.endpoints.routes(bindings)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.admission import ADMITTED_PREFIX, AdmittedRow, admitted_node
 from kvp2p.core.data.edges import EDGE_PREFIX, EdgeRow, decode_row_value
@@ -25,12 +24,10 @@ from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.core.state.system_state import bucket_of, removed_members_of, voters_of
 from kvp2p.http.api.admin.join_tokens import usable_join_tokens
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.admin.token_rights import grouped_scopes
 from kvp2p.http.api.admin.trust import trust_info
-from kvp2p.http.api.json_responses import json_response
 from kvp2p.http.consistency import not_linearizable
-from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import all_rules
 from kvp2p.runtime.tokens.token_index import token_index, whole_token
 from kvp2p.schema.admin_documents import AccessList, Grant
@@ -41,14 +38,10 @@ from kvp2p.store.reads.replica import Replica, View
 _EVERYTHING: Final = "all data, and the keys of the cluster"
 
 
-class AdminAccess:
+class AdminAccess(Handlers):
     """The route /admin/v1/access."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def list(self, request: Request) -> Response:
+    async def list(self, request: Request) -> AccessList:
         """Return all grants, or those that the token `granted_by` or its descendants have given."""
         wanted = request.query_params.get("granted_by")
         if wanted is not None and not re.fullmatch("[0-9a-f]{16}", wanted):
@@ -59,7 +52,7 @@ class AdminAccess:
             raise not_linearizable(outcome.code, outcome.message)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             grants = grants_in(self._permissions.replica, view, {wanted} if wanted else None)
-        return json_response(AccessList(grants=grants))
+        return AccessList(grants=grants)
 
 
 def grants_in(replica: Replica, view: View, granted_by: set[str] | None) -> list[Grant]:

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 
 from msgspec import structs
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import Condition, Put
@@ -26,38 +25,33 @@ from kvp2p.core.limits import ACCOUNT_NAME_CHARS_MAX, ACCOUNTS_MAX
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
-from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.http.api.json_responses import parse_name, require_acked
 from kvp2p.schema.admin_documents import AccountInfo, AccountList
 from kvp2p.schema.admin_requests import AccountRequest, QuotaRequest
 from kvp2p.store.reads.replica import View
 
 
-class AdminAccounts:
+class AdminAccounts(Handlers):
     """The routes under /admin/v1/accounts."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+    async def list(self, request: Request) -> AccountList:  # async is required by Endpoints
         """Return all accounts, ordered by id."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             accounts = [account_info(view, account) for account in all_accounts(view)]
-        return json_response(AccountList(accounts=accounts))
+        return AccountList(accounts=accounts)
 
-    async def create(self, request: Request) -> Response:
+    async def create(self, request: Request) -> AccountInfo:
         asked = await read_request(request, AccountRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             account = new_account(view, asked.name)
             info = account_info(view, account)
         guarded(request).subject = account.account.hex()
         require_acked(await submit_write(request, self._node, [account_creation(account)]))
-        return json_response(info, 201)
+        return info
 
-    async def change_quota(self, request: Request) -> Response:
+    async def change_quota(self, request: Request) -> AccountInfo:
         """Change the fields of a quota that the request contains, and return the account."""
         changes = (await read_request(request, QuotaRequest)).changes()
         await self._node.read_index()  # this node may lack the account, or its latest quota
@@ -87,7 +81,7 @@ class AdminAccounts:
         shown = (f"{name}={json.dumps(value)}" for name, value in changes.items())
         guarded(request).subject = " ".join((account_id.hex(), *shown))
         require_acked(await submit_write(request, self._node, [put]))
-        return json_response(info)
+        return info
 
 
 def _changed_quota(quota: Quota, changes: Mapping[str, object]) -> Quota:

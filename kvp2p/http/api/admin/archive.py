@@ -33,9 +33,9 @@ from kvp2p.core.state.archive_backlog import archive_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_of, uses_bucket
 from kvp2p.http.api.admin.bodies import read_request
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
 from kvp2p.schema.admin_documents import ArchiveStatus
@@ -48,14 +48,10 @@ _PROBE_SECONDS_MAX: Final = 40.0  # the first PUT to a new SeaweedFS takes 15 s
 _ATTEMPTS_MAX: Final = 4  # the uploader changes the row once a second
 
 
-class AdminArchive:
+class AdminArchive(Handlers):
     """The route /admin/v1/archive."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def start(self, request: Request) -> Response:
+    async def start(self, request: Request) -> ArchiveJson:
         """Start the archive, or change its retention. Return its status."""
         from kvp2p.runtime.objects.object_store import archive_key_of, sealed_archive_key
 
@@ -115,7 +111,7 @@ class AdminArchive:
         except ArchiveError as error:
             raise RequestError("bad_archive", str(error)) from error
         with self._permissions.replica.view() as view:
-            return json_response(ArchiveJson(archive_status(view.transaction)))
+            return ArchiveJson(archive_status(view.transaction))
 
     async def stop(self, request: Request) -> Response:
         """Stop the archive. Its objects stay, and so does the bucket's `keep_s` [B11]."""

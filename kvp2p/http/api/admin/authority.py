@@ -11,7 +11,6 @@ import time
 
 import trio
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.admission import AUTHORITY_KEY, Authority, decode_authority, encode_authority
 from kvp2p.core.data.operations import Acknowledge, Condition, Put
@@ -22,31 +21,26 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import AUTHORITY_NAMES_CHARS_MAX
 from kvp2p.core.state.system_state import removed_members_of, voters_of
 from kvp2p.http.api.admin.bodies import read_request
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.guard import submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.net.joining import fingerprint_of
 from kvp2p.net.tls.names import LOOPBACK_NAMES, address_of, authority_names, spelled
-from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import AuthorityInfo
 from kvp2p.schema.admin_requests import RotationRequest
 from kvp2p.store.reads.replica import View
 
 
-class AdminAuthority:
+class AdminAuthority(Handlers):
     """The routes under /admin/v1/authority."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+    async def show(self, request: Request) -> AuthorityInfo:  # async is required by Endpoints
         """Return the certificate that clients must trust, and its fingerprint."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             authority, _ = authority_of(view)
-        return json_response(_info(authority))
+        return _info(authority)
 
-    async def rotate(self, request: Request) -> Response:
+    async def rotate(self, request: Request) -> AuthorityInfo:
         """Replace the authority by a new one."""
         wanted = await read_request(request, RotationRequest)
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
@@ -83,7 +77,7 @@ class AdminAuthority:
         )
         outcome = await submit_write(request, self._node, [put], acknowledge=Acknowledge.MAJORITY)
         require_acked(outcome)
-        return json_response(_info(successor))
+        return _info(successor)
 
 
 def authority_of(view: View) -> tuple[Authority, Version]:

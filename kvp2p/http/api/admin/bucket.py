@@ -15,7 +15,6 @@ from typing import Final
 
 from msgspec import structs
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.archive.objects import SNAPSHOTS, epoch_folders
 from kvp2p.core.bucket.promised_times import change_bucket
@@ -36,7 +35,6 @@ from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded
-from kvp2p.http.api.json_responses import json_response
 from kvp2p.runtime.ipc.member_client import MemberClient
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.objects.bucket_urls import checked_url, create_directory
@@ -56,11 +54,11 @@ class AdminBucket:
         self._replica = permissions.replica
         self._node = node
 
-    async def show(self, request: Request) -> Response:  # async is required by Endpoints
+    async def show(self, request: Request) -> BucketJson:  # async is required by Endpoints
         """Return the status of the bucket."""
-        return json_response(BucketJson(bucket_status(self._replica)))
+        return BucketJson(bucket_status(self._replica))
 
-    async def change(self, request: Request) -> Response:
+    async def change(self, request: Request) -> BucketJson:
         """Set the bucket, or change how long unused objects stay. Return its status."""
         lineage = self._permissions.require(request, Permission.ADMIN).lineage
         asked = await read_request(request, BucketRequest)
@@ -93,9 +91,9 @@ class AdminBucket:
         # Wait for the bucket process now. Otherwise its start would use up a write's deadline.
         if isinstance(self._node, MemberClient):
             await self._node.wait_for_bucket_process()
-        return json_response(BucketJson(bucket_status(self._replica)))
+        return BucketJson(bucket_status(self._replica))
 
-    async def change_storage(self, request: Request) -> Response:
+    async def change_storage(self, request: Request) -> NamespaceStorage:
         """Choose where a namespace stores its values. The leader then moves them."""
         text = request.path_params["namespace_id"]
         namespace = NamespaceId(parse_hex(text, ID_BYTES, "namespace id"))
@@ -123,7 +121,7 @@ class AdminBucket:
             await write_rows(request, self._replica, self._node, used)
         if wanted != found:  # an unchanged row would restart a running move
             await write_rows(request, self._replica, self._node, changed)
-        return json_response(_storage(wanted))
+        return _storage(wanted)
 
 
 def _namespace(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredNamespace, Version]:

@@ -39,11 +39,10 @@ from kvp2p.core.limits import VOTERS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import no_vote_members_of, settings_of
 from kvp2p.http.api.admin.bodies import parse_request, read_request
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import begin_write, json_response, read_object, require_acked
+from kvp2p.http.api.json_responses import begin_write, read_object, require_acked
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
-from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import AdminCommand
 from kvp2p.schema.admin_documents import LeaderInfo, ListedMember, SettingsInfo
 from kvp2p.schema.admin_requests import NodeRequest, SettingsRequest
@@ -51,18 +50,14 @@ from kvp2p.schema.routes.admin_json import MemberListJson
 from kvp2p.store.reads.replica import View
 
 
-class AdminCluster:
+class AdminCluster(Handlers):
     """The routes under /admin/v1/leader, members and settings."""
-
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
 
     # --- members
 
-    async def members(self, request: Request) -> Response:  # async is required by Endpoints
+    async def members(self, request: Request) -> MemberListJson:  # async is required by Endpoints
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
-            return json_response(MemberListJson(listed_members(view.transaction)))
+            return MemberListJson(listed_members(view.transaction))
 
     async def remove_member(self, request: Request) -> Response:
         """Remove the member whose id is in the path, unless it is the leader or this node."""
@@ -72,7 +67,7 @@ class AdminCluster:
 
     # --- the leader
 
-    async def leader(self, request: Request) -> Response:  # async is required by Endpoints
+    async def leader(self, request: Request) -> LeaderInfo:  # async is required by Endpoints
         """Return the last leader whose first entry this node has applied, and its term."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             transaction = view.transaction
@@ -82,7 +77,7 @@ class AdminCluster:
         shown = next((_listed(member, leader) for member in members if member.node == leader), None)
         if shown is None and leader is not None:
             shown = ListedMember(node_id=leader.hex(), leader=True)
-        return json_response(LeaderInfo(term=term, leader=shown))
+        return LeaderInfo(term=term, leader=shown)
 
     async def move_leader(self, request: Request) -> Response:
         """Hand over the leadership to another member. Only the leader can do this."""
@@ -113,12 +108,12 @@ class AdminCluster:
 
     # --- settings
 
-    async def settings(self, request: Request) -> Response:  # async is required by Endpoints
+    async def settings(self, request: Request) -> SettingsInfo:  # async is required by Endpoints
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             txn = view.transaction
-            return json_response(_settings_info(settings_of(txn), _idempotency_of(txn)))
+            return _settings_info(settings_of(txn), _idempotency_of(txn))
 
-    async def change_settings(self, request: Request) -> Response:
+    async def change_settings(self, request: Request) -> SettingsInfo:
         """Change the settings that the request contains, and return all of them."""
         fields = await read_object(request)
         guarded(request).subject = json.dumps(fields)
@@ -128,7 +123,7 @@ class AdminCluster:
             await self._node.read_index()
             settings, outcome = await self._change_settings(request, asked)
         require_acked(outcome)
-        return json_response(settings)
+        return settings
 
     async def _change_settings(
         self, request: Request, asked: SettingsRequest

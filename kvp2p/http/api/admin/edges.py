@@ -67,7 +67,7 @@ from kvp2p.http.api.admin.join_tokens import site_not_found
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.contacts import LEADER_MS, ContactCollector
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, read_object, require_acked
+from kvp2p.http.api.json_responses import read_object, require_acked
 from kvp2p.runtime.audit.audit_log import FORGET_EDGE, OUTCOMES, AuditLog
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import EdgeInfo, EdgeList, EdgeSettings, EdgeTotals, SiteInfo
@@ -419,7 +419,7 @@ class AdminEdges:
         # For 10 000 edges, `json_response` takes twenty times as long.
         return Response(msgspec.json.encode(document), 200, headers, "application/json")
 
-    async def change(self, request: Request) -> Response:
+    async def change(self, request: Request) -> EdgeSettings:
         """Change the fields of an edge that the request contains, and return all of them."""
         caller = self._permissions.require(request, Permission.ADMIN)
         fields = await read_object(request)
@@ -437,8 +437,7 @@ class AdminEdges:
             require_acked(await self._write(request, edge_change(name, row, known.version)))
         elif row != known.row:  # its certificates stay valid
             require_acked(await self._write(request, [edge_put(name, row, known.version)]))
-        settings = EdgeSettings(name=name, site=row.site, forget_after_s=row.forget_after_s)
-        return json_response(settings)
+        return EdgeSettings(name=name, site=row.site, forget_after_s=row.forget_after_s)
 
     async def remove(self, request: Request) -> Response:
         """Remove the edge whose name is in the path, and revoke its certificates."""

@@ -8,7 +8,6 @@ Keeps true
 """
 
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.cluster_version import (
     CLUSTER_VERSION_KEY,
@@ -24,7 +23,7 @@ from kvp2p.http.api.admin.edges import EdgeSurvey
 from kvp2p.http.api.admin.other_nodes import AdminNodes
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import Finalization
 from kvp2p.schema.admin_requests import FinalizeRequest
@@ -46,7 +45,7 @@ class AdminFinalize:
         self._members = members
         self._edges = edges
 
-    async def finalize(self, request: Request) -> Response:
+    async def finalize(self, request: Request) -> Finalization:
         """Raise the cluster version to the greatest one that all members support."""
         asked = await read_request(request, FinalizeRequest)
         require_acked(await self._node.read_index())
@@ -64,13 +63,11 @@ class AdminFinalize:
         if target > present and not asked.dry_run:
             await self._write(request, target, row)
         newest = {edge.name: edge.newest_cluster_version for edge in edges}
-        return json_response(
-            Finalization(
-                previous_cluster_version=present,
-                cluster_version=target,
-                older_edges=[name for name, known in newest.items() if known and known < target],
-                unknown_edges=[name for name, known in newest.items() if not known],
-            )
+        return Finalization(
+            previous_cluster_version=present,
+            cluster_version=target,
+            older_edges=[name for name, known in newest.items() if known and known < target],
+            unknown_edges=[name for name, known in newest.items() if not known],
         )
 
     async def _write(self, request: Request, version: int, replaced: bytes | None) -> None:

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.admission import JOIN_PREFIX, JoinTerms, join_token_creation, join_token_id
 from kvp2p.core.data.edges import EdgeTerms, decode_row_value
@@ -35,12 +34,11 @@ from kvp2p.core.limits import (
 from kvp2p.core.state.store_port import system_rows_under
 from kvp2p.http.api.admin.authority import authority_of
 from kvp2p.http.api.admin.bodies import read_request
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.guard import submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.net.join_messages import SECRET_BYTES
 from kvp2p.net.joining import JoinToken, fingerprint_of
-from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import JoinTokenInfo, JoinTokenList, NewJoinToken
 from kvp2p.schema.admin_requests import JoinTokenRequest
 from kvp2p.schema.routes.admin_json import RevokedJson
@@ -49,14 +47,10 @@ from kvp2p.store.reads.replica import View
 _ID_DIGITS: Final = 16  # the id of a token is the start of its hash
 
 
-class AdminJoinTokens:
+class AdminJoinTokens(Handlers):
     """The routes under /admin/v1/join-tokens."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def create(self, request: Request) -> Response:
+    async def create(self, request: Request) -> NewJoinToken:
         """Create a join token, with the address of this node. Only this response contains it."""
         wanted = await read_request(request, JoinTokenRequest)
         _require_valid_terms(wanted)
@@ -80,20 +74,19 @@ class AdminJoinTokens:
         creation = join_token_creation(secret, terms, wanted.expires_in)
         require_acked(await submit_write(request, self._node, [creation]))
         expires_at = int(time.time()) + wanted.expires_in
-        created = NewJoinToken(
+        return NewJoinToken(
             join_token=token.text,
             id=join_token_id(creation.key),
             expires_at=min(expires_at, parent.expires_at or expires_at),
         )
-        return json_response(created, 201)
 
-    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+    async def list(self, request: Request) -> JoinTokenList:  # async is required by Endpoints
         """List the join tokens that can still be used, by their expiry."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             found = sorted(usable_join_tokens(view), key=lambda token: token.expires_at)
-        return json_response(JoinTokenList(join_tokens=found))
+        return JoinTokenList(join_tokens=found)
 
-    async def revoke(self, request: Request) -> Response:
+    async def revoke(self, request: Request) -> RevokedJson:
         """Revoke a join token. The machines that have joined with it stay."""
         wanted = request.path_params["token_id"]
         require_acked(await self._node.read_index())  # the token may be new
@@ -112,7 +105,7 @@ class AdminJoinTokens:
         deletes = [Delete(SYSTEM_NAMESPACE, key) for key in keys]
         outcome = await submit_write(request, self._node, deletes, acknowledge=Acknowledge.MAJORITY)
         require_acked(outcome)
-        return json_response(RevokedJson(wanted))
+        return RevokedJson(wanted)
 
 
 def site_not_found(name: str) -> RequestError:

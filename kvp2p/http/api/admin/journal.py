@@ -60,7 +60,7 @@ from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response, parse_hex
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded
-from kvp2p.http.api.json_responses import begin_write, json_response, require_acked
+from kvp2p.http.api.json_responses import begin_write, require_acked
 from kvp2p.runtime.ipc.messages import LocalForgetJournal
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import JournalRow, JournalStep, JournalValue
@@ -83,20 +83,20 @@ class JournalRoutes:
         self._replica = permissions.replica
         self._node = node
 
-    async def show(self, request: Request) -> Response:
+    async def show(self, request: Request) -> JournalStep:
         """Return the rows after the version `after`, without their values."""
         await trio.lowlevel.checkpoint()
         step, _ = self._step(request)
-        return json_response(step)
+        return step
 
-    async def export(self, request: Request) -> Response:
+    async def export(self, request: Request) -> JournalStep:
         """Return the same rows as `show`, with the values of their keys."""
         require_acked(await self._node.read_index())
         step, rows = self._step(request)
         for described, (_, _, row) in zip(step.rows, rows, strict=True):
             if described.kind == "key" and not described.deleted:
                 await self._add_value(described, row)
-        return json_response(step)
+        return step
 
     async def discard(self, request: Request) -> Response:
         """Remove the rows up to the version `upto`, unless the node has left `epoch` since."""

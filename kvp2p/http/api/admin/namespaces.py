@@ -14,7 +14,6 @@ from typing import Final
 import trio
 from msgspec import UNSET, structs
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.operations import (
@@ -40,12 +39,11 @@ from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction, system_rows_
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import parse_hex
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.admin.write_prefixes import require_prefixes_kept
 from kvp2p.http.api.cloudflare_rest.namespaces import checked_title
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
-from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.schema.admin_documents import (
     DeletedNamespace,
     DeletedNamespaceList,
@@ -67,20 +65,18 @@ from kvp2p.store.reads.replica import View
 _QUOTAS_LISTED_MAX: Final = 100  # guess
 
 
-class AdminNamespaces:
+class AdminNamespaces(Handlers):
     """The routes /admin/v1/deleted-namespaces, and those under /admin/v1/namespaces."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def list_deleted(self, request: Request) -> Response:  # async is required by Endpoints
+    async def list_deleted(
+        self, request: Request
+    ) -> DeletedNamespaceList:  # async is required by Endpoints
         """Return the deleted namespaces that the token may undelete, the last deleted first."""
         with self._permissions.view_for_any_token(request) as (view, token):
             found = sorted(_deleted(view, token), key=lambda deleted: deleted.version, reverse=True)
-        return json_response(DeletedNamespaceList(namespaces=found))
+        return DeletedNamespaceList(namespaces=found)
 
-    async def undelete(self, request: Request) -> Response:
+    async def undelete(self, request: Request) -> NamespaceJson:
         """Restore a deleted namespace. The body may give it another `title`."""
         asked = await read_request(request, TitleRequest)
         new_title = None if asked.title is UNSET else checked_title(asked.title)
@@ -89,7 +85,7 @@ class AdminNamespaces:
         self._require_prefixes_kept(found, title)
         return await self._write(request, UndeleteNamespace(found.namespace, title), title)
 
-    async def rename(self, request: Request) -> Response:
+    async def rename(self, request: Request) -> NamespaceJson:
         """Give a namespace another `title`. Its id stays."""
         title = checked_title((await read_request(request, RenameRequest)).title)
         found = await self._find(request)
@@ -97,13 +93,13 @@ class AdminNamespaces:
         self._require_prefixes_kept(found, title)
         return await self._write(request, RenameNamespace(found.namespace, title), title)
 
-    async def delete_forever(self, request: Request) -> Response:
+    async def delete_forever(self, request: Request) -> NamespaceJson:
         """Remove a namespace with all its keys at once. It may be a deleted one."""
         found = await self._find(request)
         guarded(request).subject = found.title
         return await self._write(request, DeleteNamespace(found.namespace), found.title)
 
-    async def change_flags(self, request: Request) -> Response:
+    async def change_flags(self, request: Request) -> NamespaceFlags:
         """Turn flags on or off for a namespace. To turn them on, all values must be valid flags."""
         has_flags = (await read_request(request, FlagsRequest)).has_flags
         namespace = (await self._find(request)).namespace
@@ -125,15 +121,15 @@ class AdminNamespaces:
                     raise RequestError("bad_flag", f"{why}. First correct or delete it")
                 await trio.lowlevel.checkpoint()
         await write_rows(request, replica, self._node, lambda txn: [changed(txn)])
-        return json_response(NamespaceFlags(has_flags=has_flags))
+        return NamespaceFlags(has_flags=has_flags)
 
-    async def show_quota(self, request: Request) -> Response:
+    async def show_quota(self, request: Request) -> NamespaceQuota:
         """Return the usage and the quota of a namespace."""
         found = await self._find(request)
         with self._permissions.replica.view() as view:
-            return json_response(_quota_of(view.transaction, found))
+            return _quota_of(view.transaction, found)
 
-    async def change_quota(self, request: Request) -> Response:
+    async def change_quota(self, request: Request) -> NamespaceQuota:
         """Change the fields of a quota that the request contains, and return the namespace."""
         changes = (await read_request(request, NamespaceQuotaRequest)).changes()
         found = await self._find(request)
@@ -148,7 +144,7 @@ class AdminNamespaces:
 
         await write_rows(request, self._permissions.replica, self._node, changed)
         with self._permissions.replica.view() as view:
-            return json_response(_quota_of(view.transaction, with_values(found, **fields)))
+            return _quota_of(view.transaction, with_values(found, **fields))
 
     def _require_prefixes_kept(self, namespace: StoredNamespace, title: str) -> None:
         with self._permissions.replica.view() as view:
@@ -168,12 +164,12 @@ class AdminNamespaces:
             raise RequestError("namespace_not_found", message)
         return found
 
-    async def _write(self, request: Request, operation: Operation, title: str) -> Response:
+    async def _write(self, request: Request, operation: Operation, title: str) -> NamespaceJson:
         outcome = await submit_write(request, self._node, [operation])
         require_acked(outcome)
         assert outcome.version is not None, "an acknowledged write has a version"
         guarded(request).version = outcome.version
-        return json_response(NamespaceJson(operation.namespace.hex(), title, outcome.version.hex()))
+        return NamespaceJson(operation.namespace.hex(), title, outcome.version.hex())
 
 
 def _stored(txn: ReadTransaction, namespace: NamespaceId) -> tuple[StoredNamespace, Version]:

@@ -126,7 +126,7 @@ class AdminNodes:
                 nursery.start_soon(add, member)
         return sorted(results, key=lambda report: (report.name, report.node_id))
 
-    async def cluster(self, request: Request) -> Response:
+    async def cluster(self, request: Request) -> ClusterJson:
         """Return what `kvp2p status` prints: each member with its status, and the remarks."""
         me, others = self._members(request)
         results: list[MemberReport] = []
@@ -156,7 +156,7 @@ class AdminNodes:
             for report in results
         ]
         remarks = [RemarkJson(*remark) for remark in remarks_about(results, edges)]
-        return json_response(ClusterJson(state_of(results), remarks, members, edges))
+        return ClusterJson(state_of(results), remarks, members, edges)
 
     async def _own_report(self, me: ListedMember) -> MemberReport:
         with trio.move_on_after(ANSWER_TIMEOUT_S):

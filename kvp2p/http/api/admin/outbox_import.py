@@ -11,7 +11,6 @@ from itertools import pairwise
 
 from msgspec import structs
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Ending, IdempotencyKey, Outcome
@@ -32,7 +31,7 @@ from kvp2p.core.limits import ATOMIC_BODY_BYTES_MAX, COUNTER_MAX, OUTBOX_BATCH_W
 from kvp2p.http.api.admin.bodies import parse_request
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import ApiGuard, guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, parse_object, read_body, require_acked
+from kvp2p.http.api.json_responses import parse_object, read_body, require_acked
 from kvp2p.http.json_operations import atomic_operations
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_requests import ExportedWriteRequest, OutboxImportRequest
@@ -51,7 +50,7 @@ class AdminOutboxImport:
         self._guard = guard
         self._directory = Directory()
 
-    async def send(self, request: Request) -> Response:
+    async def send(self, request: Request) -> OutboxImportResult:
         """Send the writes that the cluster has not judged, and return what became of each."""
         name = request.path_params["edge"]
         if not re.match(NAME_PATTERN, name):
@@ -105,16 +104,14 @@ class AdminOutboxImport:
         results = Counter(write.result for write in writes)
         counts = ", ".join(f"{count} {result}" for result, count in results.items())
         guarded(request).subject = f"edge {name}, {'only checked' if asked.dry_run else counts}"
-        return json_response(
-            OutboxImportResult(
-                writes=writes,
-                missing=missing,
-                problems=problems,
-                caveats=work.caveats,
-                origin=None if asked.public_key else origin,
-                code=end.code,
-                message=end.message,
-            )
+        return OutboxImportResult(
+            writes=writes,
+            missing=missing,
+            problems=problems,
+            caveats=work.caveats,
+            origin=None if asked.public_key else origin,
+            code=end.code,
+            message=end.message,
         )
 
     async def _send_all(self, request: Request, work: OutboxImport) -> Outcome:

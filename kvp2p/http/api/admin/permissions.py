@@ -112,6 +112,14 @@ class ClusterPermissions:
             return token
 
 
+class Handlers:
+    """Handlers that read the store through `permissions`, and write through the `node` process."""
+
+    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
+        self._permissions = permissions
+        self._node = node
+
+
 def _require_admin_of(token: Token, access: Access) -> None:
     needs = f"the token {token.name!r} needs the permission admin"
     if access is Access.NAMESPACE_ADMIN and Permission.ADMIN not in token.permissions:

@@ -8,31 +8,25 @@ import shlex
 from collections import defaultdict
 
 from starlette.requests import Request
-from starlette.responses import Response
 
 from kvp2p.core.data.subjects import tokens_named
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import RequestError
 from kvp2p.http.api.admin.access import grants_in
 from kvp2p.http.api.admin.bodies import read_request
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.admin.revocation import Revocation
 from kvp2p.http.api.guard import guarded
-from kvp2p.http.api.json_responses import json_response, require_acked
-from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.runtime.tokens.token_index import token_index
 from kvp2p.schema.admin_documents import Grant, SignedOut, SignedOutToken
 from kvp2p.schema.admin_requests import SignOutRequest
 
 
-class AdminSignOut:
+class AdminSignOut(Handlers):
     """The route /admin/v1/sign-out."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def sign_out(self, request: Request) -> Response:
+    async def sign_out(self, request: Request) -> SignedOut:
         """Revoke the tokens of a name. Return them, each with the access that outlives it."""
         name = guarded(request).subject = (await read_request(request, SignOutRequest)).name
         require_acked(await self._node.read_index())
@@ -61,4 +55,4 @@ class AdminSignOut:
             if token.subject
         ]
         rules = sorted(token.rule for token in revocation.revoked if token.is_anchor)
-        return json_response(SignedOut(revoked=revoked, rules=rules))
+        return SignedOut(revoked=revoked, rules=rules)

@@ -45,7 +45,7 @@ from kvp2p.http.api.admin.edges import EdgeSurvey
 from kvp2p.http.api.admin.join_tokens import site_not_found
 from kvp2p.http.api.admin.permissions import ClusterPermissions
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.schema.admin_documents import SiteList, SiteSettings
 from kvp2p.schema.admin_requests import NamedSiteRequest, SiteRequest, SitesRequest
@@ -73,19 +73,19 @@ class AdminSites:
         body = msgspec.json.encode(SiteList(sites=sites))  # `json_response` is slow for many
         return Response(body, 200, {"Cache-Control": "no-store"}, "application/json")
 
-    async def set_one(self, request: Request) -> Response:
+    async def set_one(self, request: Request) -> SiteSettings:
         """Create the site whose name is in the path, or replace its rights."""
         (site,) = await self._set(request, await self._read_one(request))
-        return json_response(site)
+        return site
 
-    async def grant(self, request: Request) -> Response:
+    async def grant(self, request: Request) -> SiteSettings:
         """Add rights to the site whose name is in the path, or create it with them."""
         asked = await self._read_one(request)
         attempts = 1
         while True:
             try:
                 (site,) = await self._set(request, asked, adds=True)
-                return json_response(site)
+                return site
             except RequestError as error:
                 if error.code != "precondition_failed" or attempts == _GRANT_ATTEMPTS_MAX:
                     raise
@@ -97,13 +97,13 @@ class AdminSites:
             raise RequestError("bad_request", f"invalid site name {name[:80]!r}; use {NAME_RULE}")
         return {name: await read_request(request, SiteRequest)}
 
-    async def set_many(self, request: Request) -> Response:
+    async def set_many(self, request: Request) -> SiteList:
         """Create several sites, or replace their rights. Other sites stay."""
         asked: Sequence[NamedSiteRequest] = (await read_request(request, SitesRequest)).sites
         wanted = {site.name: site for site in asked}
         if len(wanted) < len(asked):
             raise RequestError("bad_request", "two sites have the same name; nothing was changed")
-        return json_response(SiteList(sites=[*await self._set(request, wanted)]))
+        return SiteList(sites=[*await self._set(request, wanted)])
 
     async def _set(
         self, request: Request, asked: Mapping[str, SiteRequest], *, adds: bool = False

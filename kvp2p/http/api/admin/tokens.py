@@ -43,7 +43,7 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.http.api.admin.accounts import account_info, find_account
 from kvp2p.http.api.admin.archive import write_rows
 from kvp2p.http.api.admin.bodies import read_request
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import ClusterPermissions, Handlers
 from kvp2p.http.api.admin.revocation import revoke_token, token_deletes
 from kvp2p.http.api.admin.token_rights import (
     TokenRights,
@@ -55,7 +55,7 @@ from kvp2p.http.api.admin.token_rights import (
     with_rights,
 )
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, parse_name, require_acked
+from kvp2p.http.api.json_responses import parse_name, require_acked
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import child_of, require_could_create
 from kvp2p.runtime.tokens.last_use import DAY_S, counted_since_ms, last_used_at
@@ -79,14 +79,10 @@ _LIST_QUERY: Final = {
 _ROW_STAYS_S: Final = 60
 
 
-class AdminTokens:
+class AdminTokens(Handlers):
     """The routes under /admin/v1/tokens."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+    async def list(self, request: Request) -> TokenList:  # async is required by Endpoints
         """Return a page of tokens, the oldest first, without their texts and hashes."""
         with self._permissions.view(request, Permission.ADMIN) as (view, caller):
             txn = view.transaction
@@ -99,15 +95,14 @@ class AdminTokens:
                     info.is_unused = False  # edges do not report the tokens that they see
         named = {namespace for token in tokens for namespace in named_namespaces(token)}
         known = self._permissions.replica.namespaces()
-        page = TokenList(
+        return TokenList(
             tokens=infos,
             titles={each.namespace.hex(): each.title for each in known if each.namespace in named},
             cursor="{}-{}".format(*_place(tokens[-1])) if len(tokens) < len(heads) else None,
             counted_since_ms=since_ms,
         )
-        return json_response(page)
 
-    async def create(self, request: Request) -> Response:
+    async def create(self, request: Request) -> TokenInfo:
         """Create a token. Only this response contains its text."""
         asked = await read_request(request, TokenRequest)
         if asked.namespaces or asked.only_in or asked.write_prefixes:
@@ -119,9 +114,9 @@ class AdminTokens:
         require_acked(outcome)
         await confirm_room(self._permissions.replica, self._node, token, outcome)
         version = "" if outcome.version is None else outcome.version.hex()
-        return json_response(_info(token, text, version), 201)
+        return _info(token, text, version)
 
-    async def grant(self, request: Request) -> Response:
+    async def grant(self, request: Request) -> TokenInfo:
         """Add rights to the token whose id is in the path, and return it."""
         token_id = request.path_params["token_id"]
         caller = self._permissions.token(request)
@@ -143,7 +138,7 @@ class AdminTokens:
             return [token_put(changed[-1], version)]
 
         await write_rows(request, replica, self._node, change)
-        return json_response(_info(changed[-1]))
+        return _info(changed[-1])
 
     async def revoke(self, request: Request) -> Response:
         """Revoke the token whose id is in the path, unless it is the last admin token.

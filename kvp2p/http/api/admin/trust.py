@@ -29,7 +29,7 @@ from kvp2p.core.limits import INLINE_VALUE_BYTES_MAX, TRUST_RULES_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response
-from kvp2p.http.api.admin.permissions import ClusterPermissions
+from kvp2p.http.api.admin.permissions import Handlers
 from kvp2p.http.api.admin.revocation import revoke_token
 from kvp2p.http.api.admin.token_rights import (
     TokenRights,
@@ -40,11 +40,10 @@ from kvp2p.http.api.admin.token_rights import (
 from kvp2p.http.api.admin.tokens import new_token, requested_account, token_put
 from kvp2p.http.api.admin.write_prefixes import require_prefixes_match
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, require_acked
+from kvp2p.http.api.json_responses import require_acked
 from kvp2p.http.api.sign_in.exchange import rule_not_found
 from kvp2p.http.api.sign_in.key_sets import key_set_in
 from kvp2p.http.api.sign_in.rule_checks import require_key_set, require_valid
-from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.inheritance import require_could_create
 from kvp2p.runtime.tokens.signed_in import StoredRule, all_rules, find_rule
 from kvp2p.runtime.tokens.token_index import token_index
@@ -55,14 +54,10 @@ _DEFAULT_SCOPE: Final = "openid email profile"
 _SWEPT_MAX: Final = 50  # ended rules that one new rule removes; guess
 
 
-class AdminTrust:
+class AdminTrust(Handlers):
     """The routes under /admin/v1/trust."""
 
-    def __init__(self, permissions: ClusterPermissions, node: NodeClient) -> None:
-        self._permissions = permissions
-        self._node = node
-
-    async def list(self, request: Request) -> Response:  # async is required by Endpoints
+    async def list(self, request: Request) -> TrustList:  # async is required by Endpoints
         """Return the rules that are not revoked, ordered by name."""
         with self._permissions.view(request, Permission.ADMIN) as (view, _):
             index, now = token_index(view.transaction), time.time()
@@ -71,9 +66,9 @@ class AdminTrust:
                 for stored in all_rules(view.transaction)
                 if stored.anchor is not None
             ]
-        return json_response(TrustList(rules=rules))
+        return TrustList(rules=rules)
 
-    async def add(self, request: Request) -> Response:
+    async def add(self, request: Request) -> TrustInfo:
         """Create a rule. The same write removes some rules that have ended."""
         asked = await read_request(request, TrustRequest)
         guarded(request).subject = f"{asked.name} {asked.issuer} {json.dumps(asked.claims)}"
@@ -90,7 +85,7 @@ class AdminTrust:
             replaced = find_rule(txn, asked.name)
         put = _put_of(asked.name, rule, None if replaced is None else replaced.version)
         require_acked(await submit_write(request, self._node, [*writes, token_put(anchor), put]))
-        return json_response(trust_info(rule, anchor, 0), 201)
+        return trust_info(rule, anchor, 0)
 
     async def set_keys(self, request: Request) -> Response:
         """Replace the key set of a rule. Its tokens stay."""

@@ -20,7 +20,6 @@ from urllib.parse import parse_qsl
 import trio
 from msgspec import structs
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
 
 from kvp2p.core.data.edges import NAME_PATTERN
 from kvp2p.core.data.operations import Acknowledge, Outcome
@@ -33,7 +32,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, version_stamp
 from kvp2p.core.limits import TOKEN_NAME_CHARS_MAX
 from kvp2p.http.api.admin.tokens import confirm_room, new_token, token_put
 from kvp2p.http.api.guard import guarded, submit_write
-from kvp2p.http.api.json_responses import json_response, read_body, require_acked
+from kvp2p.http.api.json_responses import read_body, require_acked
 from kvp2p.http.api.sign_in.claims import claims_of_code, claims_of_jwt
 from kvp2p.http.api.sign_in.issuers import Issuers
 from kvp2p.http.api.sign_in.jwt_check import Claims, refused
@@ -85,15 +84,15 @@ class SignIn:
         self._states = states
         self._rounds = _SharedRounds(node)
 
-    async def list(self, _request: Request) -> Response:  # async is required by Endpoints
+    async def list(self, _request: Request) -> SignInRules:  # async is required by Endpoints
         """Return the names of the rules for browsers."""
         with self._replica.view() as view:
             require_not_removed(view.transaction)
             rules = [stored for stored in all_rules(view.transaction) if stored.rule.client_id]
         names = [stored.name for stored in rules if stored.is_in_force(time.time())]
-        return json_response(SignInRules(rules=names))
+        return SignInRules(rules=names)
 
-    async def terms(self, request: Request) -> Response:
+    async def terms(self, request: Request) -> SignInTerms:
         """Return the audience of a rule, and where a browser begins to sign in."""
         rule, _ = self._rule(request)
         terms = SignInTerms(audience=rule.audience)
@@ -101,9 +100,9 @@ class SignIn:
             found = await self._issuers.of(rule).configuration()
             terms.authorization_endpoint = found.authorization_endpoint
             terms.client_id, terms.scope = rule.client_id, rule.scope
-        return json_response(terms)
+        return terms
 
-    async def exchange(self, request: Request) -> Response:
+    async def exchange(self, request: Request) -> SignedIn:
         """Return a new token for the JWT or the code in a form."""
         entry = guarded(request)
         entry.token = None  # a token that came with the request has no part in this
@@ -123,7 +122,7 @@ class SignIn:
                 raise refused(reason)
             names = name_digests(rule.issuer, claims, user_info)
             parent = structs.replace(anchor, subject=subject, names=names)
-            return json_response(await self._issue(request, rule, parent))
+            return await self._issue(request, rule, parent)
         except RequestError as error:
             entry.reason = error.message
             raise
