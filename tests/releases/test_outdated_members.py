@@ -12,7 +12,7 @@ from scripts.programs.cluster.node import Node, set_checkout
 from scripts.programs.other_commits import checkout_of, has_history
 from tests.releases import saved_files
 from tests.releases.saved_files import HOST, MEMBERS
-from tests.system.cluster.rig import choose_voters, kvp2p_at
+from tests.system.cluster.rig import kvp2p_at
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until
 
@@ -58,7 +58,7 @@ def test_member_refuses_beside_an_old_one_waits_alone_and_migrates_with_it(
             cluster.control.wait_until_ready(*MEMBERS)
 
         start_both(old)
-        choose_voters(cluster, *MEMBERS)
+        assert cluster.leader().name == first.name, "it is the only voter"
         wait_until(lambda: second.ask("PUT", "/v1/office/old", b"kept").status == 200)
         first.stop()
         set_checkout(first.directory, None)
@@ -66,15 +66,19 @@ def test_member_refuses_beside_an_old_one_waits_alone_and_migrates_with_it(
         assert f"an earlier release still runs on {second.name}" in text
         assert "stop all members" in text
 
-        # A silent member may run the old release, so the node waits. It serves reads meanwhile.
+        start_both(old)
+        wait_until(lambda: second.ask("PUT", "/v1/office/back", b"").status == 200)
+
+        # A silent voter may run the old release, so the node waits. It serves reads meanwhile.
+        first.stop()
         second.stop()
-        before = first.data_file.read_bytes()
-        first.launch()
-        wait_until(lambda: "migration_waits" in last_log(first))
-        wait_until(lambda: serves_reads(first))
-        assert not first.is_ready()
-        assert first.stop() == 0
-        assert first.data_file.read_bytes() == before
+        set_checkout(second.directory, None)
+        before = second.data_file.read_bytes()
+        second.launch()
+        wait_until(lambda: "migration_waits" in last_log(second) and serves_reads(second))
+        assert not second.is_ready()
+        assert second.stop() == 0
+        assert second.data_file.read_bytes() == before
 
         start_both(None)
         assert first.ask("GET", "/v1/office/old", KV_Consistency="linearizable").body == b"kept"

@@ -96,7 +96,7 @@ def test_outbox_export_is_imported_and_no_write_counts_twice(
         for member in members:
             member.launch()
         cluster.control.wait_until_ready(*MEMBERS)
-        # The exit status is 1, because the file also has a rejected write.
-        kvp2p_at(members[0], "outbox", "import", "edge", saved_folder(release) / OUTBOX, status=1)
+        # The exit status is 3, because the file also has a rejected write.
+        kvp2p_at(members[0], "outbox", "import", "edge", saved_folder(release) / OUTBOX, status=3)
         total = members[0].ask("GET", "/v1/orders/cents", KV_Consistency="linearizable")
         assert int(total.body) == expected["queued_cents"] - 1_000  # that of the other edge waits

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.edges import sessions_key
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, write_id
@@ -47,7 +46,6 @@ def enqueue(store: LmdbStore, count: int) -> None:
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     with LmdbStore.create(tmp_path / "store", IDENTITY, bootstrapped=True) as store:
-        write(store, cluster_version_put(2, None))
         write(store, CreateNamespace(NAMESPACES[0], IDENTITY.account, "orders"))
         enqueue(store, 3)
         yield store

@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.cluster_version import cluster_version_put
-from kvp2p.core.data.outbox import OUTBOX_CLUSTER_VERSION, OutboxTable
-from kvp2p.core.state.apply import write_alone
+from kvp2p.core.data.outbox import OutboxTable
 from kvp2p.store.lmdb_store import LmdbStore
-from tests.store.batches import IDENTITY
+from kvp2p.store.upgrade import begin_due_upgrade
+from tests.releases import saved_files
 
 
 def count_waiting(store: LmdbStore) -> int:
@@ -21,12 +20,9 @@ def count_waiting(store: LmdbStore) -> int:
 
 
 def read_during_a_write(directory: str) -> None:
-    with (
-        LmdbStore.create(directory, IDENTITY, bootstrapped=True) as store,
-        ThreadPoolExecutor() as pool,
-    ):
-        with store.write() as txn:
-            write_alone(txn, [cluster_version_put(OUTBOX_CLUSTER_VERSION, None)], 1_000)
+    saved_files.unpack("0.1.0", Path(directory))
+    with LmdbStore.open(f"{directory}/edge/store") as store, ThreadPoolExecutor() as pool:
+        begin_due_upgrade(store)
         with store.environment.handle.begin(write=True):
             counted = pool.submit(count_waiting, store)
             time.sleep(0.2)  # the reader now waits for this transaction
@@ -36,7 +32,7 @@ def read_during_a_write(directory: str) -> None:
 @pytest.mark.slow
 def test_reader_that_opens_new_tables_does_not_stop_the_writer(tmp_path: Path) -> None:
     # In a process of its own, because a deadlock would also stop the timer of this test.
-    command = [sys.executable, "-m", "tests.store.test_upgrade_with_threads", f"{tmp_path}/store"]
+    command = [sys.executable, "-m", "tests.store.test_upgrade_with_threads", str(tmp_path)]
     subprocess.run(command, cwd=Path(__file__).parents[2], timeout=30, check=True)
 
 

@@ -24,8 +24,6 @@ from kvp2p.version import CLUSTER_VERSIONS, __version__
 
 CLUSTER_VERSION_KEY: Final = b"_version"
 FIRST_CLUSTER_VERSION: Final = 1
-# It adds write prefixes, quotas of namespaces, changes and last uses of tokens, and trust rules.
-ACCESS_CLUSTER_VERSION: Final = 3
 # It divides the history of each store among the namespaces.
 SHARES_CLUSTER_VERSION: Final = 4
 _DIGITS_MAX: Final = 9

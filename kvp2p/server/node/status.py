@@ -117,10 +117,13 @@ def _other_version(machine: MemberMachine, failed_dials: FailedDials) -> tuple[b
     if shared.peers and machine.takes_writes and not is_left_out:
         return False, ""
     is_too_old = CLUSTER_VERSIONS.newest < versions.oldest
+    needs_finalize = versions.oldest < CLUSTER_VERSIONS.oldest
+    advice = f". A rolling upgrade starts from cluster version {CLUSTER_VERSIONS.oldest}"
     return is_left_out, (
         f"this node runs kvp2p {__version__} with cluster version {CLUSTER_VERSIONS}, and gets no "
         f"data from the nodes with cluster version {versions}: {machine.members.names_of(nodes)}; "
         f"install a newer release on {'this node' if is_too_old else 'them'}"
+        f"{advice if needs_finalize else ''}"
     )
 
 

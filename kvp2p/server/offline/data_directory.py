@@ -39,7 +39,6 @@ from kvp2p.core.data.admission import (
 from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, encode_cluster_version
 from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, signing_occasion
 from kvp2p.core.data.operations import Ending, Put
-from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.edges.signatures import PrivateKey, next_signing_row
 from kvp2p.core.errors import ConfigError, JoinIncomplete, KvError
@@ -90,7 +89,7 @@ class Created:
     """A new data directory. `admin_token` is "" for a member: its cluster already has a token.
 
     `ca_file` has the certificate authority of the cluster. Clients need it for HTTPS. It does not
-    vouch for the `missing_names` of this node. `replaced_outbox` is as in `EdgeWelcome`.
+    vouch for the `missing_names` of this node.
     """
 
     directory: Path
@@ -101,7 +100,6 @@ class Created:
     console_url: str
     admin_token: str
     missing_names: tuple[str, ...] = ()
-    replaced_outbox: OutboxReport | None = None
 
 
 class NewCluster(NamedTuple):
@@ -204,16 +202,15 @@ def _require_name(name: str) -> None:
         )
 
 
-def _join_as_edge(
-    name: str, edge: NewEdge, wait: JoinWait
-) -> tuple[Welcome, Enrolment, OutboxReport]:
+def _join_as_edge(name: str, edge: NewEdge, wait: JoinWait) -> tuple[Welcome, Enrolment]:
     """Join, and return the edge's own key in place of the cluster's key and authority."""
     key = secrets.token_bytes(KEY_BYTES)
     request = EdgeRequest(name, PrivateKey(key).public_key, edge.replaces)
-    cluster, account, enrolment, outbox = join_as_edge(edge.token, request, edge.via, wait)
+    joined = join_as_edge(edge.token, request, edge.via, wait)
+    enrolment = joined.enrolment
     relays = () if edge.via is None else (f"wss://{edge.via}",)
     own = Enrolment(enrolment.key, enrolment.members, relays, unknown=enrolment.unknown)
-    return Welcome(cluster, account, key, b""), own, outbox
+    return Welcome(joined.cluster, joined.account, key, b""), own
 
 
 def checked_settings(
@@ -242,7 +239,7 @@ def _create(
     config, given = checked_settings(directory, name, settings)
     node = NodeId(secrets.token_bytes(ID_BYTES))
     private_key = create_private_key()
-    joined = enrolment = replaced_outbox = None
+    joined = enrolment = None
     try:
         with new_directory(directory) as new:
             config = replace(config, directory=new)
@@ -250,7 +247,7 @@ def _create(
             master = None if config.master_key is None else read_master_key(config.master_key, new)
             # Join after all checks, because that uses the token.
             if isinstance(cluster, NewEdge):
-                joined, enrolment, replaced_outbox = _join_as_edge(name, cluster, wait)
+                joined, enrolment = _join_as_edge(name, cluster, wait)
             elif isinstance(cluster, JoinToken):
                 joined = join_cluster(cluster, node, public_key_of(private_key), wait)
             else:
@@ -291,7 +288,6 @@ def _create(
         config.console_url,
         admin_token,
         tuple(config.names_missing_in(credentials.names)),
-        replaced_outbox,
     )
 
 

@@ -210,7 +210,7 @@ class PublisherHost:
                 now_ns=now_ns,
                 key=key,
                 shown=shown,
-                obstacles=self.machine.outboxes.obstacles(now_ns),
+                obstacles=self.machine.mismatches.recent(now_ns),
             )
             for count in _PAGE_SIZES
         )

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from kvp2p.core.data.cluster_version import cluster_version_put
-from kvp2p.core.data.idempotency import IDEMPOTENCY_CLUSTER_VERSION
 from kvp2p.core.data.operations import CreateNamespace, Put
 from kvp2p.core.data.outbox import NO_WRITE_ID, OutboxTable
 from kvp2p.core.errors import StoreError
@@ -67,7 +65,6 @@ def test_scrub_without_a_speed_limit_reads_the_store_without_pauses(store: LmdbS
 
 @pytest.mark.parametrize("table", OutboxTable)
 def test_scrub_finds_damage_in_an_outbox(store: LmdbStore, table: OutboxTable) -> None:
-    write(store, cluster_version_put(IDEMPOTENCY_CLUSTER_VERSION, None))
     with store.write() as writer:
         writer.put_in_outbox(table, [(NO_WRITE_ID, b"\0a sale")])
     flip_bit(store.directory, Flip(table.value, NO_WRITE_ID, 8 * len(NO_WRITE_ID) + 9))
