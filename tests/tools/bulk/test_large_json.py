@@ -37,8 +37,8 @@ def test_damaged_document_is_refused_unless_it_is_still_json(
             raw = (text[:at] + rest).encode()
             try:
                 expected = json.loads(raw)
-            except json.JSONDecodeError:
-                with pytest.raises(ValueError, match=r": line [12] \(char"):
+            except json.JSONDecodeError as error:
+                with pytest.raises(ValueError, match=rf": line {error.lineno} \(char {error.pos}"):
                     read(raw)
             else:
                 assert read(raw) == expected
@@ -56,3 +56,20 @@ def test_error_is_reported_without_reading_the_rest(
     with pytest.raises(ValueError, match=message):
         read_large_json(stream, list)
     assert stream.tell() < 300
+
+
+@pytest.mark.parametrize("read_bytes", [1, 1_000])
+@pytest.mark.parametrize("text", ["[\n1   ,%s]", '{\n"":1,%s}', "[[\n1  ,%s]]"])
+def test_error_for_a_trailing_comma_names_the_place_of_the_comma(
+    text: str, read_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_json, "_READ_BYTES", read_bytes)
+    with pytest.raises(ValueError, match=r"railing comma.*: line 2 \(char 6\)"):
+        read((text % (50 * "\n")).encode())
+
+
+@pytest.mark.parametrize(
+    "entry", [r'"\ud800"', r'"\ud800\u0041"', r'"a\u0000b"', "9" * 30, "[1.0, 1e400]"]
+)
+def test_unusual_entry_is_read_unchanged(entry: str) -> None:
+    assert repr(read(f"[{entry}]".encode())) == repr([json.loads(entry)])

@@ -1,9 +1,15 @@
 """Reads a JSON document that may be larger than the memory, one entry after another [I9].
 
-An *entry* is an element of the document, or of an array that is a field of the document.
+An *entry* is an element of the document, or of an array that is a field of the document. This
+module reads only the brackets and commas between entries. `json` parses each entry from a window of
+the text. If the window ends within the entry, it is doubled, so the time stays linear.
+
+Considered: ijson 3.6. It turns a lone surrogate into "?", forgets how a fraction was written,
+crashes on an integer of 5 000 digits, gives no position of an error, and takes quadratic time for a
+long string with escapes. With guards against all that, it is slower than this module.
+
 Keeps true: it accepts what `json.loads` accepts, except a field that an object has twice.
-In and out: a stream in; the document out, with each array of entries replaced by the result of
-`collect`. Errors are ValueError, RecursionError and those of the stream.
+Errors are ValueError, RecursionError and those of the stream.
 """
 
 import codecs
@@ -19,6 +25,7 @@ _READ_BYTES: Final = 1024 * 1024
 _ENTRY_CHARS_MAX: Final = 7 * VALUE_BYTES_MAX  # JSON writes a byte as up to 6 characters
 _TOKEN_CHARS_MAX: Final = 16  # more than "-Infinity", or the escapes of a surrogate pair
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n]")
+_COMMA_BEFORE_ITEM: Final = re.compile(r"[ \t\r\n]*+,[ \t\r\n]*+(?=[^\]}])")
 
 
 class JsonFraction(float):
@@ -34,7 +41,8 @@ def read_large_json(
 ) -> object:
     """Return the document in a stream, without those of its fields that the caller has taken.
 
-    `collect` must read all entries. The caller must check that the fields that it takes are unique.
+    Each array of entries is replaced by the result of `collect`, which must read all of them. The
+    caller must check that the fields that it takes are unique.
     """
     text = _JsonText(stream)
 
@@ -90,12 +98,24 @@ class _JsonText:
     def items(self, opening: str, closing: str) -> Iterator[None]:
         """Read brackets and commas. Yield whenever the caller must read an item."""
         self._skip(opening)
-        if self.peek() != closing:
+        has_item = self.peek() != closing
+        while has_item:
             yield
-        while self.peek() != closing:
-            self._skip(",")
-            yield
+            if found := _COMMA_BEFORE_ITEM.match(self._text, self._at):  # the usual case
+                self._at = found.end()
+            elif has_item := self.peek() != closing:
+                self._skip_comma(closing)
         self._skip(closing)
+
+    def _skip_comma(self, closing: str) -> None:
+        """Go to the next item. The comma stays in the window until then, for the error."""
+        self._require(",")
+        while (found := _NOT_SPACE.search(self._text, self._at + 1)) is None:
+            if not self._read_more():
+                break
+        if found and found[0] == closing:
+            self.fail(f"Trailing comma before {closing!r}")
+        self._at = found.start() if found else len(self._text)
 
     def field_name(self) -> str:
         if self.peek() != '"':
@@ -105,8 +125,7 @@ class _JsonText:
         return name
 
     def value(self) -> object:
-        """Read a whole value. Try again with more text if the end of the text may have cut it."""
-        self.peek()
+        """Read the value that begins here. Retry with more text if the window may have cut it."""
         while True:
             safe_end = len(self._text) - _TOKEN_CHARS_MAX
             try:
@@ -128,9 +147,12 @@ class _JsonText:
         line = 1 + self._dropped_lines + self._text.count("\n", 0, self._at)
         raise ValueError(f"{problem}: line {line} (char {self._dropped_chars + self._at})")
 
-    def _skip(self, character: str) -> None:
+    def _require(self, character: str) -> None:
         if self.peek() != character:
             self.fail(f"Expecting {character!r}")
+
+    def _skip(self, character: str) -> None:
+        self._require(character)
         self._at += 1
 
     def _read_more(self) -> bool:
