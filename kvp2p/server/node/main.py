@@ -33,7 +33,6 @@ from kvp2p.server.node.member_driver import MemberDriver
 from kvp2p.server.node.process import CHECK_SECONDS, ProcessFacts, node_process
 from kvp2p.server.node.status import readiness
 from kvp2p.server.node.token_recovery import TokenRecovery
-from kvp2p.server.node.write_tracing import WriteTracer
 from kvp2p.store.lmdb_store import LmdbStore
 
 log = structlog.get_logger("kvp2p.node")
@@ -80,7 +79,6 @@ async def _serve(
     driver.dialler = mesh
     certificates.driver = driver
     counters = facts.counters
-    tracer = WriteTracer(driver)
 
     def own_status() -> NodeStatus:
         found = status.status_document(driver, identity, config.ready_lag_ms_max, mesh.failed_dials)
@@ -103,7 +101,6 @@ async def _serve(
             unseen_members=[node.hex() for node in certificates.unseen_members()],
         ),
         "metrics": lambda: metrics(own_status()),
-        "spans": tracer.take,
     }
     leadership = LeadershipRecord(driver, audit)
     server = MemberServer(

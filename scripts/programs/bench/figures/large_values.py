@@ -1,16 +1,9 @@
-"""Measures how much values of 25 MiB delay small writes and digests, and how fast such values are
-written and read.
+"""Measures how much values of 25 MiB delay small writes, and how fast they are written and read.
 
 Small writes go through the followers of five nodes, in turn. Phases with only small writes
 alternate with phases in which a client process also writes values of 25 MiB, one after the other,
 through one follower. Each large value travels to the leader, and from there to the other nodes. The
-added delay is the p99 of a phase with large values minus the p99 of the phase before it. Nodes
-record the times of events as marks (`kvp2p/server/node/write_tracing.py`). The marks show when a
-node has a write, and how old a digest is when it arrives.
-
-A small write counts as stored when its entry is applied, because readers see it from then on. A
-read with KV-Min-Version cannot show this moment, because it also waits for all large values that
-were written before. The program uses such reads only to learn when a large value is at every node.
+added delay is the p99 of a phase with large values minus the p99 of the phase before it.
 """
 
 import time
@@ -18,18 +11,9 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
-import trio
-
+from kvp2p.runtime.ipc.pending_requests import MS
 from scripts.programs.bench.effort import Effort
-from scripts.programs.bench.figures.propagation import (
-    FETCH_SECONDS,
-    Load,
-    MarkRecorder,
-    NodeClients,
-    Writers,
-    connect_all,
-    mark_recorder,
-)
+from scripts.programs.bench.figures.propagation import NodeClients, Writers, connect_all
 from scripts.programs.bench.large_value_transfers import Transfer, Transfers
 from scripts.programs.bench.peers.namespaces import working_processes
 from scripts.programs.bench.results import (
@@ -42,7 +26,6 @@ from scripts.programs.bench.results import (
     quantiles_ms,
     run_async,
 )
-from scripts.programs.bench.write_hops import MS, NodeMarks, digest_gaps_ms, stored_everywhere_ms
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.load_generator import percentile
 from scripts.programs.process_usage import busy_seconds, cpu_seconds
@@ -56,12 +39,8 @@ ADDED_MS_MAX = 50  # the budget
 # Long enough for a value to reach the last node while small writes go on.
 PHASE_SECONDS_MIN = 3.0
 WARM_SECONDS = 0.5
-STORED_SECONDS_MAX = 10.0
 VALUE_BYTES = 26_214_400
 WRITE = "small write, sent → acknowledged"
-STORED = "small write, sent → stored at every node"
-AGE = "digest, age at its arrival"
-GAP = "digest, since the one before"
 
 
 @dataclass(slots=True)
@@ -72,7 +51,7 @@ class Phase:
     and `cluster_percent` is the part that the nodes used.
     """
 
-    samples_ms: dict[str, list[float]]
+    latencies_ms: list[float]
     machine_percent: float
     cluster_percent: float
 
@@ -90,20 +69,15 @@ class Found:
     rates: dict[str, list[float]] = field(default_factory=dict)
 
 
-def measure(
-    effort: Effort,
-    nodes: int = NODES,
-    value_bytes: int = VALUE_BYTES,
-    seconds_min: float = PHASE_SECONDS_MIN,
-) -> Figure:
-    seconds = max(2 * effort.seconds, seconds_min)
-    with Cluster(nodes) as running:
-        found = run_async(_measure, running, effort, value_bytes, seconds)
-    size = f"{value_bytes / 2**20:.3g} MiB"
+def measure(effort: Effort) -> Figure:
+    seconds = max(2 * effort.seconds, PHASE_SECONDS_MIN)
+    with Cluster(NODES) as running:
+        found = run_async(_measure, running, effort, seconds)
+    size = f"{VALUE_BYTES / 2**20:.3g} MiB"
     method = (
-        f"{nodes} nodes, one gateway each; {RATE_PER_S} small writes/s through the {nodes - 1} "
+        f"{NODES} nodes, one gateway each; {RATE_PER_S} small writes/s through the {NODES - 1} "
         f"followers. Phases of {seconds:g} s alternate: only small writes (alone), and small "
-        f"writes while a process writes values of {value_bytes} B, one after the other, through "
+        f"writes while a process writes values of {VALUE_BYTES} B, one after the other, through "
         "one follower (beside). Added: by how much the p99 is greater in the second phase. All "
         f"nodes and clients share {cores()} processors and one disk. Busy: the part of the "
         "processor time that all programs used, and that the nodes used. MB/s (10^6 bytes): for "
@@ -112,13 +86,12 @@ def measure(
     return Figure("large", method, effort.repetitions, tuple(_rows(found, size)))
 
 
-async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: float) -> Found:
+async def _measure(running: Cluster, effort: Effort, seconds: float) -> Found:
     found = Found()
     async with AsyncExitStack() as stack:
         clients, namespace = await connect_all(stack, running)
         through = running.followers()
-        transfers = Transfers(through[0], namespace, value_bytes, KEYS)
-        marks = await stack.enter_async_context(mark_recorder(running))
+        transfers = Transfers(through[0], namespace, VALUE_BYTES, KEYS)
         writers = Writers(clients, [node.name for node in through], namespace)
         await writers.run(RATE_PER_S, WARM_SECONDS)
         await _wait_until_everywhere(clients, namespace, (await transfers.run("put", count=1))[-1])
@@ -127,9 +100,9 @@ async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: 
                 "large: small writes alone and beside large values, "
                 f"{number + 1} of {effort.repetitions}"
             )
-            found.alone.append(await _run_phase(running, writers, marks, seconds))
+            found.alone.append(await _run_phase(running, writers, seconds))
             with transfers.process("put", seconds=seconds) as process:
-                found.beside.append(await _run_phase(running, writers, marks, seconds))
+                found.beside.append(await _run_phase(running, writers, seconds))
                 puts = await transfers.wait(process)
             found.rates.setdefault("PUT, beside small writes", []).extend(
                 transfer.mb_per_s for transfer in puts
@@ -142,48 +115,23 @@ async def _measure(running: Cluster, effort: Effort, value_bytes: int, seconds: 
             (got,) = await transfers.run("get", count=1)
             found.rates.setdefault("PUT", []).append(put.mb_per_s)
             found.rates.setdefault("PUT, until everywhere", []).append(
-                value_bytes / 1e6 / everywhere_s
+                VALUE_BYTES / 1e6 / everywhere_s
             )
             found.rates.setdefault("GET", []).append(got.mb_per_s)
     return found
 
 
-async def _run_phase(
-    running: Cluster, writers: Writers, marks: MarkRecorder, seconds: float
-) -> Phase:
+async def _run_phase(running: Cluster, writers: Writers, seconds: float) -> Phase:
     processes = [pid for node in running.members for pid in working_processes(node.pids())]
-    await marks.start()
     began_ns = time.monotonic_ns()
     busy = busy_seconds()
     used = cpu_seconds(processes)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(marks.run)
-        load = await writers.run(RATE_PER_S, seconds)
-        nursery.cancel_scope.cancel()
+    load = await writers.run(RATE_PER_S, seconds)
     ended_ns = time.monotonic_ns()
     busy = busy_seconds() - busy
     used = cpu_seconds(processes) - used
-    digests = [mark for found in marks.found.values() for mark in found if mark[0] == "digest"]
-    samples = {
-        WRITE: load.latencies_ms,
-        STORED: await _stored_ms(load, marks),
-        AGE: [float(mark[3]) for mark in digests],
-        GAP: digest_gaps_ms(marks.found.values()),
-    }
     all_s = cores() * (ended_ns - began_ns) / MS / 1_000
-    return Phase(samples, busy / all_s * 100, used / all_s * 100)
-
-
-async def _stored_ms(load: Load, marks: MarkRecorder) -> list[float]:
-    """Wait until all small writes are on every disk, and return how many ms each write took."""
-    with trio.fail_after(STORED_SECONDS_MAX):
-        while True:
-            await marks.fetch()
-            node_marks = {name: NodeMarks(found) for name, found in marks.found.items()}
-            stored_ms = stored_everywhere_ms(load.traces, node_marks)
-            if len(stored_ms) == len(load.traces):
-                return stored_ms
-            await trio.sleep(FETCH_SECONDS)
+    return Phase(load.latencies_ms, busy / all_s * 100, used / all_s * 100)
 
 
 async def _wait_until_everywhere(
@@ -205,20 +153,14 @@ async def _wait_until_everywhere(
 
 
 def _rows(found: Found, size: str) -> list[Row]:
-    rows = []
-    for what in (WRITE, STORED, AGE, GAP):
-        alone, beside = (
-            [phase.samples_ms[what] for phase in phases] for phases in (found.alone, found.beside)
-        )
-        rows += [
-            Row(f"{what}: alone", quantiles_ms(alone)),
-            Row(f"{what}: beside {size}", quantiles_ms(beside)),
-            Row(
-                f"{what}: added",
-                {"p99_ms": _added(alone, beside)},
-                (at_most(ADDED_MS_MAX, "p99_ms"),),
-            ),
-        ]
+    alone = [phase.latencies_ms for phase in found.alone]
+    beside = [phase.latencies_ms for phase in found.beside]
+    budgets = (at_most(ADDED_MS_MAX, "p99_ms"),)
+    rows = [
+        Row(f"{WRITE}: alone", quantiles_ms(alone)),
+        Row(f"{WRITE}: beside {size}", quantiles_ms(beside)),
+        Row(f"{WRITE}: added", {"p99_ms": _added(alone, beside)}, budgets),
+    ]
     for name, phases in (("alone", found.alone), (f"beside {size}", found.beside)):
         cells = {
             "processors_percent": Spread.of([phase.machine_percent for phase in phases]),
