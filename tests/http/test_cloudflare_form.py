@@ -53,8 +53,9 @@ def test_name_is_found_among_other_parameters(disposition: bytes) -> None:
         (field(b"filename=value") + b"--B--", "Missing value"),
         (field(b"name=value") * 2 + b"--B--", "two value fields"),
         (field(b"name=other") * 101 + b"--B--", "more than 100 fields"),
+        (field(b"name=value\nX: y") + b"--B--", "not valid"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_invalid_form_is_rejected(body: bytes, text: str) -> None:
     with pytest.raises(CloudflareError, match=text):
@@ -62,7 +63,25 @@ def test_invalid_form_is_rejected(body: bytes, text: str) -> None:
 
 
 def test_hostile_headers_of_fields_take_little_time() -> None:
-    hostile = b"--B\r\nX: " + b"\ncontent-disposition:" * 190 + b";" * 4_000 + b"\r\n\r\nv\r\n"
+    hostile = field(b" content-disposition:" * 190 + b";" * 4_000)
     began = time.process_time()
     assert read(hostile * 90 + field(b"name=value") + b"--B--", 65_536) == (b"v", None)
     assert time.process_time() - began < 0.5
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 2, 3, 7, 1_000])
+def test_value_that_contains_the_last_delimiter_is_not_cut_short(piece_bytes: int) -> None:
+    with pytest.raises(CloudflareError, match="not valid"):
+        read(field(b"name=value", b"ab\r\n--B--cd") + b"--B--", piece_bytes)
+
+
+@pytest.mark.parametrize("parameter", ["", "; boundary=", "; boundary=" + "B" * 257], ids=len)
+def test_form_without_a_valid_boundary_is_rejected(parameter: str) -> None:
+    with pytest.raises(CloudflareError, match="not valid"):
+        read(field(b"name=value") + b"--B--", 100, "multipart/form-data" + parameter)
+
+
+def test_invalid_form_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(CloudflareError, match="not valid"):
+        read(b"--other\r\n", 100)
+    assert not caplog.records
