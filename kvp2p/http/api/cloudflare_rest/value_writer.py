@@ -1,17 +1,18 @@
-"""Sends the puts and deletes of bulk requests to the node process.
+"""Sends the puts and deletes of Cloudflare's bulk requests to the node process.
 
-Decides: which values are sent in chunks, and which operations share one write.
-Keeps true:
-* I9. A value over 32 KiB is sent chunk by chunk (`http/uploads.py`).
-* I10. Each write is sent once. When a write of a request has failed, or the client has
-  disconnected, the rest of the request is not sent. At most two writes are under way by then.
+A request may have 100 MB, which is far more than one write. `http/write_groups.py` divides its
+operations into writes, and this module sends them in order. A value over 32 KiB is sent chunk by
+chunk (`http/uploads.py`), so that no message is large [I9].
+
+Each write is sent once [I10]. When a write of a request has failed, or the client has disconnected,
+the rest of the request is not sent. At most two writes are under way by then.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from time import monotonic
-from typing import Final, NamedTuple, TypeGuard
+from typing import Final, NamedTuple
 
 import trio
 from starlette.requests import Request
@@ -22,20 +23,17 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     Tokens,
-    operation_bytes,
     refused,
 )
 from kvp2p.core.limits import (
     CHUNK_BYTES,
-    INLINE_VALUE_BYTES_MAX,
-    OPS_PER_WRITE_MAX,
     VALUE_BYTES_MAX,
-    WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.http.api.guard import tokens_of
 from kvp2p.http.api.request_arrival import may_be_old
 from kvp2p.http.uploads import OVERLOADED, BodyMemory, LargeWriteQueue, Upload
+from kvp2p.http.write_groups import group_operations, is_large
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 
@@ -133,7 +131,7 @@ class ValueWriter:
 
         under_way: deque[trio.Event] = deque()
         async with trio.open_nursery() as nursery:
-            for group in _group_operations(operations):
+            for group in group_operations(operations):
                 may_overlap = len(group) >= _OVERLAP_OPERATIONS_MIN
                 while len(under_way) > (1 if may_overlap else 0):
                     await under_way.popleft().wait()
@@ -149,36 +147,13 @@ class ValueWriter:
 
     async def _store(self, group: list[Put | Delete], client: RequestClient) -> Outcome:
         first = group[0]
-        if not _is_large(first):
+        if not is_large(first):
             return await self.node.submit(group, WRITE_DEADLINE_MS, tokens=client.tokens)
         queue = self._bucket_writes if first.to_bucket else self._large_writes
         value = _LargeValue(self.node, self._body_memory, queue)
         client.on_disconnect = value.notice_disconnect
         with closing(value.upload):
             return await value.store(first, client)
-
-
-def _is_large(operation: Put | Delete) -> TypeGuard[Put]:
-    return isinstance(operation, Put) and len(operation.value) > INLINE_VALUE_BYTES_MAX
-
-
-def _group_operations(operations: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
-    """Divide operations into groups that fit into one write."""
-    group: list[Put | Delete] = []
-    group_bytes = 0
-    for operation in operations:
-        size = operation_bytes(operation)
-        if size > INLINE_VALUE_BYTES_MAX and _is_large(operation):
-            yield [operation]
-            continue
-        if group and (group_bytes + size > WRITE_BYTES_MAX or len(group) == OPS_PER_WRITE_MAX):
-            yield group
-            group = []
-            group_bytes = 0
-        group.append(operation)
-        group_bytes += size
-    if group:
-        yield group
 
 
 class _LargeValue:

@@ -1,8 +1,9 @@
 """Writes a batch: many puts and deletes, each with its own outcome.
 
-Decides: which keys share a write. The leader accepts or refuses a write as a whole. So the keys
-first share as few writes as possible. If one is refused for a reason that may concern only some of
-its keys, it is divided and sent again, until each refused key is alone.
+The leader accepts or refuses a write as a whole. So the keys first share as few writes as possible
+(`http/write_groups.py`). If one is refused for a reason that may concern only some of its keys, it
+is divided and sent again, until each refused key is alone. This is known as group testing.
+
 Keeps true:
 * I10. A key is sent again only after a refusal. All writes of a batch have one deadline, so a
   client that has lost its connection waits no longer than for a single write.
@@ -26,7 +27,6 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     not_applied,
-    operation_bytes,
     title_changed,
 )
 from kvp2p.core.data.system_rows import Token
@@ -36,7 +36,6 @@ from kvp2p.core.limits import (
     BATCH_BYTES_OPEN_MAX,
     BATCH_KEY_BYTES_MIN,
     HTTP_PIPELINED_WRITES_MAX,
-    WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
 from kvp2p.http.gateway.current_view import WRITE
@@ -46,6 +45,7 @@ from kvp2p.http.gateway.request.exchange import REFUSALS, Exchange, KeyOutcome
 from kvp2p.http.gateway.response.errors import error_response_for
 from kvp2p.http.gateway.response.responses import error_fields, json_response, version_lines
 from kvp2p.http.gateway.submitter import Submitter
+from kvp2p.http.write_groups import WriteGroup, group_operations
 from kvp2p.runtime.ipc.pending_requests import MS
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.runtime.tokens.fair_shares import Shares
@@ -76,9 +76,6 @@ _OVERLOADED: Final = (
     "this gateway has too many open batches, in all or of this token; nothing was applied; "
     "retry, and send fewer at a time"
 )
-
-# The operations of one write, each with its index in the batch.
-_Part = list[tuple[int, Put | Delete]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,10 +139,10 @@ class _OpenBatch:
         self._size = 0
         self._keys: list[tuple[bytes, bool]] = []  # each with whether it is deleted
         self._results: dict[int, Version | RequestError] = {}
-        self._seen: set[bytes] = set()
-        self._unsent: deque[_Part] = deque()
-        self._shared: _Part = []  # the write that takes the next key
-        self._shared_bytes = 0
+        self._indexes: dict[bytes, int] = {}  # of the keys that `add` has seen
+        self._sharing: list[Put | Delete] = []  # the operations that may share a write
+        self._alone: list[Put | Delete] = []
+        self._unsent: deque[WriteGroup] = deque()
         self._open_writes = 0
         self._is_sending = False
         self._is_visible = True
@@ -156,34 +153,26 @@ class _OpenBatch:
         self._keys.append((key, is_delete))
 
     def add(self, operation: Put | Delete) -> None:
-        """Add a key to a write. Raises RequestError and StoreError."""
-        if operation.key in self._seen:
+        """Add a key that will be sent. Raises RequestError and StoreError."""
+        if operation.key in self._indexes:
             raise RequestError("bad_request", "an earlier operation has the same key")
-        self._seen.add(operation.key)
+        self._indexes[operation.key] = len(self._keys)
         is_alone = False
         if isinstance(operation, Put):
             operation = self._view.replica.placed(operation, len(operation.value))
             # An upload may fail or take long, and the leader checks only so many flags at once.
             is_alone = operation.to_bucket or self._has_flags
-        numbered = len(self._keys), operation
         self._keys.append((operation.key, isinstance(operation, Delete)))
-        if is_alone:
-            self._unsent.append([numbered])
-            return
-        size = operation_bytes(operation)
-        if not self._shared or self._shared_bytes + size > WRITE_BYTES_MAX:
-            self._shared = []
-            self._shared_bytes = 0
-            self._unsent.append(self._shared)
-        self._shared.append(numbered)
-        self._shared_bytes += size
+        (self._alone if is_alone else self._sharing).append(operation)
 
     def start(self, size: int) -> None:
         """Take `size` bytes of the token's share, and begin to write."""
         self._size = size
         self._open_bytes.add(self.holder, size)
+        self._unsent.extend(group_operations(self._sharing))
         # Slow uploads must not use up the deadline of the other keys.
-        self._unsent = deque(sorted(self._unsent, key=_goes_to_bucket))
+        self._unsent.extend([operation] for operation in sorted(self._alone, key=_goes_to_bucket))
+        self._sharing, self._alone = [], []  # so a value leaves the memory when its write ends
         if self._unsent and title_in(self._exchange.namespace):
             self._submitter.node.submit_nowait((), WRITE_DEADLINE_MS, self._on_caught_up)
         else:
@@ -227,7 +216,7 @@ class _OpenBatch:
                 continue
             self._open_writes += 1
             self._submitter.node.submit_nowait(
-                [operation for _, operation in part],
+                part,
                 0,
                 partial(self._on_outcome, part),
                 acknowledge=self._acknowledge,
@@ -243,14 +232,14 @@ class _OpenBatch:
             self._exchange.key_outcomes = outcomes
             self._end(_response(outcomes, self._exchange.name_line, is_visible=self._is_visible))
 
-    def _on_outcome(self, part: _Part, outcome: Outcome) -> None:
+    def _on_outcome(self, part: WriteGroup, outcome: Outcome) -> None:
         self._open_writes -= 1
         if outcome.ending is Ending.ACKED:
             assert outcome.version is not None, "a write of keys has a version"
             # The outcome has the version of the last row. The rows have successive stamps.
             end = version_stamp(outcome.version) + 1
             versions = with_stamps(outcome.version, range(end - len(part), end))
-            self._results.update(zip([index for index, _ in part], versions, strict=True))
+            self._results.update(zip(self._indexes_of(part), versions, strict=True))
             self._is_visible &= outcome.visible
         elif outcome.ending is Ending.REFUSED and outcome.code in _OF_ONE_KEY and len(part) > 1:
             step = -(-len(part) // _PARTS)
@@ -260,21 +249,23 @@ class _OpenBatch:
             self._fail(part, outcome)
         self._send()
 
-    def _fail(self, part: _Part, outcome: Outcome) -> None:
+    def _fail(self, part: WriteGroup, outcome: Outcome) -> None:
         exchange = self._exchange
         error = failure_of(
             self._view.disclosed(exchange.authorization, exchange.namespace, outcome)
         )
-        self._results.update(dict.fromkeys([index for index, _ in part], error))
+        self._results.update(dict.fromkeys(self._indexes_of(part), error))
+
+    def _indexes_of(self, part: WriteGroup) -> list[int]:
+        return [self._indexes[operation.key] for operation in part]
 
     def _end(self, response: bytes) -> None:
         self._open_bytes.release(self.holder, self._size)
         self._exchange.end(response)
 
 
-def _goes_to_bucket(part: _Part) -> bool:
-    _, first = part[0]
-    return isinstance(first, Put) and first.to_bucket
+def _goes_to_bucket(operation: Put | Delete) -> bool:
+    return isinstance(operation, Put) and operation.to_bucket
 
 
 def _response(outcomes: list[KeyOutcome], name_line: bytes, *, is_visible: bool) -> bytes:

@@ -136,7 +136,7 @@ async def test_bulk_put_that_fails_in_part_is_an_error_that_lists_the_keys(
 async def test_two_writes_of_many_keys_overlap_and_none_is_sent_after_a_failure(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvp2p.http.api.cloudflare_rest.value_writer.OPS_PER_WRITE_MAX", 100)
+    monkeypatch.setattr("kvp2p.http.write_groups.OPS_PER_WRITE_MAX", 100)
     async with serving_rest(short_tmp_path) as rest:
         keys = [f"k{number}" for number in range(400)]
         items = [{"key": key, "value": "v"} for key in keys]
