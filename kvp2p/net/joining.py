@@ -38,7 +38,6 @@ import trio
 
 from kvp2p.core.base64url import decode_base64url
 from kvp2p.core.data.edges import Enrolment
-from kvp2p.core.data.outbox import OutboxReport
 from kvp2p.core.data.system_rows import decode_value
 from kvp2p.core.data.unknown_fields import later_format
 from kvp2p.core.errors import (
@@ -119,7 +118,6 @@ class JoinedEdge(NamedTuple):
     cluster: ClusterId
     account: AccountId
     enrolment: Enrolment
-    replaced_outbox: OutboxReport = OutboxReport()
 
 
 @dataclass(slots=True)
@@ -298,7 +296,7 @@ async def _ask_as_edge(token: JoinToken, edge: EdgeRequest, transport: Transport
     enrolment = decode_value(welcome.enrolment, Enrolment)
     if enrolment is None:
         raise RemoteProtocolError("the enrolment is invalid")
-    return JoinedEdge(welcome.cluster, welcome.account, enrolment, welcome.replaced_outbox)
+    return JoinedEdge(welcome.cluster, welcome.account, enrolment)
 
 
 async def _check_authority(

@@ -37,7 +37,6 @@ from kvp2p.core.limits import (
     IDEMPOTENCY_QUEUED_S_MAX,
 )
 
-IDEMPOTENCY_CLUSTER_VERSION: Final = 3
 IDEMPOTENCY_SETTINGS_KEY: Final = b"idempotency"
 _KeepSeconds = Annotated[int, between(1, IDEMPOTENCY_QUEUED_S_MAX)]
 _Records = Annotated[int, between(1, COUNTER_MAX)]

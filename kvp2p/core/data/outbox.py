@@ -36,7 +36,6 @@ from kvp2p.core.formats import (
 from kvp2p.core.ids import ID_BYTES, version_ms
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
 
-OUTBOX_CLUSTER_VERSION: Final = 2
 FIRST_COMMIT_CLUSTER_VERSION: Final = 4
 SESSION_RANDOM_BYTES: Final = 10
 WRITE_ID_BYTES: Final = ID_BYTES + 8

@@ -78,10 +78,6 @@ class QueuedWrites:
         self._waiting_bytes = 0
         self._submitted: dict[int, _PassedBatch] = {}
 
-    def obstacles(self, _: int) -> tuple[()]:
-        """Return nothing. `PublisherMachine.obstacles` replaces this."""
-        return ()
-
     def on_request(
         self,
         writer: LinkWrites,
