@@ -45,6 +45,7 @@ from kvp2p.core.edges.connection import SILENT_MS
 from kvp2p.core.edges.contacts import ROUND_MS, Forgetting, LastReport, MemberContacts
 from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.publisher.directory import Directory, KnownEdge
+from kvp2p.core.edges.publisher.reports import PROTOCOL_MISMATCH
 from kvp2p.core.edges.shown import ALL_NAMESPACES
 from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Version, version_epoch
@@ -169,9 +170,14 @@ class EdgeSurvey:
             if self._directory.awaits_adoption(edge.name):
                 edge.awaits_adoption = True
                 edge.problems = ["it waits for `kvp2p edge adopt`"]
+        obstacles = (pair for page in pages for pair in page.obstacles)
+        refused = {name: why.message for name, why in obstacles if why.code == PROTOCOL_MISMATCH}
         for edge in edges:
             if edge.name in unseen:
                 edge.problems.append("not seen in this epoch; see `kvp2p status`")
+            # Another member may still remember an edge that has been upgraded since.
+            if edge.name in refused and edge.state != "current":
+                edge.problems.insert(0, refused[edge.name])
         summary = _summary(edges, unanswered)
         summary.unseen_in_epoch = len(unseen)
         summary.unseen_in_epoch_names = sorted(unseen)[:_NAMES_MAX]
