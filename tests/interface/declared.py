@@ -46,7 +46,7 @@ def commands() -> Facts:
             if isinstance(option, click.Option):
                 for name in (*option.opts, *option.secondary_opts):
                     facts.add(subject, name, **_properties_of(option))
-    for name in _found_in(r'"(KVP2P_[A-Z_]+)"', "cli/**/*.py", "client/**/*.py"):
+    for name in _found_in(r'"(KVP2P_[A-Z_]+)"', "cli/**/*.py", "tools/**/*.py", "client/**/*.py"):
         facts.add(f"variable {name}")
     for name, code in vars(failures).items():
         if name.isupper() and isinstance(code, int):
@@ -112,7 +112,9 @@ def errors() -> Facts:
     facts = Facts()
     for code, error in ERROR_STATUSES.items():
         facts.add(f"error {code}", status=error.status, retryable=str(error.retryable))
-    for code in _found_in(_OWN_CODE, "cli/**/*.py", "client/**/*.py", "client/js/*.js"):
+    for code in _found_in(
+        _OWN_CODE, "cli/**/*.py", "tools/**/*.py", "client/**/*.py", "client/js/*.js"
+    ):
         facts.add(f"error {code}")
     return facts
 

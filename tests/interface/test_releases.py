@@ -15,6 +15,10 @@ ACCEPTED = frozenset(
     {
         # The ninth is written only from cluster version 4 on, when 0.3 cannot open the store.
         "outbox message: fields was 8, and is now 9",
+        # An edge of 0.3 always sends the epoch of its queued writes. Only one of 0.2 left it out.
+        "edge message with tag 21 > item 3: no longer accepts ['none']",
+        "edge message with tag 21 > item 3: default was None, and is now None",
+        "edge message with tag 21 > item 3: is now required",
         # They stopped at a page with the exit code 0, so a script took a part for all.
         "kvp2p history > --limit: default was 100, and is now none",
         "kvp2p list > --limit: default was 1000, and is now none",

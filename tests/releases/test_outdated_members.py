@@ -9,7 +9,7 @@ import pytest
 
 from kvp2p.version import CLUSTER_VERSIONS
 from scripts.programs.cluster.node import Node, set_checkout
-from scripts.programs.other_commits import checkout_of, has_history
+from scripts.programs.other_commits import checkout_of
 from tests.releases import saved_files
 from tests.releases.saved_files import HOST, MEMBERS
 from tests.system.cluster.rig import kvp2p_at
@@ -40,7 +40,6 @@ def refusal_of(node: Node) -> str:
 
 @pytest.mark.long
 @pytest.mark.deadline_s(600)
-@pytest.mark.skipif(not has_history(), reason="it runs an earlier release")
 def test_member_refuses_beside_an_old_one_waits_alone_and_migrates_with_it(
     short_tmp_path: Path,
 ) -> None:

@@ -31,7 +31,7 @@ from kvp2p.schema.admin_documents import (
 )
 from kvp2p.schema.status.node_health import PARTS, faults_of
 from kvp2p.server.node.damage import end_at_damage, salvage_if_damaged
-from kvp2p.server.node.roll_call import RollCall
+from kvp2p.server.node.roll_call import MemberRollCall
 from kvp2p.server.node.status import CounterSums, audit_log_problem, store_gauges
 from kvp2p.server.node.store_upgrade import finish_upgrades
 from kvp2p.server.node.stuck_parts import StuckParts
@@ -83,7 +83,7 @@ def node_process(
         process.show_in_ps(name)
         with closing(AuditLog(config.audit, config.directory, name)) as audit:
             if is_outdated_member(store):
-                trio.run(RollCall(store, config, audit).run, process)
+                trio.run(MemberRollCall(store, config, audit).run, process)
             begin_due_upgrade(store)
             yield ProcessFacts(config, store, audit, process.heartbeats)
 

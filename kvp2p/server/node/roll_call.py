@@ -46,7 +46,7 @@ _WAYS_ON: Final = (
 log = structlog.get_logger("kvp2p.node")
 
 
-class RollCall:
+class MemberRollCall:
     """The roll call of one member. It implements `MeshHost`."""
 
     def __init__(self, store: LmdbStore, config: NodeConfig, audit: AuditLog) -> None:
@@ -133,7 +133,7 @@ class RollCall:
     def name_of(self, peer: NodeId) -> str:
         return self._others[peer].name if peer in self._others else peer.hex()
 
-    async def on_link_up(self, peer: NodeId, link: Link) -> None:
+    async def on_link_up(self, peer: NodeId, link: Link) -> None:  # async is required by MeshHost
         self._present.add(peer)
 
     async def on_link_down(self, peer: NodeId, reason: str) -> None:
@@ -145,7 +145,7 @@ class RollCall:
     def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
         return True
 
-    async def on_copy(
+    async def on_copy(  # async is required by MeshHost
         self, node: NodeId, addresses: tuple[str, str], refused_by: NodeId | None
     ) -> bool:
         return False
