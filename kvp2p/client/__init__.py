@@ -1,8 +1,8 @@
 """The results and errors of `kvp2p.Client`, `kvp2p.AsyncClient` and `kvp2p.Replica`. See
 docs/guides/use/clients.md.
 
-The two clients are in `client.py`. They are not imported here, because a node needs only the
-documents.
+The two clients are in `client.py`. They are not imported here, so that importing an error does not
+load an HTTP library.
 """
 
 from kvp2p.client.errors import (

@@ -1,8 +1,9 @@
-"""The calls of `Client` and `AsyncClient`, written once and without I/O.
+"""The calls of `Client` and `AsyncClient`: the request of each, and what its response means.
 
-Decides: the request of each call, and what its response means.
-In and out: each method is a generator of steps (`steps.py`). `client.py` turns it into a method of
-each client, with the same parameters and docstring.
+A blocking and an async client would need each call twice, with all its retries. So the calls are
+written once, in the style known as sans-IO. Each method is a generator that yields steps, such as
+"send this request" (`steps.py`), and gets their results back. `client.py` performs the steps, and
+turns each generator into a method of each client, with the same parameters and docstring.
 """
 
 import builtins

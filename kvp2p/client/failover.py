@@ -1,13 +1,19 @@
-"""Which node gets a request, and when the request is sent again.
+"""Chooses the node for each request, and sends the request again if that node fails.
 
-Decides: a request goes to each node once, the best first (`addresses.py`). After that, further
-rounds follow with growing pauses, for `retry_s`. A request that an edge cannot serve goes to the
-next node, but the client stays with the edge.
-Queued writes stay with the edge that took the last one: it fails other calls while it is cut off.
-Keeps true: a write is sent again only with proof that it was not applied, or with its idempotency
-key (`idempotency.py`) [I10]. A read asks for the newest version that this client has written to its
-namespace (`own_writes.py`), so it shows that write at any node. If a recovery has dropped this
-version, the client forgets it.
+This is failover on the client's side, with exponential back-off and jitter. In one *round*, a
+request goes to each node once, the best first (`addresses.py`). Further rounds follow after growing
+pauses, until `retry_s` is over.
+
+A request that an edge cannot serve goes to the next node, but the client stays with the edge.
+Queued writes stay with the edge that took the last one, which accepts them also while it is cut
+off.
+
+Keeps true:
+* A repetition could apply a write twice. So a write is sent again only with proof that it was not
+  applied, or with its idempotency key (`idempotency.py`) [I10].
+* Read-your-writes: a read asks for the newest version that this client has written to its namespace
+  (`own_writes.py`), so it shows that write at any node. If a recovery has dropped this version, the
+  client forgets it.
 """
 
 import logging

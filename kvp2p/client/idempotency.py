@@ -1,8 +1,13 @@
-"""The idempotency key of one write, and what the failures of its attempts prove.
+"""Repeats a write safely after its answer was lost, by means of an idempotency key.
 
-Decides: when a write is sent without its key, and whether it ends as refused or as unknown.
+The key is a unique name of the write. The leader records it with the outcome, and answers a
+repetition from that record instead of applying it again. `KeyedWrite` follows the attempts of one
+write. It chooses their headers, and decides whether the call ends as refused or as unknown. An
+attempt is *unknown* if it may have been applied.
+
 `js/kvp2p.js` has the same rules, and `tests/client/test_repeated_writes.py` has cases for both.
-Keeps true: I10.
+
+A write is applied at most once, and a refused one never [I10], because:
 * After an unknown attempt, each further one has the same key, and is sent long before the leader
   forgets that key.
 * After an unknown attempt, a refusal counts only if that attempt can no longer be applied.

@@ -1,8 +1,11 @@
-"""Large values on their way from clients to the node, and the memory for request bodies.
+"""Streams large values from clients to the node, in a limited amount of memory.
 
-Decides: where a value is cut into chunks, when the next chunk is sent, and when to stop reading
-from the client (`Upload`); when its write is sent to the node (`LargeWriteQueue`); whether a part
-of a body may be kept, and how many large values may arrive at the same time (`BodyMemory`).
+Many values of 25 MiB may arrive at once, faster than the node can store them. The answer is
+backpressure. An `Upload` cuts its value into chunks, and sends each to the node. While it has no
+free buffer, the client's socket is not read, so TCP slows the client down. `BodyMemory` has the
+buffers of a process, and limits how many values may arrive at the same time. When the node has all
+chunks, the write waits in the `LargeWriteQueue`, so that the leader can pull them in time.
+
 Keeps true:
 * I9. An upload holds the chunk that is arriving, and up to UPLOAD_CHUNKS_UNANSWERED_MAX chunks that
   the node has not stored yet. Each of them uses a chunk buffer of `BodyMemory`.

@@ -1,11 +1,12 @@
-"""Token sources: each request of a client asks one for its token.
+"""Adds a token to each request of a client, and rotates tokens without failing a request.
 
-Decides: a source holds its newest token, and the one before. If a node refuses the newest one, the
-request is sent with the other. If that fails too, the request waits until the node can know a
-token that is new.
+A new token is a write like any other, so it takes time to reach each node. A *token source*
+therefore holds its newest token, and the one before. If a node refuses the newest one, the request
+is sent with the other. If that fails too, the request waits until the node can know the new token.
+The sources here are a fixed token and a file. `sign_in.py` has a third.
+
 Keeps true: a request is sent again only after a refusal, which proves that it was not applied
-[I10]. A source is asked without a lock: each change is one assignment.
-In and out: a request without a token in; its result out. `sign_in.py` has a third source.
+[I10]. A source needs no lock, because each change is one assignment.
 """
 
 import logging

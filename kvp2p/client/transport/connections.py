@@ -1,8 +1,11 @@
-"""What both transports share: the head of a request, trust, the pool, and lost connections.
+"""The connection pool of both transports, and what else they share: request heads and TLS trust.
 
-Decides: which idle connection a request gets, and which failures prove that it was not sent.
-Keeps true: a connection belongs to one request at a time. Finding one takes the same time for any
-number of connections.
+Opening a connection costs more than a GET. So a finished request leaves its connection open (HTTP
+keep-alive), on a stack of idle ones for its node. The next request takes the top one, in the same
+time for any number of connections. A connection belongs to one request at a time.
+
+This module also decides which failures prove that a request was not sent. Only after those may the
+client repeat a write that has no idempotency key.
 """
 
 import math

@@ -1,8 +1,9 @@
 """Cloudflare's bulk get: one JSON object with the values of up to a hundred keys.
 
-The Workers binding protocol and the REST API share it.
+The Workers binding protocol and the REST API share it. The values may be large, and the status must
+be known before the first byte is sent. So a large response takes two passes: the first checks the
+values, and the second writes them as JSON while the client reads.
 
-Decides: which requests are valid, and how the JSON is written.
 Keeps true:
 * All values of a response come from one transaction.
 * I9. Responses with more than AT_ONCE_BYTES_MAX of values are streamed. Values are checked before

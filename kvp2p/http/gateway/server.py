@@ -1,6 +1,12 @@
 """The gateway: accepts connections, checks their deadlines, and drains them when it stops.
 
-Decides: how many connections are open, and which have waited too long.
+Switches between tasks would slow each GET down. So the gateway is a reactor: one task waits for
+all sockets, and answers the requests that have arrived. A connection has no task and no timer of
+its own. One task compares the deadlines of all connections with the clock, and each listener has a
+task that accepts. Two more tasks serve all watches, and all reads that wait for a change.
+
+To *drain* is to stop gracefully: accept nothing new, and answer the requests that have begun.
+
 Keeps true:
 * I9. At most `connections_max` connections are served. Others get 503 and are closed.
 * Draining ends within REQUESTS_DRAIN_SECONDS. First the listeners are closed, then idle
@@ -8,9 +14,6 @@ Keeps true:
   other values are rejected: if the connection were just closed, the client could not know that
   nothing was written.
 * Within TICK_SECONDS after a token has ended, its downloads, uploads and waiting reads end too.
-
-One task reads from all connections, each listener has a task, and one task checks the time. Two
-more tasks serve all watches, and all reads that wait for a change.
 """
 
 import errno

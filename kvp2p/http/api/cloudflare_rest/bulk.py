@@ -1,6 +1,10 @@
-"""Bulk requests: put, delete and get many keys.
+"""Serves Cloudflare's bulk requests: put, delete and get many keys.
 
-Decides: which items are valid, and what the response says about items that were not stored.
+A body may have 100 MiB, and one invalid item must refuse all of it. So a write has two phases.
+First the whole body is read, and each item is checked. Then `value_writer.py` sends the operations
+to the node, in as few writes as possible. If one fails, the response lists the keys that are not
+known to be written.
+
 Keeps true:
 * Nothing is written before the whole body has arrived and every item is valid. If several items
   have the same key, the last one counts.

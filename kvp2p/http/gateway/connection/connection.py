@@ -1,6 +1,8 @@
-"""One client connection: what is done with the received bytes, and when it is closed.
+"""One client connection: reads its socket, and closes it when it is done or too slow.
 
-Decides: when the socket is read, and when the client is too slow.
+A client may send faster than the gateway can answer, or never read its responses. So a connection
+applies backpressure: it stops reading until its queues have shrunk, and TCP then stops the client.
+
 Keeps true: [I9] the socket is not read while too many requests or responses wait, or while the node
 accepts no more of a large value. A framing error or a slow client ends the connection; other errors
 do not.

@@ -1,6 +1,10 @@
-"""The requests of one connection, from their arrival to their responses.
+"""Starts the requests of one connection, and sends their responses in order.
 
-Decides: when a request may start, and when its response is sent.
+With HTTP/1.1 pipelining, a client sends further requests before it has the response to the first.
+Running them one by one would cost a round trip to the leader for each write. So the `Pipeline`
+queues them, and starts each as soon as it cannot overtake an earlier one. A response that is ready
+waits for those before it.
+
 Keeps true:
 * Responses leave in the order of the requests.
 * A read starts when all earlier writes on its connection have ended, so a client reads its own

@@ -1,6 +1,9 @@
-"""OFREP, the protocol of OpenFeature: evaluations of one flag or of all, and the event stream.
+"""Evaluates feature flags for the providers of OpenFeature, over their protocol OFREP.
 
-Decides: which evaluations must let other requests run first, and when an event is sent.
+This is remote evaluation: a program sends a *context*, such as the id of its user, and gets the
+value of one flag or of all. The gateway reads the flags from its own store, and runs their rules
+(`rules.py`). An event stream tells the program when to ask again.
+
 Keeps true:
 * Only a namespace of flags is served. So the permission `evaluate` reveals no other values.
 * All flags of a response come from one transaction. Its ETag is the hash of its body.

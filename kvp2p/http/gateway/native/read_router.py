@@ -1,6 +1,10 @@
-"""Lets reads of the native API and of Workers wait for a version, a change or the leader.
+"""Makes a read wait until this node is as current as the request demands.
 
-Decides: which handler answers a read, and when.
+A node answers reads from its own store, which may lag behind the leader. A request of the native
+API or of Workers can ask for more. With KV-Min-Version, it waits until the node has that version,
+which gives read-your-writes. A linearizable read first asks the leader for its position, and waits
+for that (ReadIndex). A long poll waits for a change. Then this module calls the read's handler.
+
 Keeps true:
 * A read waits only after its token was checked. The token is checked again afterwards.
 * A linearizable read looks up its namespace and its keys only after the node has reached the

@@ -1,6 +1,9 @@
-"""Watches: the watchers of a gateway, the task that serves them, and their events as bytes.
+"""Streams the changes of keys to watching clients, as server-sent events.
 
-Decides: when the store is read, and which watcher is served next.
+A queue of events for each client would let a slow one fill the memory. So a *watcher* is only a
+position in the log, as a consumer is in Kafka. One task reads the log after each position, and
+sends the events. The watchers that have caught up share one read.
+
 Keeps true:
 * I9. No events are read for a client that has not accepted the previous ones. They stay in the log,
   and the client gets them at its own pace.

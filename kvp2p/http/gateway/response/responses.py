@@ -1,10 +1,12 @@
-"""The HTTP responses of the data port, as bytes.
+"""Builds the HTTP responses of the data port, as bytes.
+
+Most of a response's head is the same for all requests. So the head of each status is formatted in
+advance, and a handler adds only its own lines and its body. `refresh_heads` rebuilds the heads
+every second, because they contain the date.
 
 Keeps true: each body has a Content-Length or is chunked. There is one exception: a body of unknown
 length may end where the connection ends.
 Source: RFC 9110 (2022) for `Allow`, `Date`, `Retry-After` and `WWW-Authenticate`.
-
-`refresh_heads` rebuilds the head of each status every second, because it contains the date.
 """
 
 import base64

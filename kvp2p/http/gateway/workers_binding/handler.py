@@ -1,7 +1,9 @@
-"""Handles all requests of the Workers binding protocol.
+"""Serves the KV binding of a Worker: the HTTP protocol that workerd speaks for `env.KV`.
 
-Decides: which reads are answered from this node's store, which by the leader (`freshness.py`), and
-which are streamed.
+workerd turns each `get`, `put`, `delete` and `list` into a request. A read is answered from this
+node's store, which takes the place of Cloudflare's cache. Only if the node lags by more than the
+read's `cacheTtl` is the leader asked (`freshness.py`). Large responses are streamed.
+
 Keeps true:
 * A read needs no other process, unless `cacheTtl` requires newer data than this node has, or it has
   waited for KV-Consistency or KV-Min-Version (`native/read_router.py`).
