@@ -12,17 +12,20 @@ import logging
 import math
 import socket
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 import structlog
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
+from hypercorn.events import Closed
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
+from hypercorn.utils import ClientDisconnectedError
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from kvp2p.core.limits import HTTP_HEADER_BYTES_MAX, HTTP_URL_BYTES_MAX
 from kvp2p.http.api.app import Api
@@ -76,14 +79,43 @@ async def serve(
             nursery.start_soon(_report, api, node, replica, certificate)
             nursery.start_soon(api.traffic.run)
             nursery.start_soon(api.documents.run)
-            application = ASGIWrapper(cast("ASGIFramework", api.application()))
+            application = api.application()
             announce_ready()
             await _serve_http(application, _hypercorn_config(config), listener, stop, idle_s)
             nursery.cancel_scope.cancel()
 
 
+class _GatewayConnection(TCPServer):
+    """One connection of a gateway, with one request. Closing it is a signal in both directions."""
+
+    def __init__(
+        self, application: ASGIApp, settings: Config, context: WorkerContext, stream: Any
+    ) -> None:
+        answer = ASGIWrapper(cast("ASGIFramework", self._answer))
+        super().__init__(answer, settings, context, ConnectionState({}), stream)
+        self._application = application
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_unless_gone(message: Message) -> None:
+            with suppress(ClientDisconnectedError):  # Starlette would count it as a bug of ours
+                await send(message)
+
+        try:
+            await self._application(scope, receive, send_unless_gone)
+        finally:
+            # After an incomplete response, hypercorn would keep the connection open.
+            await self.protocol_send(Closed())
+
+    @override
+    async def _read_data(self) -> None:
+        await super()._read_data()
+        # For hypercorn, a client that has closed its side may still wait for the response. But a
+        # gateway closes only when its client has left, whose writes must then stop [I10].
+        await self.protocol.handle(Closed())
+
+
 async def _serve_http(
-    application: ASGIWrapper,
+    application: ASGIApp,
     settings: Config,
     listener: socket.socket,
     stop: trio.Event,
@@ -103,7 +135,7 @@ async def _serve_http(
         open_count += 1
         idle.deadline = math.inf
         try:
-            await TCPServer(application, settings, context, ConnectionState({}), stream).run()
+            await _GatewayConnection(application, settings, context, stream).run()
         except* trio.BusyResourceError:
             pass  # see `_is_worth_logging`
         except* Exception:  # noqa: BLE001  a bug may end this connection, but not the others
