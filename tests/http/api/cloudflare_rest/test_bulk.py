@@ -8,16 +8,18 @@ from itertools import islice, product
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 import trio
 import trio.testing
 
 from kvp2p.core.data.operations import Ending, Outcome, Put, refused, unknown
-from kvp2p.core.errors import RequestError
+from kvp2p.core.errors import RequestError, StoreError
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.http.api.cloudflare_rest.bulk import _put_of, checked_operations, split_array
 from kvp2p.http.api.cloudflare_rest.call import BulkBodyMemory
 from kvp2p.http.uploads import LargeWriteQueue
+from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
 from kvp2p.schema.error_statuses import unknown_outcome_text
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, in_parts, serving_rest
@@ -559,3 +561,19 @@ async def test_bulk_get_of_a_value_that_is_still_arriving_gets_503_and_not_null(
         receive_row(rest.writer, NAMESPACE)
         answer = await rest.client.post(f"{rest.here}/bulk/get", json={"keys": ["big"]})
         assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
+
+
+async def test_bulk_get_that_cannot_be_completed_ends_its_connection(
+    short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_stream: object) -> bytes:
+        raise StoreError("the value is damaged")
+
+    async with serving_rest(short_tmp_path) as rest:
+        keys = ["a", "b", "c"]
+        for key in keys:
+            rest.writer.write(Put(NAMESPACE, key.encode(), b"x" * 30_000))
+        monkeypatch.setattr(ValueStream, "read_ahead", lambda _: None)  # so the head is sent
+        monkeypatch.setattr(ValueStream, "next_chunk", fail)
+        with trio.fail_after(30), pytest.raises((httpx.RemoteProtocolError, httpx.ReadError)):
+            await rest.client.post(f"{rest.here}/bulk/get", json={"keys": keys})
