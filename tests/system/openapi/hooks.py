@@ -136,6 +136,10 @@ def before_call(_context: Any, case: Any, _kwargs: Any) -> None:
     is_valid = case.meta and case.meta.generation.mode == "positive"
     if is_valid and _calls[label] % 2 and label in REAL["bodies"]:
         case.body = REAL["bodies"][label]
+    # A node refuses an invented version first, which would hide whether it finds the invalid part.
+    version = REAL["values"]["KV-Min-Version"]
+    if not is_valid and _is_like(case.headers.get("KV-Min-Version"), version, is_in_path=False):
+        case.headers["KV-Min-Version"] = version
     if _calls[label] % 4 and case.meta and case.meta.phase.name != "stateful":  # that has real ids
         real = REAL["values"] | REAL["by_operation"].get(label, {})
         for given in (case.path_parameters, case.query, case.headers, body):
