@@ -3,7 +3,7 @@
 import pytest
 
 from scripts.programs.cluster.node import Node, set_checkout
-from scripts.programs.other_commits import checkout_of, has_history
+from scripts.programs.other_commits import checkout_of
 from tests.node_logs import folder_for_nodes
 from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
@@ -19,7 +19,6 @@ def upgrade(node: Node) -> None:
     node.start()
 
 
-@pytest.mark.skipif(not has_history(), reason="it needs the commit of an earlier release")
 def test_late_edge_is_told_to_upgrade_serves_reads_and_delivers_its_outbox_later() -> None:
     old = checkout_of("0.2.1")
     with folder_for_nodes() as folder, EdgeCluster(1, directory=folder, checkout=old) as cluster:
@@ -32,6 +31,7 @@ def test_late_edge_is_told_to_upgrade_serves_reads_and_delivers_its_outbox_later
             assert till.ask("POST", "/v1/menu", SALE, Prefer="respond-async").status == 202
         wait_until(lambda: ADVICE in till.ask("GET", "/admin/v1/status").body.decode())
         wait_until(lambda: ADVICE in member.log.read_text())
+        wait_until(lambda: ADVICE in member.command("edge", "list", "--json").stdout)
         assert till.stop() == 0
         till.start()
         assert till.ask("GET", "/v1/menu/price").body == b"4"
