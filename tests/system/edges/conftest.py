@@ -4,7 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from scripts.programs.other_commits import has_history
 from tests.system.edges.rig import EdgeCluster, edge_cluster
+
+# A copy without the history has no code of an earlier release.
+collect_ignore = [] if has_history() else ["test_late_edge.py"]
 
 
 @pytest.fixture(scope="module")
