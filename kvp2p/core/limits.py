@@ -524,8 +524,6 @@ LOCAL_COUNTER_NAME_CHARS_MAX: Final = 512  # name and labels of one metric
 LOCAL_NAME_CHARS_MAX: Final = (
     DOCUMENT_NAME_CHARS_MAX  # the role of a process, or the name of a document
 )
-# entries of `server/node/write_tracing.py`, with up to 105 bytes each; all fit into one message
-SPAN_MARKS_MAX: Final = 8_192
 # The estimate of the leader's clock changes by some ms with each digest. The node reports a lower
 # estimate to its gateways at once, but a higher one only when it has risen by at least this much.
 # So the gateways may hide expired values a little late, but never early. Guess.
