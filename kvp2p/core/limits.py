@@ -1,9 +1,9 @@
-"""The table of all limits: no queue, list, message or buffer grows without a bound [I9].
+"""The limits that users can meet, and those that several modules must agree on.
 
-Decides: how much kvp2p accepts, holds and sends. A name ends with its unit and `_MAX` or `_MIN`;
-a name without a unit counts things.
-Source: each number has a reason beside it: a limit of Cloudflare KV, a measurement, or the word
-*guess*.
+No queue, list, message or buffer grows without a bound [I9]. A bound or a tuning constant that only
+one module needs is at the top of that module. A name ends with its unit and `_MAX` or `_MIN`; a
+name without a unit counts things. Each number has a reason beside it: a limit of Cloudflare KV, a
+measurement, or the word *guess*.
 """
 
 from typing import Final
@@ -79,7 +79,6 @@ BATCH_OPERATIONS_MAX: Final = 1_000
 BATCH_BODY_BYTES_MAX: Final = 512 * 1024
 # The open batches of one gateway. They leave half of LOCAL_QUEUE_BYTES_MAX to other writes.
 BATCH_BYTES_OPEN_MAX: Final = 4 * 1024 * 1024
-BATCH_KEY_BYTES_MIN: Final = 256  # a key counts at least so much for that limit; guess
 
 # --- Atomic writes, and the history of keys
 
@@ -95,20 +94,11 @@ HISTORY_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 HISTORY_KEY_BYTES: Final = 400
 ATOMIC_BODY_BYTES_MAX: Final = 2 * 1024 * 1024  # its JSON, in which a byte may take six
 HISTORY_PAGE_DEFAULT: Final = 100  # versions on one page, up to LIST_KEYS_MAX
-HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
-# Links that a search for one version of a key follows. One in so many overwrites of a key changes a
-# page of the index. Guess.
-HISTORY_LINKS_MAX: Final = 16
 
 # --- Watches, and reads that wait for a change
 
 # A watch looks this often for a new commit of the store. Guess: people notice no such delay.
 WATCH_POLL_SECONDS: Final = 0.01
-# One step of a watch reads this many rows, or rows of this size. That takes 1 to 5 ms.
-WATCH_STEP_ROWS_MAX: Final = 256
-WATCH_STEP_BYTES_MAX: Final = 64 * 1024
-# A watch waits this long for writes that its node lacks. Guess: a pull from a peer takes less.
-WATCH_WAIT_SECONDS: Final = 5.0
 # A watch waits this long while no namespace has its title, as during a swap. It gets no heartbeat
 # meanwhile, and clients leave a node that is silent for 25 s.
 WATCH_TITLE_WAIT_SECONDS: Final = 10.0
@@ -133,11 +123,6 @@ FLAG_STEPS_MAX: Final = 20_000
 FLAGS_MAX: Final = 5_000
 FLAGS_BYTES_MAX: Final = 1024 * 1024
 FLAGS_SECONDS_MAX: Final = 1.0
-# The memory of a gateway's compiled flags. FLAGS_MAX flags like that of the example fit.
-FLAGS_CACHED_BYTES_MAX: Final = 32 * 1024 * 1024
-# An unused compiled flag is dropped after once or twice this time. A guess: providers poll more
-# often.
-FLAGS_CACHED_SECONDS: Final = 900.0
 # The leader checks so many bytes of flags in one group, as `checked_bytes` counts them. A full
 # write of usual flags fits. A small write always passes, so no client can keep others from changing
 # a flag.
@@ -146,15 +131,9 @@ SMALL_FLAG_WRITE_BYTES: Final = 1024
 
 # --- The audit log
 
-# Lines of one process that are not written yet. A bulk write of 10 000 keys has 3 MB of lines.
-AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
 # Lines about refused attempts of one process, whatever their status. Guess: more do not help an
 # operator, and a client without a token must not be able to fill the disk.
 AUDIT_REFUSALS_PER_MINUTE_MAX: Final = 60
-# Lines of one event that requests may cause in the ordinary log of a process. Guess.
-LOG_EVENTS_PER_MINUTE_MAX: Final = 60
-# Lines of the ordinary log of one process that are not written yet. Guess: some thousand lines.
-LOG_BUFFER_BYTES_MAX: Final = 1024 * 1024
 # A process, a disk or a log is stuck after this time without progress. Guess: a write that had
 # waited for it has failed by then.
 STUCK_MS: Final = 5_000
@@ -165,9 +144,6 @@ AUTHORS_PAGE_MAX: Final = 100  # versions in one question to the members; they m
 
 # --- Limits of tokens
 
-# How often a gateway stores the last uses. Guess: after midnight, a few writes take them all.
-TOKEN_USE_STORE_SECONDS: Final = 60
-TOKEN_USES_PER_WRITE_MAX: Final = 200  # guess: reads wait for about 3 ms while they are looked up
 TOKEN_IN_USE_DAYS: Final = 35  # a token is in use for so long: a monthly job still counts
 TOKEN_EXPIRY_WARNING_DAYS: Final = 7  # as in the alert Kvp2pTokenExpires
 TOKEN_ADDRESSES_MAX: Final = 100  # address ranges of a token; guess
@@ -175,7 +151,6 @@ TOKEN_PREFIXES_MAX: Final = 16  # key prefixes of a token; guess
 # Different ones; guess. Each write looks at all pairs of a namespace and a prefix.
 TOKEN_WRITE_PREFIXES_MAX: Final = 64
 TOKEN_ANCESTORS_MAX: Final = 32  # the parent of a token, its parent, and so on; guess
-PROVENANCE_IDS_MAX: Final = 2 * TOKEN_ANCESTORS_MAX  # tokens that a row names for its changes
 # The greatest limits that a token can have. They are far above what a node can do.
 TOKEN_REQUESTS_PER_SECOND_MAX: Final = 1_000_000
 TOKEN_BYTES_PER_SECOND_MAX: Final = 1 << 40
@@ -207,10 +182,6 @@ HTTP_CHUNK_EXTENSION_BYTES_MAX: Final = 64
 # --- HTTP connections of one gateway
 
 HTTP_CONNECTIONS_MAX: Final = 4_096  # the gateway raises its limit of file descriptors to match
-HTTP_BACKLOG_MAX: Final = 1_024  # connections that wait in the kernel to be accepted; guess
-# If many clients connect at once, a gateway accepts this many connections, and then serves the open
-# ones before it accepts more. Guess.
-HTTP_ACCEPTS_MAX: Final = 64
 # A connection over the limit is refused after its request, because the response depends on that.
 # These limit how many such connections wait, and for how long. Guesses.
 HTTP_REFUSED_WAITING_MAX: Final = 256
@@ -218,9 +189,6 @@ HTTP_REFUSED_WAIT_SECONDS: Final = 1.0
 HTTP_HEAD_TIMEOUT_SECONDS: Final = 10.0  # for the whole head of a request
 HTTP_BODY_TIMEOUT_SECONDS: Final = 30.0  # since the last byte of an unfinished body
 HTTP_IDLE_TIMEOUT_SECONDS: Final = 75.0  # between two requests
-# When the gateway ends a connection, it gives the client up to this long to read the last response,
-# and then closes the socket. If it closed the socket at once, the response could be lost.
-HTTP_LINGER_SECONDS: Final = 1.0
 HTTP_RECEIVE_BYTES: Final = 64 * 1024  # bytes of one read: several hundred small requests; guess
 # Key writes of one connection that may be in progress at the same time. Guess: with fewer, a single
 # client would profit less from group commits.
@@ -229,15 +197,9 @@ HTTP_PIPELINED_WRITES_MAX: Final = 64
 HTTP_PENDING_REQUESTS_MAX: Final = 2 * HTTP_PIPELINED_WRITES_MAX  # unanswered requests
 HTTP_PENDING_BODY_BYTES_MAX: Final = 1024 * 1024  # bodies of those requests; guess
 HTTP_RESPONSE_BUFFER_BYTES_MAX: Final = 1024 * 1024  # responses that the client has not read
-# The gateway reads from this many connections, and then answers their requests. Guess: with more,
-# the first response would wait too long.
-HTTP_CONNECTIONS_PER_ROUND: Final = 64
 # The gateway repeats this for so long while clients keep sending. Then other tasks run. Switching
 # tasks takes about 30 µs, which is little compared with this time.
 HTTP_READING_SECONDS: Final = 0.001
-# After a connection has parsed this many bytes of requests, it lets other connections run. This is
-# about a hundred small requests. Guess.
-HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
 # Lists may take half of a gateway's time. When they exceed that share by this much, further lists
 # wait until other requests have run. Guess.
 HTTP_LISTS_AHEAD_SECONDS_MAX: Final = 0.005
@@ -249,26 +211,16 @@ HTTP_SLOW_STEP_SECONDS: Final = 0.002
 # Busy connections get time slices. One round, in which each has a slice, lasts this long. Guess:
 # with 50 busy connections, a single request on an idle connection waits about 15 ms.
 HTTP_ROUND_SECONDS: Final = 0.01
-# the shortest time slice, however many connections are busy; guess
-HTTP_TIME_SLICE_SECONDS_MIN: Final = 0.00025
 # Requests that wait for the api process: for administration, and for the REST API. Guess.
 HTTP_FORWARDED_MAX: Final = 256
 HTTP_FORWARDED_PER_TOKEN_MAX: Final = 64
 ACCESS_CACHED_MAX: Final = 16_384  # cached permissions, one for each token and namespace; guess
-# What a gateway keeps of GETs that may be repeated: enough for about 6 000 usual ones. Guess.
-HTTP_REPEATED_GETS_BYTES_MAX: Final = 8 * 1024 * 1024
 
 # --- HTTP bodies and large values in one gateway
 
 HTTP_BODY_BYTES_HELD_MAX: Final = 64 * 1024 * 1024  # bodies of all connections; guess
-# The part of HTTP_BODY_BYTES_HELD_MAX that large values may use. The rest is for small bodies. This
-# part has room for 153 chunks: 51 uploads with 3 chunks each, or 153 uploads with one chunk each.
-HTTP_UPLOAD_BYTES_HELD_MAX: Final = 48 * 1024 * 1024
 # If an upload has waited this long for that memory, it gets status 429. Guess.
 HTTP_BUFFER_WAIT_SECONDS: Final = 10.0
-# Chunks of one upload that the node has not acknowledged: one is synced while the next is sent.
-# Guess.
-UPLOAD_CHUNKS_UNANSWERED_MAX: Final = 2
 # Total size of the large writes that the gateways of one node may have in progress at a time.
 # Guess: this is room for four of the largest values. At 3.5 MB/s, all four are written within the
 # 30 s that each may take.
@@ -277,10 +229,6 @@ HTTP_LARGE_WRITE_BYTES_MAX: Final = 4 * VALUE_BYTES_MAX
 # status 429. Guess: few clients wait longer. At 22 MB/s, 50 of the largest values are written in
 # this time.
 HTTP_LARGE_WRITE_WAIT_SECONDS: Final = 60.0
-# The gateway rejects a body that is too large (status 413). If the body is not longer than this,
-# the gateway reads and drops all of it, so that the connection stays usable. Otherwise it closes
-# the connection.
-HTTP_DISCARDED_BODY_BYTES_MAX: Final = VALUE_BYTES_MAX + 1024 * 1024
 # Large responses to bulk gets and lists that a gateway sends at the same time, and the time for
 # each. A bulk get holds a read transaction of the store open. Guesses.
 HTTP_STREAMS_MAX: Final = 128
@@ -288,21 +236,9 @@ HTTP_STREAM_SECONDS_MAX: Final = 60.0  # enough for 25 MiB at 3.5 Mbit/s
 # A download is ended when it is HTTP_BODY_TIMEOUT_SECONDS behind this rate. This is 32 kbit/s, the
 # thinnest line that the benchmarks have.
 HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN: Final = 4_000
-# A download lets other connections run after so many bytes. They take a gateway 0.1 ms, or about
-# 1 ms with TLS and an encrypted store (`scripts/bench downloads`).
-HTTP_DOWNLOAD_STEP_BYTES: Final = 1024 * 1024
-# With more downloads in a gateway, those of one token take turns, and no further one keeps its
-# chunk in memory while it waits. Guess: 16 MiB of chunks.
-HTTP_DOWNLOADS_CROWD: Final = 64
-# The kernel keeps at most this many unsent bytes of a connection with a long response. Without this
-# limit, each stalled client could take 4 MiB of the kernel's memory.
-HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 
 # --- The api process
 
-# One request lists or exports about this many rows of the journal, or values of this size. Guess.
-JOURNAL_STEP_ROWS_MAX: Final = 256
-JOURNAL_STEP_BYTES_MAX: Final = 8 * 1024 * 1024
 API_BACKLOG_MAX: Final = 4_096  # connections that wait in the kernel: those of eight gateways
 API_BODY_BYTES_MAX: Final = 64 * 1024  # bodies other than values and bulk requests; guess
 
@@ -317,9 +253,6 @@ STAMP_OBSERVED_MAX: Final = STAMP_MAX - (1 << 40)
 # A node ignores readings of the leader's clock above this limit. So its estimate cannot reach
 # WALL_MS_MAX within the next two years.
 LEADER_CLOCK_MS_MAX: Final = WALL_MS_MAX - 2 * 366 * 86_400_000
-# A node logs a stamp that is this far ahead of its own clock. Guess: no maintained clock is an hour
-# wrong.
-STAMP_AHEAD_WARNING_MS: Final = 3_600_000
 # The default of `leader_skew_ms_max`. Guess: a time server keeps clocks much closer together.
 LEADER_SKEW_MS_MAX: Final = 10_000
 # A leader without peers ignores a jump of its wall clock for this time. Guess: long enough to undo
@@ -329,10 +262,6 @@ CLOCK_JUMP_WAIT_MS: Final = 600_000
 # Guess.
 STORE_CURRENT_MS: Final = 60_000
 INCARNATION_MAX: Final = 2**63 - 1
-# If a peer reports a greater incarnation of this node than its current one, the node raises its
-# incarnation above the reported one, but never above this limit. So 2^32 incarnations remain, one
-# for each later start.
-INCARNATION_OBSERVED_MAX: Final = INCARNATION_MAX - 2**32
 # Tests may shift a node's wall clock by up to a year and a day in both directions. There is a limit
 # because stamps cannot express times before 1970.
 CLOCK_OFFSET_MS_MAX: Final = 366 * 86_400_000
@@ -342,13 +271,11 @@ CLOCK_OFFSET_MS_MAX: Final = 366 * 86_400_000
 MESH_MESSAGE_BYTES_MAX: Final = 256 * 1024  # one websocket message; larger ones would delay pings
 ENTRY_BYTES_MAX: Final = 224 * 1024  # rows in one log entry or snapshot part, before encoding
 ENTRY_POSITIONS_MAX: Final = 4_096
-CBOR_DEPTH_MAX: Final = 8  # nested arrays; the deepest message has 5 levels
 HANDSHAKE_BYTES_MAX: Final = 512  # one message of a handshake; a hello has 88 bytes
 # Each member holds all data and may have a link to each other one. Further nodes are edges. Guess.
 MEMBERS_MAX: Final = 32
 # A node that was away may hear of new members before it hears that the old ones were removed.
 ROSTER_ROWS_MAX: Final = 2 * MEMBERS_MAX
-ROSTER_BYTES_MAX: Final = 224 * 1024  # the whole roster must fit into one message
 MEMBER_NAME_CHARS_MAX: Final = 128  # guess
 HOST_CHARS_MAX: Final = 254  # the longest name in DNS (RFC 1035), with a final dot
 URL_CHARS_MAX: Final = 512  # guess: scheme, host name of 253 characters, port
@@ -365,22 +292,8 @@ UNAUTHENTICATED_LINKS_MAX: Final = 64
 # All names of a certificate authority. It must fit into one row together with its predecessor.
 AUTHORITY_NAMES_CHARS_MAX: Final = 1_024
 AUTHORITY_NAMES_MAX: Final = 64
-CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
-DATA_QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
-# The end of each queue is kept for messages that may not be dropped. So a burst of entries does not
-# end the link at the next StageChunks. Guess: those of 40 of the largest values.
-QUEUE_RESERVE_BYTES: Final = 128 * 1024
-DATA_CREDIT_BYTES_MAX: Final = 2 * 1024 * 1024  # data that is sent and not yet consumed by the peer
-# The receiver returns credit each time it has consumed an eighth of a lane's credit bytes.
-CREDITS_PER_WINDOW: Final = 8
 # Unsent bytes of a link in the kernel. A control message has to wait for them.
 NOT_SENT_BYTES_MAX: Final = 16 * 1024
-# Bytes of data that may share a payload with control messages. A control message waits for them no
-# longer than for the unsent bytes in the kernel.
-SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
-# A peer that sends no whole payload for 5 s counts as silent, unless this many bytes of an
-# unfinished one have arrived. Payloads are so long only if the line was faster before. Guess.
-LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
 
 # --- Questions to a member, such as for its status
 
@@ -402,8 +315,6 @@ REPLACE_VOTER_S: Final = 3_600
 REPLACE_VOTER_S_MAX: Final = 365 * 86_400  # guess: a year is longer than any useful setting
 REMOVED_MEMBERS_MAX: Final = 4_096  # removed members that a member knows; guess
 ADMISSIONS_MAX: Final = MEMBERS_MAX + REMOVED_MEMBERS_MAX  # a removed member keeps its row
-# A leader that hands over continues to lead if no other node leads after this time. Guess.
-HANDOVER_MS_MAX: Final = 5_000
 # Writes wait for a new leader, unless there has been none for this long. Then they are refused at
 # once. An election takes 2 to 6 s.
 LEADERLESS_MS_MAX: Final = 10_000
@@ -416,9 +327,6 @@ STORE_REQUESTS_PER_PEER_MAX: Final = 9
 # Total size of the received rows that are not durable yet. When it is reached, the node drops
 # further entries, and pulls them later.
 PERSIST_BYTES_IN_FLIGHT_MAX: Final = 16 * 1024 * 1024
-# A smaller batch of received rows counts as this many bytes towards PERSIST_BYTES_IN_FLIGHT_MAX. So
-# at most 256 batches are ahead of a client's write. They keep the disk busy for about 10 ms. Guess.
-BATCH_BYTES_MIN: Final = 64 * 1024
 # Parts of a snapshot that a peer sends for one request. They take 2 MiB of this node's memory.
 # Guess: the time between two requests is then a small part of the snapshot.
 SNAPSHOT_PARTS_MAX: Final = 8
@@ -434,24 +342,17 @@ RUNS_MAX: Final = 32
 
 # --- Repair
 
-# A node remembers its state hashes at this many positions, for digests that are behind. Guess.
-STATE_HASHES_MAX: Final = 1_024
-# A part of a peer is too old for a repair if the log has gone on by this many positions. Guess.
-REPAIR_POSITIONS_MAX: Final = 16_384
 # One transaction of a recount reads this many rows, or rows and chunks of this size. Writes wait
 # meanwhile. Guess.
 RECOUNT_ROWS_MAX: Final = 2_048
 RECOUNT_BYTES_MAX: Final = 2 * 1024 * 1024
 # Each read checks all lost ranges. A disk with more of them must be replaced. Guess.
 LOST_RANGES_MAX: Final = 1_024
-# A leader that has lost rows keeps garbage longer by this time, for a peer to return. Guess.
-LOST_ROWS_WAIT_SECONDS: Final = 86_400
 DAMAGED_CHUNKS_MAX: Final = 1_024  # that one recount lists; guess
 
 # --- Epochs
 
 EPOCH_FORKS_MAX: Final = 16  # forks that an epoch remembers; each digest has them. Guess.
-JOURNAL_SLICE_ROWS_MAX: Final = 4_096  # rows that one transaction checks for the journal; guess
 
 # --- The tail: entries that are not known to be committed
 
@@ -459,9 +360,6 @@ JOURNAL_SLICE_ROWS_MAX: Final = 4_096  # rows that one transaction checks for th
 # tail fits into DATA_QUEUE_BYTES_MAX, so a link can take all of it at once.
 TAIL_BYTES_MAX: Final = 2 * 1024 * 1024
 TAIL_ENTRIES_MAX: Final = 256  # guess: a group each millisecond, with a round trip of 250 ms
-# A follower learns of commits later than its leader, so its tail may be this many times as long.
-# It keeps as much in memory for entries that it cannot append yet. Guess.
-FOLLOWER_TAIL_FACTOR: Final = 4
 
 # --- Writes
 
@@ -473,61 +371,23 @@ WRITE_LARGE_MS_PER_MIB: Final = 1_000  # added to the deadline: the leader must 
 # Guess: 12 times the default.
 WRITE_TIMEOUT_MS_MAX: Final = 60_000
 WRITE_QUEUE_MAX: Final = 16_384  # writes that wait at the leader
-WRITE_QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024
 FORWARDS_IN_FLIGHT_MAX: Final = 16_384  # writes of one node that wait for their outcome
 GROUP_OPS_MAX: Final = 4_096  # operations that the leader judges together
-GROUP_BYTES_MAX: Final = 1024 * 1024
-# Batches that one sync to the disk covers. The limit exists because the first batch must wait until
-# the last one is written. Guess.
-BATCHES_PER_SYNC_MAX: Final = 256
 # A node holds the reply to a write until the write is visible there. Its settings `hold_ms` and
 # `hold_ms_per_mib` limit the time. In any case, it replies at most this long after the write's
 # deadline, because the process that waits for the reply gives up soon after that.
 HELD_REPLY_MS: Final = 1_000
-HELD_REPLIES_MAX: Final = 16_384  # held replies, and waiting reads with KV-Min-Version
 CODE_CHARS_MAX: Final = 64  # the longest error code has 21 characters
 EXPLANATION_CHARS_MAX: Final = 1_024  # guess: one to three sentences
 
-# --- Events of the member machine
-
-INBOX_EVENTS_MAX: Final = 8_192
-# Events of one peer that may wait in the inbox. So if a peer floods this node, at most this many of
-# its events are ahead of those of other peers and local clients. Guess: what the replica handles in
-# two batches of events.
-INBOX_EVENTS_PER_PEER_MAX: Final = 128
-
 # --- Garbage collection, in one transaction each
 
-# One Purge removes up to this many tombstones, and up to this many expired rows. That takes about
-# 50 ms. Guess.
-PURGE_ROWS_MAX: Final = 4_096
 LOG_TRIM_MAX: Final = 4_096  # positions that one trim removes; guess
 NAMESPACE_SWEEP_ROWS_MAX: Final = 512  # rows that one step of a sweep removes
 CHUNKS_SWEPT_MAX: Final = 2_048  # chunks that those rows may list: 10 µs each, measured
 
 # --- The unix socket between a node and the gateways and api of its machine
 
-LOCAL_MESSAGE_BYTES_MAX: Final = 1024 * 1024
-LOCAL_QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024  # requests of one process that are not sent yet
-# Bytes of requests that are passed to the kernel in one call. There is a limit because a request
-# can be cancelled only before it is passed. Guess.
-LOCAL_SEND_BYTES_MAX: Final = 1024 * 1024
-# Reads of one process that wait for KV-Min-Version. They have their own limit, so that writes are
-# not rejected because of them. Guess.
-LOCAL_VERSION_WAITS_MAX: Final = 4_096
-# Answers that the node keeps until a local process reads them. Guess: this is more than the
-# requests that a process can have in flight. So only a process that has stopped reading reaches
-# this limit.
-LOCAL_ANSWERS_MAX: Final = 65_536
-LOCAL_COUNTERS_MAX: Final = 4_096  # metrics of one process; guess
-LOCAL_COUNTER_NAME_CHARS_MAX: Final = 512  # name and labels of one metric
-LOCAL_NAME_CHARS_MAX: Final = (
-    DOCUMENT_NAME_CHARS_MAX  # the role of a process, or the name of a document
-)
-# The estimate of the leader's clock changes by some ms with each digest. The node reports a lower
-# estimate to its gateways at once, but a higher one only when it has risen by at least this much.
-# So the gateways may hide expired values a little late, but never early. Guess.
-CLOCK_REPORT_MS_MIN: Final = 20
 # The node reports its lag to its other processes when the lag is at least this much. That is no
 # longer than an edge waits for a heartbeat, so the lag of a member soon shows at its edges.
 LAG_REPORT_MS_MIN: Final = 2_000
@@ -550,49 +410,19 @@ CHUNKS_PER_WRITE_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX
 # --- Large values: uploads
 
 UPLOADS_MAX: Final = 512  # uploads in progress at one node, with up to 51 200 chunk ids; guess
-LOCAL_UPLOADS_MAX: Final = HTTP_CONNECTIONS_MAX  # uploads of one gateway: one for each connection
-LOCAL_CHUNKS_QUEUED_MAX: Final = 256  # chunks of one local process that are not stored yet; guess
-# Chunks that a local process has sent and the node has not stored yet. They take 4 MiB of the
-# node's memory for each gateway. Guess.
-LOCAL_CHUNKS_IN_FLIGHT_MAX: Final = 16
-CHUNK_STORE_TIMEOUT_MS: Final = 30_000  # the time to store a chunk; guess: the disk may stall
-# A gateway waits this long for the node's answer to a chunk, which may cross a thin line first:
-# eight chunks at 32 kbit/s.
-CHUNK_ANSWER_TIMEOUT_MS: Final = 600_000
 # Uploaded chunks that are queued for fsync at the node: 128 of the largest. If the gateways send
 # more, the node rejects some of them as `overloaded`. Guess.
 UPLOAD_BYTES_WAITING_MAX: Final = 32 * 1024 * 1024
-# Bytes of chunks that are being written to the disk. A small write may wait for them. Guess.
-CHUNK_BYTES_UNSYNCED_MAX: Final = 2 * CHUNK_BYTES
 LARGE_WRITES_MAX: Final = 256  # writes that wait at the leader for their chunks; guess
-CHUNK_REFERENCES_RELEASED_MAX: Final = 256  # chunks of ended uploads that one transaction releases
 
 # --- Large values: pulling chunks from peers
 
 # chunk data in one message, for which a control message may have to wait; guess
 CHUNK_PART_BYTES: Final = 64 * 1024
-# the smallest part that a peer may request: a chunk has 1 024 of them
-CHUNK_PART_BYTES_MIN: Final = 256
-CHUNK_PAYLOAD_BYTES_MAX: Final = CHUNK_PART_BYTES + 1024  # one part and its head
-# Bytes of chunks that are sent and not yet consumed by the peer. They delay later messages. Guess.
-CHUNK_CREDIT_BYTES_MAX: Final = 512 * 1024
-# Chunks for pending rows that a replica pulls at the same time. They take 1.5 MiB of memory. Guess.
-CHUNK_PULLS_MAX: Final = 6
-# Replaces CHUNK_PULLS_MAX while other entries arrive. Pulling four chunks at a time delayed small
-# writes twice as much as pulling two (measured with `scripts/bench large`).
-CHUNK_PULLS_BUSY_MAX: Final = 2
-# While other entries arrive, each pull of a chunk is followed by a pause. The pause is as long as
-# the pull was, but not longer than this. Guess.
-CHUNK_PAUSE_MS_MAX: Final = 200
-# Chunks that the leader pulls from each peer at a time, for writes that wait for them. With
-# PEERS_MAX peers they take 16 MiB of memory. Guess.
-WRITE_CHUNK_PULLS_MAX: Final = 2
 MISSING_CHUNKS_MAX: Final = 64  # missing chunks that the store reports at a time
 # The store reports the missing chunks of the first pending rows, up to this many chunks together.
 # Of each further row it reports only one chunk. Guess.
 MISSING_CHUNKS_FIRST_MAX: Final = 32
-# Pending rows that are checked each time chunks arrive: 4.5 µs each, measured.
-MISSING_CHUNK_ROWS_MAX: Final = 128
 # Versions of pending rows that are listed each time chunks arrive: 2.5 µs each, measured.
 PENDING_VERSIONS_MAX: Final = 256
 
@@ -602,36 +432,18 @@ STORE_READERS_MAX: Final = 512  # reader slots: enough for dozens of processes t
 # Reader slots for bulk gets and for downloads, of all gateways. The rest is for short reads.
 STORE_STREAMS_MAX: Final = 320
 STORE_DOWNLOAD_READERS_MAX: Final = 64  # all downloads that begin at the same commit share one
-# A download keeps the transaction of its row for so long, in which writes cannot reuse free pages.
-# Guess: enough for 25 MiB at 100 Mbit/s.
-STORE_DOWNLOAD_HOLD_SECONDS: Final = 2.0
-# Ended read transactions that are kept for reuse. To begin one again takes 0.13 µs, and to create a
-# new one 0.5 µs.
-SPARE_TRANSACTIONS_MAX: Final = 16
 # The reserve: disk space that only some batches may use. They free space, or store a node's own
 # state, such as which node leads. Guess: a few groups of writes.
 STORE_RESERVE_BYTES: Final = 32 * 1024 * 1024
-# Rows that one write transaction caches: those that a group writes, and as many that it only reads.
-CACHED_ROWS_MAX: Final = 2 * GROUP_OPS_MAX
-# Bytes that a scrub reads in one transaction. This takes about 30 ms for rows of 200 bytes, and
-# LMDB cannot reuse pages meanwhile. Guess.
-SCRUB_SLICE_BYTES: Final = 1024 * 1024
 SCRUB_DAMAGE_MAX: Final = 1_000  # damaged places that a scrub reports; it counts the others
-# Bytes that `kvp2p encrypt` encrypts in one transaction. Meanwhile the writes of the node wait, for
-# about 15 ms with rows of 200 bytes. Guess.
-ENCRYPTION_SLICE_BYTES: Final = 512 * 1024
-# Bytes that `kvp2p compact` holds in memory, and writes in one transaction. Guess.
-COMPACTION_SLICE_BYTES: Final = 4 * 1024 * 1024
 
 # --- The archive
 
 # The default of `backlog_bytes_max`. Guess: three days at 10 writes of 200 bytes a second.
 BACKLOG_BYTES_DEFAULT: Final = 1024 * 1024 * 1024
 BACKLOG_BYTES_MIN: Final = 4 * 1024 * 1024  # it may take this much of the reserve, too; guess
-BACKLOG_DROP_BYTES_MAX: Final = 8 * 1024 * 1024  # entries that one batch drops: a few ms
 # An object ends after this size, before compression. Guess: a PUT of it takes a second or less.
 ARCHIVE_OBJECT_BYTES: Final = 4 * 1024 * 1024
-ARCHIVE_GAPS_MAX: Final = 8  # that the status shows. It merges older ones. Guess.
 ARCHIVE_PROBLEM_CHARS_MAX: Final = 512
 ARCHIVE_RETENTION_SECONDS_DEFAULT: Final = 30 * 86_400
 ARCHIVE_RETENTION_SECONDS_MIN: Final = 60  # the same as the shortest time to keep of the bucket
@@ -647,23 +459,17 @@ BUCKET_THRESHOLD_BYTES_MAX: Final = INLINE_VALUE_BYTES_MAX
 BUCKET_KEEP_SECONDS_DEFAULT: Final = ARCHIVE_RETENTION_SECONDS_DEFAULT
 BUCKET_KEEP_SECONDS_MIN: Final = 60  # as long as a response may take
 BUCKET_KEEP_SECONDS_MAX: Final = ARCHIVE_RETENTION_SECONDS_MAX
-BUCKET_PROBLEMS_MAX: Final = 8  # of moves, the copy and the sweep, that the status shows; guess
 BUCKET_UPLOADS_MAX: Final = 32  # requests of one member at a time, each in a thread; guess
-BUCKET_UPLOAD_BYTES_MAX: Final = 64 * 1024 * 1024  # their objects, which are in memory; guess
 BUCKET_WRITES_MAX: Final = 1_024  # writes that wait for their uploads; guess
-BUCKET_WRITE_BYTES_MAX: Final = 32 * 1024 * 1024  # their values, without those in chunks; guess
 
 # --- The cache of values
 
 CACHE_BYTES_DEFAULT: Final = 1024 * 1024 * 1024  # the default of `cache_bytes_max`; guess
 CACHE_VALUES_MAX: Final = 1_000_000  # each takes about 400 bytes of memory
-CACHE_FREE_BYTES_MIN: Final = 4 * STORE_RESERVE_BYTES  # of the disk, for the store; guess
 CACHE_MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024  # values that pass without a file; guess
 # Fetches at a time. A member has a thread for each. One namespace may have half of them. Guess.
 CACHE_FETCHES_MAX: Final = 64
-CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
 CACHE_READ_ATTEMPTS_MAX: Final = 3  # rows that one read tries, if each is replaced meanwhile
-ARRIVING_WAIT_SECONDS: Final = 2.0  # a read waits this long for the first value of a key; guess
 CACHE_WAIT_SECONDS: Final = 10.0  # a reader waits this long for each chunk; guess
 # A reader waits this long for a whole value, or for the first chunk of a download. The fetch goes
 # on. Guess.
@@ -688,71 +494,46 @@ MEMBER_JOIN_TOKEN_SECONDS_MAX: Final = 86_400  # such a token yields the cluster
 # An edge that has missed more changes of the signing key must join again. Each takes 150 bytes.
 SIGNING_KEYS_MAX: Final = 128
 DELTA_BYTES: Final = 64 * 1024  # a delta ends after this size: 2 s on a link of 256 kbit/s
-DELTA_BYTES_MAX: Final = 300 * 1024  # but no write is cut
 DELTA_POSITIONS_MAX: Final = 8_192  # positions of the log that one delta covers; guess
 EDGE_MESSAGE_BYTES_MAX: Final = 320 * 1024
 EDGE_QUEUE_BYTES_MAX: Final = 2 * 1024 * 1024  # unsent messages of a link; guess
-EDGE_PUSH_BYTES_MAX: Final = 1024 * 1024  # with more of them, a host drops deltas
 # An edge waits for at most so many slices on a link. They stay below EDGE_PUSH_BYTES_MAX, so they
 # cause no dropped delta. Their number is a guess.
 EDGE_SLICE_BYTES_MAX: Final = 3 * CHUNK_BYTES
 EDGE_SLICES_MAX: Final = 32
-SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of one node; guess
-EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
-# The last large writes on a link, which an edge keeps for their echoes: all that can be on its way.
-EDGE_ECHO_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX
-EDGE_ECHOES_MAX: Final = 16  # of one delta, which has room for about 9 large writes
-EDGE_WAITING_DELTAS_MAX: Final = 64  # that change no row, and are not stored yet; guess
-EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
-# A part of a snapshot ends after DELTA_BYTES. On a fast line, it may grow up to this size.
-EDGE_FAST_PART_BYTES: Final = 256 * 1024
 # The parts that answer one request end after this size, and at this number. They stay below
 # EDGE_PUSH_BYTES_MAX. Both are guesses.
 EDGE_ANSWER_BYTES_MAX: Final = 512 * 1024
 EDGE_ANSWER_PARTS_MAX: Final = 8
-EDGE_UNSTORED_PARTS_MAX: Final = 2 * EDGE_ANSWER_PARTS_MAX  # parts that wait for its disk
-EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its disk; guess
 EDGE_NEIGHBOURS_MAX: Final = 32  # that a member names; an edge remembers twice as many
 EDGE_LINKS_MAX: Final = 16  # that an edge accepts, and again as many that are not authenticated yet
 EDGE_HOPS_MAX: Final = 64  # the depth of a tree
-HELD_BACK_MAX: Final = 8  # namespaces that a report names. More hold back all namespaces. Guess.
-CALLS_MAX: Final = 4 * WAITS_MAX  # namespaces for which one member calls for reports; guess
 WAIT_SECONDS_MAX: Final = 30  # of one request. Proxies often end a request after 60 s
 WAIT_LISTED_MAX: Final = 1_000  # the missing nodes that a wait names; guess
-EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 EDGE_WRITES_MAX: Final = 1_024  # writes, chunks and waiting reads of one edge; guess
 EDGE_WRITE_BYTES_PER_SECOND: Final = 3_000  # a write gets a second more for so many; 32 kbit/s
 EDGE_WRITE_SECONDS_MAX: Final = (WRITE_TIMEOUT_MS_MAX - WRITE_DEADLINE_MS) // 1_000  # but no more
 EDGE_UPLOAD_CHUNKS_MAX: Final = 4 * CHUNKS_PER_VALUE_MAX  # that one edge has at a member
 EDGE_UPLOADS_MAX: Final = UPLOADS_MAX // 8  # large values that one edge is uploading to a member
-PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
-PUBLISHER_LINKS_PER_EDGE_MAX: Final = 8  # so a stolen edge cannot take them all. An edge dials 6
-PUBLISHER_KEPT_BYTES_MAX: Final = 32 * 1024 * 1024  # writes that wait for their streams; guess
 PUBLISHER_UNPROVEN_MAX: Final = 512  # the links that are not authenticated yet; guess
 # The first message of a link comes from a stranger. At a member it is a short proof. At an edge it
 # may have the signing keys, or a certificate with the longest patterns.
 PUBLISHER_FIRST_BYTES_MAX: Final = 4 * 1024
 EDGE_FIRST_BYTES_MAX: Final = 96 * 1024
-PUBLISHER_CHUNKS_MAX: Final = 4 * EDGE_UPLOAD_CHUNKS_MAX  # of all edges at one member; guess
-SILENT_CONNECTIONS_MAX: Final = 512  # to a member's mesh port, before their first message; guess
 TUNNELS_MAX: Final = 128  # that one edge keeps open for others; each takes two sockets. Guess.
 # Tunnels of one address that may still be in their handshake. The member sees only the relay's
 # address, so the relay must keep places there for its other diallers.
 NEW_TUNNELS_MAX: Final = UNAUTHENTICATED_LINKS_MAX // 2
-TUNNEL_HOPS_MAX: Final = 8  # relays in a row. This also ends a loop of relays. Guess.
 
 # --- the outbox of an edge
 OUTBOX_BYTES_DEFAULT: Final = 256 * 1024 * 1024  # a million writes of 150 bytes; guess
 OUTBOX_SESSIONS_MAX: Final = 16  # that the cluster keeps of one edge; guess
 OUTBOX_REFUSALS_MAX: Final = 16  # runs of refused writes that it keeps of one edge; guess
 OUTBOX_ROW_BYTES_MAX: Final = 9 * 1024  # both. It fits into an entry beside an atomic write
-OUTBOX_REASON_CHARS_MAX: Final = 240  # of why a write waits or has failed, in a report; guess
-OUTBOX_OBSTACLES_MAX: Final = 32  # edges of 0.2 for which a member keeps why they wait; guess
 OUTBOX_BATCH_WRITES_MAX: Final = 1_000  # guess
 OUTBOX_BATCH_BYTES_MAX: Final = 128 * 1024  # unless the batch has only one write; guess
 OUTBOX_UNSTORED_RECEIPTS_MAX: Final = 8_192  # on a full disk: four full outboxes of large batches
 OUTBOX_APPLIED_RUNS_MAX: Final = 10_000  # runs of applied writes that an edge remembers; guess
-PUBLISHER_QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024  # batches that wait for their turn; guess
 OUTBOX_KEEP_S: Final = 7 * 86_400  # an edge keeps applied writes: longer than backups are apart
 OUTBOX_REMOVED_S: Final = 30 * 86_400  # the outbox of a removed edge can be imported; guess
 

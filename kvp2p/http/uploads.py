@@ -32,8 +32,6 @@ from kvp2p.core.limits import (
     HTTP_LARGE_WRITE_BYTES_MAX,
     HTTP_LARGE_WRITE_WAIT_SECONDS,
     HTTP_RECEIVE_BYTES,
-    HTTP_UPLOAD_BYTES_HELD_MAX,
-    UPLOAD_CHUNKS_UNANSWERED_MAX,
     UPLOADS_MAX,
     VALUE_BYTES_MAX,
     WRITE_DEADLINE_MS,
@@ -42,6 +40,12 @@ from kvp2p.core.limits import (
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.fair_shares import Holder, Shares
 
+# The part of HTTP_BODY_BYTES_HELD_MAX that large values may use. The rest is for small bodies. This
+# part has room for 153 chunks: 51 uploads with 3 chunks each, or 153 uploads with one chunk each.
+HTTP_UPLOAD_BYTES_HELD_MAX: Final = 48 * 1024 * 1024
+# Chunks of one upload that the node has not acknowledged: one is synced while the next is sent.
+# Guess.
+UPLOAD_CHUNKS_UNANSWERED_MAX: Final = 2
 OVERLOADED: Final = refused(
     "overloaded",
     "this gateway is receiving too many large values; nothing was stored; retry later",

@@ -22,11 +22,13 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import TYPE_CHECKING, Final, TextIO
 
-from kvp2p.core.limits import LOG_EVENTS_PER_MINUTE_MAX
 from kvp2p.runtime.secret_hiding import hide_secrets, hide_secrets_in_bytes
 
 if TYPE_CHECKING:
     from structlog.typing import EventDict, Processor
+
+# Lines of one event that requests may cause in the ordinary log of a process. Guess.
+LOG_EVENTS_PER_MINUTE_MAX: Final = 60
 
 
 class _Deferred(ModuleType):

@@ -22,7 +22,9 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import Final
 
-from kvp2p.core.limits import LOG_BUFFER_BYTES_MAX
+# Lines of the ordinary log of one process that are not written yet. Guess: some thousand lines.
+LOG_BUFFER_BYTES_MAX: Final = 1024 * 1024
+
 
 THREAD_NAME: Final = "log"
 FLUSH_SECONDS: Final = 0.05  # the longest that a line delays its caller; guess

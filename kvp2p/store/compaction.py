@@ -25,12 +25,13 @@ import lmdb
 from kvp2p.atomic_file import sync_directory
 from kvp2p.core.errors import StoreCorrupt, StoreError, StoreFull, StoreLocked
 from kvp2p.core.ids import Stamp
-from kvp2p.core.limits import COMPACTION_SLICE_BYTES
 from kvp2p.store.file_locks import DATA_FILE, try_lock_out_others
 from kvp2p.store.lmdb_environment import COMPACTED_FILE, LIB_VERSION, TABLES_MAX, bytes_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.owner_rights import as_owner_of
 
+# Bytes that `kvp2p compact` holds in memory, and writes in one transaction. Guess.
+COMPACTION_SLICE_BYTES: Final = 4 * 1024 * 1024
 # Room for one slice. Entries need at most twice their size in pages; the rest is for large ones.
 _SPARE_MAP_BYTES: Final = 16 * COMPACTION_SLICE_BYTES
 

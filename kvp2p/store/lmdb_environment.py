@@ -39,7 +39,7 @@ from kvp2p.core.errors import (
     StoreFull,
     StoreVersionError,
 )
-from kvp2p.core.limits import SPARE_TRANSACTIONS_MAX, STORE_READERS_MAX
+from kvp2p.core.limits import STORE_READERS_MAX
 from kvp2p.store.file_locks import (
     DATA_FILE,
     READERS_FILE,
@@ -60,6 +60,9 @@ from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat, check_forma
 from kvp2p.store.tables.upgrade_steps import known_tables
 from kvp2p.version import __version__
 
+# Ended read transactions that are kept for reuse. To begin one again takes 0.13 µs, and to create a
+# new one 0.5 µs.
+SPARE_TRANSACTIONS_MAX: Final = 16
 COMPACTED_FILE: Final = "compacted.mdb"  # the new data file, until `kvp2p compact` renames it
 MAP_BYTES_DEFAULT: Final = 1 << 40
 _HALVED_MAP_BYTES_MIN: Final = 1 << 28  # if even this does not fit, memory is lacking; guess

@@ -42,7 +42,7 @@ from kvp2p.core.ids import (
     Version,
     version_stamp,
 )
-from kvp2p.core.limits import CACHED_ROWS_MAX, HISTORY_TRIM_ROWS_MAX, KEY_BYTES_MAX
+from kvp2p.core.limits import GROUP_OPS_MAX, KEY_BYTES_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import (
     ChunkState,
@@ -72,6 +72,9 @@ from kvp2p.store.tables.layout import (
 from kvp2p.store.tables.meta import Field, decode_field
 from kvp2p.store.tables.store_format import begin_upgrade, write_first_format
 
+HISTORY_TRIM_ROWS_MAX: Final = 256  # rows that one trim drops; each may change a page of the file
+# Rows that one write transaction caches: those that a group writes, and as many that it only reads.
+CACHED_ROWS_MAX: Final = 2 * GROUP_OPS_MAX
 # On a full disk, the history shrinks to this part of its limit. That is too little to be of use for
 # other data, and enough for the mistakes in small namespaces. Guess.
 _FULL_DISK_DIVISOR: Final = 64

@@ -15,50 +15,43 @@ from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Lane
 from kvp2p.core.data.operations import TOKENS_PER_WRITE_MAX, Operation, Outcome
+from kvp2p.core.data.provenance import PROVENANCE_IDS_MAX
 from kvp2p.core.data.unknown_fields import Record
+from kvp2p.core.edges.echoes import EDGE_ECHO_BYTES_MAX
+from kvp2p.core.edges.edge.broadcast_tree import EDGE_UNSTORED_BYTES_MAX
+from kvp2p.core.edges.edge.kept_deltas import EDGE_KEPT_BYTES_MAX, EDGE_WAITING_DELTAS_MAX
+from kvp2p.core.edges.edge.links import EDGE_REVOCATIONS_MAX
+from kvp2p.core.edges.edge.transfers.kept_parts import EDGE_PARTS_BYTES_MAX
+from kvp2p.core.edges.publisher.machine import PUBLISHER_LINKS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
+from kvp2p.core.edges.publisher.open_streams import PUBLISHER_KEPT_BYTES_MAX
+from kvp2p.core.edges.publisher.report_calls import CALLS_MAX
+from kvp2p.core.edges.publisher.reports import OUTBOX_OBSTACLES_MAX
+from kvp2p.core.edges.shown import HELD_BACK_MAX
 from kvp2p.core.limits import (
     ADMISSIONS_MAX,
     CACHE_FETCHES_MAX,
-    CALLS_MAX,
     CHUNK_PART_BYTES,
-    CHUNK_PULLS_MAX,
     CHUNKS_PER_VALUE_MAX,
     CHUNKS_PER_WRITE_MAX,
     DAMAGED_CHUNKS_MAX,
-    EDGE_ECHO_BYTES_MAX,
-    EDGE_KEPT_BYTES_MAX,
     EDGE_LINKS_MAX,
     EDGE_MESSAGE_BYTES_MAX,
     EDGE_NEIGHBOURS_MAX,
-    EDGE_PARTS_BYTES_MAX,
     EDGE_PATTERNS_MAX,
-    EDGE_REVOCATIONS_MAX,
     EDGE_SLICES_MAX,
-    EDGE_UNSTORED_BYTES_MAX,
     EDGE_UPLOAD_CHUNKS_MAX,
-    EDGE_WAITING_DELTAS_MAX,
     EDGE_WRITES_MAX,
     EDGES_MAX,
     EPOCH_FORKS_MAX,
-    FOLLOWER_TAIL_FACTOR,
     FORWARDS_IN_FLIGHT_MAX,
     GROUP_OPS_MAX,
-    HELD_BACK_MAX,
-    HELD_REPLIES_MAX,
-    INBOX_EVENTS_MAX,
     LARGE_WRITES_MAX,
     MEMBERS_MAX,
-    MISSING_CHUNK_ROWS_MAX,
     MISSING_CHUNKS_MAX,
     OPS_PER_WRITE_MAX,
-    OUTBOX_OBSTACLES_MAX,
     OUTBOX_UNSTORED_RECEIPTS_MAX,
     PEERS_MAX,
     PENDING_VERSIONS_MAX,
-    PROVENANCE_IDS_MAX,
-    PUBLISHER_KEPT_BYTES_MAX,
-    PUBLISHER_LINKS_MAX,
-    PUBLISHER_LINKS_PER_EDGE_MAX,
     PUBLISHER_UNPROVEN_MAX,
     QUESTIONS_MAX,
     REMOVED_MEMBERS_MAX,
@@ -67,7 +60,6 @@ from kvp2p.core.limits import (
     SIGNED_IN_TOKENS_MAX,
     SIGNING_KEYS_MAX,
     SITES_MAX,
-    STATE_HASHES_MAX,
     TAIL_ENTRIES_MAX,
     TOKEN_ANCESTORS_MAX,
     TOKENS_MAX,
@@ -75,11 +67,16 @@ from kvp2p.core.limits import (
     UPLOADS_MAX,
     VALUE_BYTES_MAX,
     VOTERS_MAX,
-    WRITE_CHUNK_PULLS_MAX,
     WRITE_QUEUE_MAX,
 )
+from kvp2p.core.member.gossip.state_hashes import STATE_HASHES_MAX
+from kvp2p.core.member.large_values.chunk_pulls import CHUNK_PULLS_MAX, WRITE_CHUNK_PULLS_MAX
 from kvp2p.core.member.raft.check_quorum import OVERDUE_HEARTBEATS
+from kvp2p.core.member.raft.follower import FOLLOWER_TAIL_FACTOR
 from kvp2p.core.member.shared_state import Timer
+from kvp2p.core.member.writes.held_replies import HELD_REPLIES_MAX
+from kvp2p.core.state.chunk_rows import MISSING_CHUNK_ROWS_MAX
+from kvp2p.server.node.member_driver import INBOX_EVENTS_MAX
 
 _CHUNKS_KEPT_MAX: Final = (
     LARGE_WRITES_MAX * CHUNKS_PER_WRITE_MAX + UPLOADS_MAX * CHUNKS_PER_VALUE_MAX

@@ -8,8 +8,7 @@ from typing import BinaryIO
 
 import pytest
 
-from kvp2p.core.limits import LOG_BUFFER_BYTES_MAX
-from kvp2p.runtime.log_stream import LogStream
+from kvp2p.runtime.log_stream import LOG_BUFFER_BYTES_MAX, LogStream
 from tests.waiting import wait_until
 
 LINE_BYTES = 1_024

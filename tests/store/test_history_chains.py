@@ -7,11 +7,11 @@ import pytest
 
 from kvp2p.core.data.row import encode_plain_row, row_version
 from kvp2p.core.ids import LAST_POSITION, Stamp
-from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.lmdb_tables import LmdbTables
 from kvp2p.store.tables import history
+from kvp2p.store.tables.history import HISTORY_LINKS_MAX
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.core.harness import SPACE, version

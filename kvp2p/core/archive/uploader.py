@@ -57,13 +57,14 @@ from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.data.row import row_body, row_version
 from kvp2p.core.errors import BucketError, StoreCorrupt
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Now, Version, version_ms, version_stamp
-from kvp2p.core.limits import ARCHIVE_GAPS_MAX, ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
+from kvp2p.core.limits import ARCHIVE_OBJECT_BYTES, ARCHIVE_PROBLEM_CHARS_MAX
 from kvp2p.core.member.events import Notice
 from kvp2p.core.state.apply import current_ms_of
 from kvp2p.core.state.archive_backlog import ARCHIVE_ROW, archive_of
 from kvp2p.core.state.log_positions import is_in_log
 from kvp2p.core.state.store_port import ReadTransaction
 
+ARCHIVE_GAPS_MAX: Final = 8  # that the status shows. It merges older ones. Guess.
 _MS: Final = 1_000_000
 # To find the oldest write that is not archived, read at most this many entries of the backlog.
 _AGE_ENTRIES_MAX: Final = 64

@@ -29,13 +29,14 @@ from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.row import row_version
 from kvp2p.core.errors import BucketError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Now
-from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX, BUCKET_PROBLEMS_MAX, WRITE_TIMEOUT_MS_MAX
+from kvp2p.core.limits import ARCHIVE_PROBLEM_CHARS_MAX, WRITE_TIMEOUT_MS_MAX
 from kvp2p.core.member.events import Notice
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import bucket_progress_of
 from kvp2p.core.state.whole_state import why_rows_are_not_whole
 
+BUCKET_PROBLEMS_MAX: Final = 8  # of moves, the copy and the sweep, that the status shows; guess
 _SLICE_BYTES: Final = 512 * 1024
 _DRIFT_PARTS: Final = 1_000  # time is counted slower by one part, because a clock may run fast
 

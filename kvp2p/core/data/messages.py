@@ -39,6 +39,9 @@ from kvp2p.core.formats import (
 )
 from kvp2p.core.ids import FIRST_DISK, FIRST_EPOCH, VERSION_ZERO, NodeId, version_term
 
+# the smallest part that a peer may request: a chunk has 1 024 of them
+CHUNK_PART_BYTES_MIN: Final = 256
+
 _Term = Annotated[int, between(0, limits.TERM_MAX)]
 _WallMs = Annotated[int, between(0, limits.WALL_MS_MAX)]
 _Url = Annotated[str, length(0, limits.URL_CHARS_MAX)]
@@ -497,7 +500,7 @@ class ChunkPull(ArrayStruct, frozen=True, tag=10):
 
     chunk: ChunkField
     offset: _ChunkOffset
-    part_bytes: Annotated[int, between(limits.CHUNK_PART_BYTES_MIN, limits.CHUNK_PART_BYTES)]
+    part_bytes: Annotated[int, between(CHUNK_PART_BYTES_MIN, limits.CHUNK_PART_BYTES)]
 
 
 class ChunkPart(ArrayStruct, frozen=True, tag=11):

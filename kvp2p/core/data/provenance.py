@@ -11,7 +11,9 @@ from typing import Final
 from msgspec import field, structs
 
 from kvp2p.core.data.unknown_fields import Record
-from kvp2p.core.limits import PROVENANCE_IDS_MAX
+from kvp2p.core.limits import TOKEN_ANCESTORS_MAX
+
+PROVENANCE_IDS_MAX: Final = 2 * TOKEN_ANCESTORS_MAX  # tokens that a row names for its changes
 
 
 class Provenance(Record, frozen=True, omit_defaults=True):

@@ -22,8 +22,11 @@ from kvp2p.core.edges.events import LinkId
 from kvp2p.core.edges.messages import PIECE_ID_BYTES, Delta, Echo
 from kvp2p.core.edges.packing import pack, unpack
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.limits import EDGE_ECHO_BYTES_MAX, EDGE_ECHOES_MAX, EDGE_MESSAGE_BYTES_MAX
+from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, EDGE_QUEUE_BYTES_MAX
 
+# The last large writes on a link, which an edge keeps for their echoes: all that can be on its way.
+EDGE_ECHO_BYTES_MAX: Final = EDGE_QUEUE_BYTES_MAX
+EDGE_ECHOES_MAX: Final = 16  # of one delta, which has room for about 9 large writes
 LARGE_BYTES: Final = 8 * 1024  # a delta of this size delays the next one by 2 s at 32 kbit/s
 _PIECE_BYTES_MIN: Final = 32  # its id and its offset take 15
 

@@ -75,13 +75,13 @@ from kvp2p.core.limits import (
     EXPLANATION_CHARS_MAX,
     LEADER_CLOCK_MS_MAX,
     OUTBOX_BATCH_WRITES_MAX,
-    OUTBOX_REASON_CHARS_MAX,
     ROSTER_ROWS_MAX,
     RUN_DIGEST_BYTES,
     RUNS_MAX,
 )
 from kvp2p.version import EDGE_PROTOCOLS, __version__
 
+OUTBOX_REASON_CHARS_MAX: Final = 240  # of why a write waits or has failed, in a report; guess
 HOLDING_BYTES: Final = 8  # only members choose what is hashed, so collisions are accidents
 NONCE_BYTES: Final = 16
 KEYS_DIGEST_BYTES: Final = 4

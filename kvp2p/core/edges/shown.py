@@ -12,9 +12,10 @@ from typing import Annotated, Final
 from kvp2p.core.data.row import listed_chunks, row_value_bytes
 from kvp2p.core.formats import ArrayStruct, Count, EpochField, NamespaceField, VersionField, length
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
-from kvp2p.core.limits import HELD_BACK_MAX, PENDING_VERSIONS_MAX
+from kvp2p.core.limits import PENDING_VERSIONS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 
+HELD_BACK_MAX: Final = 8  # namespaces that a report names. More hold back all namespaces. Guess.
 ALL_NAMESPACES: Final = SYSTEM_NAMESPACE  # as an argument, it means all namespaces
 HeldBack = Annotated[tuple[tuple[NamespaceField, VersionField], ...], length(0, HELD_BACK_MAX)]
 _BEGUN_VALUES: Final = 4  # chunks are fetched in the order of their rows; guess

@@ -22,7 +22,7 @@ In and out: a `Batch` in, a `BatchResult` out.
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile
-from typing import assert_never
+from typing import Final, assert_never
 
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.admission import ADMITTED_PREFIX
@@ -61,12 +61,7 @@ from kvp2p.core.ids import (
     version_term,
     with_stamps,
 )
-from kvp2p.core.limits import (
-    CHUNKS_SWEPT_MAX,
-    JOURNAL_SLICE_ROWS_MAX,
-    SNAPSHOT_ROWS_COMPARED_MAX,
-    STORE_CURRENT_MS,
-)
+from kvp2p.core.limits import CHUNKS_SWEPT_MAX, SNAPSHOT_ROWS_COMPARED_MAX, STORE_CURRENT_MS
 from kvp2p.core.state import batches
 from kvp2p.core.state.apply_purge import apply_purge, trim_log
 from kvp2p.core.state.archive_backlog import (
@@ -93,6 +88,8 @@ from kvp2p.core.state.system_state import (
     settings_of,
     voters_of,
 )
+
+JOURNAL_SLICE_ROWS_MAX: Final = 4_096  # rows that one transaction checks for the journal; guess
 
 # Each epoch has its own leader, voters, version, archive and sweeps, so the journal omits these.
 _NOT_JOURNALED = (

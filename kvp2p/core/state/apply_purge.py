@@ -16,6 +16,7 @@ key of the system namespace: PURGE_MARK (1) ‖ horizon (20) ‖ expired_upto (2
 
 from collections.abc import Iterator
 from itertools import islice, takewhile
+from typing import Final
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, PURGE_MARK, Purge, RowKey, is_purge_key
 from kvp2p.core.data.row import row_version
@@ -28,11 +29,13 @@ from kvp2p.core.ids import (
     first_stamp_at,
     version_stamp,
 )
-from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.state.batches import LogTrim, PurgeLimits
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.lost_ranges import forget_lost_hashes
 from kvp2p.core.state.store_port import Purged, ReadTransaction, WriteTransaction
+
+# A leader that has lost rows keeps garbage longer by this time, for a peer to return. Guess.
+LOST_ROWS_WAIT_SECONDS: Final = 86_400
 
 
 def purge_at(row_key: RowKey) -> Purge | None:

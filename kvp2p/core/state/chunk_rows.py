@@ -16,7 +16,7 @@ In and out: changed rows and contents of chunks in; missing chunks out.
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.operations import Delete, Operation, Put
@@ -28,18 +28,16 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
-from kvp2p.core.limits import (
-    MISSING_CHUNK_ROWS_MAX,
-    MISSING_CHUNKS_FIRST_MAX,
-    MISSING_CHUNKS_MAX,
-    PENDING_VERSIONS_MAX,
-)
+from kvp2p.core.limits import MISSING_CHUNKS_FIRST_MAX, MISSING_CHUNKS_MAX, PENDING_VERSIONS_MAX
 from kvp2p.core.state.store_port import (
     ChunkState,
     PendingRow,
     ReadTransaction,
     WriteTransaction,
 )
+
+# Pending rows that are checked each time chunks arrive: 4.5 µs each, measured.
+MISSING_CHUNK_ROWS_MAX: Final = 128
 
 _UNKNOWN = ChunkState(0, is_stored=False)
 

@@ -13,6 +13,7 @@ In and out: a `RecountBatch` or a `RepairBatch` in; the findings and the rest of
 
 from collections.abc import Iterator
 from itertools import islice, takewhile
+from typing import Final
 
 from msgspec import structs
 
@@ -24,7 +25,6 @@ from kvp2p.core.limits import (
     DAMAGED_CHUNKS_MAX,
     RECOUNT_BYTES_MAX,
     RECOUNT_ROWS_MAX,
-    REPAIR_POSITIONS_MAX,
     SNAPSHOT_ROWS_COMPARED_MAX,
 )
 from kvp2p.core.state.batches import Findings, RecountBatch, RecountStep, Repaired
@@ -43,6 +43,9 @@ from kvp2p.core.state.store_port import (
     WriteTransaction,
 )
 from kvp2p.core.state.system_state import is_namespace_deleted, last_key_of
+
+# A part of a peer is too old for a repair if the log has gone on by this many positions. Guess.
+REPAIR_POSITIONS_MAX: Final = 16_384
 
 # --- replacing rows
 

@@ -12,10 +12,13 @@ Source: RFC 8949 (2020), section 4.2.1, deterministic encoding, without maps, ta
 negative numbers.
 """
 
+from typing import Final
+
 import cbor2
 
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.limits import CBOR_DEPTH_MAX
+
+CBOR_DEPTH_MAX: Final = 8  # nested arrays; the deepest message has 5 levels
 
 CborValue = int | bytes | str | bool | None | list["CborValue"]
 

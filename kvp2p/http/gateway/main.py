@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import HTTP_BACKLOG_MAX, HTTP_FORWARDED_MAX, HTTP_REFUSED_WAITING_MAX
+from kvp2p.core.limits import HTTP_FORWARDED_MAX, HTTP_REFUSED_WAITING_MAX
 from kvp2p.http.gateway.current_view import assume_stored_lag
 from kvp2p.http.gateway.server import Gateway
 from kvp2p.http.port_certificate import PortCertificate
@@ -32,6 +32,8 @@ from kvp2p.runtime.ipc.member_client import client_for_writes
 from kvp2p.runtime.listeners import data_hosts, open_listener, open_unix_listener
 from kvp2p.runtime.tokens.token_limits import SharedRates
 from kvp2p.store.reads.replica import Replica
+
+HTTP_BACKLOG_MAX: Final = 1_024  # connections that wait in the kernel to be accepted; guess
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 # For everything except the connections that are served.

@@ -29,12 +29,7 @@ import structlog
 import trio
 
 from kvp2p.core.errors import StoreError
-from kvp2p.core.limits import (
-    EDGE_UPLOADS_MAX,
-    HTTP_ACCEPTS_MAX,
-    STORE_DOWNLOAD_READERS_MAX,
-    UPLOADS_MAX,
-)
+from kvp2p.core.limits import EDGE_UPLOADS_MAX, STORE_DOWNLOAD_READERS_MAX, UPLOADS_MAX
 from kvp2p.http.expiry_clock import ExpiryClock
 from kvp2p.http.gateway.cloudflare_rest import RestHandler
 from kvp2p.http.gateway.connection.connection import Connection
@@ -85,6 +80,10 @@ from kvp2p.runtime.tokens.request_policy import RequestPolicy
 from kvp2p.runtime.tokens.token_check import TokenChecker
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules
 from kvp2p.store.reads.replica import Replica
+
+# If many clients connect at once, a gateway accepts this many connections, and then serves the open
+# ones before it accepts more. Guess.
+HTTP_ACCEPTS_MAX: Final = 64
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 

@@ -48,7 +48,6 @@ from kvp2p.core.limits import (
     EDGE_FIRST_BYTES_MAX,
     EDGE_LINKS_MAX,
     EDGE_MESSAGE_BYTES_MAX,
-    EDGE_PUSH_BYTES_MAX,
     EDGE_QUEUE_BYTES_MAX,
 )
 from kvp2p.core.places import Places
@@ -64,6 +63,7 @@ from kvp2p.net.tls.contexts import (
     public_key_in,
 )
 
+EDGE_PUSH_BYTES_MAX: Final = 1024 * 1024  # with more of them, a host drops deltas
 OPENING_SECONDS: Final = 10.0  # as long as the machines wait for a proof
 _CLOSING_SECONDS: Final = 5.0  # for the messages that wait; guess
 _PATIENCE_SECONDS: Final = 2.0  # a handshake keeps its place for this long; guess

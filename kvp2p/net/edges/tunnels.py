@@ -29,7 +29,7 @@ from typing import Final
 import trio
 
 from kvp2p.core.errors import LinkClosed
-from kvp2p.core.limits import NEW_TUNNELS_MAX, TUNNEL_HOPS_MAX, TUNNELS_MAX
+from kvp2p.core.limits import NEW_TUNNELS_MAX, TUNNELS_MAX
 from kvp2p.core.places import Places
 from kvp2p.net.addresses import connection_failure, parse_mesh_url
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
@@ -37,6 +37,8 @@ from kvp2p.net.edges.proxy import ANSWER_BYTES_MAX, Proxy, proxy_for
 from kvp2p.net.link_security import place_in
 from kvp2p.net.tcp import TcpSockets, TcpStream
 from kvp2p.version import __version__
+
+TUNNEL_HOPS_MAX: Final = 8  # relays in a row. This also ends a loop of relays. Guess.
 
 Ways = Callable[[], Sequence[tuple[str, bool]]]  # mesh URLs, each with `is_tunnel`
 

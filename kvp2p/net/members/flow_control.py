@@ -41,17 +41,7 @@ from kvp2p.core.data.messages import (
     lane_of,
 )
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.limits import (
-    CHUNK_CREDIT_BYTES_MAX,
-    CHUNK_PAYLOAD_BYTES_MAX,
-    CONTROL_QUEUE_BYTES_MAX,
-    CREDITS_PER_WINDOW,
-    DATA_CREDIT_BYTES_MAX,
-    DATA_QUEUE_BYTES_MAX,
-    MESH_MESSAGE_BYTES_MAX,
-    QUEUE_RESERVE_BYTES,
-    SHARED_PAYLOAD_BYTES_MAX,
-)
+from kvp2p.core.limits import CHUNK_PART_BYTES, MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.core.wire.mesh_format import (
     ELEMENT_BYTES_MAX,
@@ -64,6 +54,20 @@ from kvp2p.core.wire.mesh_format import (
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
 from kvp2p.net.members.pacing import FAST_PAYLOAD_BYTES, Pace
 
+CONTROL_QUEUE_BYTES_MAX: Final = 1024 * 1024
+DATA_QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
+# The end of each queue is kept for messages that may not be dropped. So a burst of entries does not
+# end the link at the next StageChunks. Guess: those of 40 of the largest values.
+QUEUE_RESERVE_BYTES: Final = 128 * 1024
+DATA_CREDIT_BYTES_MAX: Final = 2 * 1024 * 1024  # data that is sent and not yet consumed by the peer
+# The receiver returns credit each time it has consumed an eighth of a lane's credit bytes.
+CREDITS_PER_WINDOW: Final = 8
+# Bytes of data that may share a payload with control messages. A control message waits for them no
+# longer than for the unsent bytes in the kernel.
+SHARED_PAYLOAD_BYTES_MAX: Final = 16 * 1024
+CHUNK_PAYLOAD_BYTES_MAX: Final = CHUNK_PART_BYTES + 1024  # one part and its head
+# Bytes of chunks that are sent and not yet consumed by the peer. They delay later messages. Guess.
+CHUNK_CREDIT_BYTES_MAX: Final = 512 * 1024
 QUEUE_BYTES_MAX: Final = dict.fromkeys(Lane, DATA_QUEUE_BYTES_MAX) | {
     Lane.CONTROL: CONTROL_QUEUE_BYTES_MAX
 }

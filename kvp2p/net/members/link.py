@@ -38,7 +38,7 @@ from msgspec import structs
 from kvp2p.core.data.messages import Forward, Lane, LaneFragment, Message, lane_of
 from kvp2p.core.errors import LinkClosed, RemoteProtocolError
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import LINK_PROGRESS_BYTES_MIN, MESH_MESSAGE_BYTES_MAX
+from kvp2p.core.limits import MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.mesh_codec import encode_message, unpack_link
 from kvp2p.core.wire.mesh_format import (
     LINK_MESSAGES,
@@ -59,6 +59,9 @@ from kvp2p.net.members.flow_control import (
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CLOSE_GRACE_SECONDS, CODE_NORMAL, CODE_PROTOCOL_ERROR
 
+# A peer that sends no whole payload for 5 s counts as silent, unless this many bytes of an
+# unfinished one have arrived. Payloads are so long only if the line was faster before. Guess.
+LINK_PROGRESS_BYTES_MIN: Final = 16 * 1024
 # `send` waits while more bytes than this are queued in the lane. `send` is for the messages of long
 # answers. They must not fill the queue, because `try_send` needs room in it.
 SEND_WAITS_ABOVE_BYTES: Final = 2 * MESH_MESSAGE_BYTES_MAX

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -25,7 +25,7 @@ import trio
 from kvp2p.core.data.messages import Lane, Message
 from kvp2p.core.errors import LinkClosed
 from kvp2p.core.ids import ClusterId, NodeId
-from kvp2p.core.limits import SILENT_CONNECTIONS_MAX, UNAUTHENTICATED_LINKS_MAX
+from kvp2p.core.limits import UNAUTHENTICATED_LINKS_MAX
 from kvp2p.core.places import Places
 from kvp2p.net.addresses import parse_mesh_url
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock
@@ -49,6 +49,8 @@ from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.net.tcp import Sockets, TcpSockets
 from kvp2p.net.tls.contexts import EDGE_ALPN
 from kvp2p.net.websocket_transport import Transport, upgrade_server
+
+SILENT_CONNECTIONS_MAX: Final = 512  # to a member's mesh port, before their first message; guess
 
 _log = structlog.get_logger("kvp2p.mesh")
 

@@ -37,12 +37,7 @@ from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import Version
-from kvp2p.core.limits import (
-    AUDIT_BUFFER_BYTES_MAX,
-    AUDIT_REFUSALS_PER_MINUTE_MAX,
-    KEY_BYTES_MAX,
-    SUBJECT_CHARS_MAX,
-)
+from kvp2p.core.limits import AUDIT_REFUSALS_PER_MINUTE_MAX, KEY_BYTES_MAX, SUBJECT_CHARS_MAX
 from kvp2p.runtime.audit.outputs import Output, RotatingFileOutput, output_of
 from kvp2p.runtime.audit.settings import (
     EXCHANGES_FILE,
@@ -51,6 +46,9 @@ from kvp2p.runtime.audit.settings import (
     parse_destination,
 )
 from kvp2p.runtime.secret_hiding import hide_secrets_in_bytes, hide_secrets_in_name
+
+# Lines of one process that are not written yet. A bulk write of 10 000 keys has 3 MB of lines.
+AUDIT_BUFFER_BYTES_MAX: Final = 16 * 1024 * 1024
 
 _LOG = structlog.get_logger("kvp2p.audit")
 

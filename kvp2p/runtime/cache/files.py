@@ -22,10 +22,11 @@ import structlog
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.ids import ID_BYTES, NamespaceId
-from kvp2p.core.limits import CACHE_FREE_BYTES_MIN, CACHE_VALUES_MAX, KEY_BYTES_MAX
+from kvp2p.core.limits import CACHE_VALUES_MAX, KEY_BYTES_MAX, STORE_RESERVE_BYTES
 from kvp2p.runtime.cache.eviction import SMALL_PARTS, S3Fifo
 from kvp2p.store.reads.cached_values import VISITED, slot_of
 
+CACHE_FREE_BYTES_MIN: Final = 4 * STORE_RESERVE_BYTES  # of the disk, for the store; guess
 SLOT_CHARS: Final = 32
 _NAME: Final = re.compile(r"[0-9a-f]{72}\.[0-9]+")  # of any format
 _UNFINISHED: Final = ".part"

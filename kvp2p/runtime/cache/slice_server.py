@@ -18,9 +18,10 @@ from kvp2p.core.edges.events import LinkId, ServeFromCache, Transmit
 from kvp2p.core.edges.messages import Slice
 from kvp2p.core.edges.slices import NOT_CACHED, refusal_of, slice_of
 from kvp2p.core.errors import ValueUnavailable
-from kvp2p.core.limits import EDGE_SLICES_MAX, SLICES_WAITING_MAX
+from kvp2p.core.limits import EDGE_SLICES_MAX
 from kvp2p.runtime.cache.reads import CacheRead, CacheReads
 
+SLICES_WAITING_MAX: Final = 512  # requests of edges that wait for the cache of one node; guess
 _WAIT_SECONDS: Final = 0.25  # then the edge gets an empty slice, and asks again; guess
 
 

@@ -35,12 +35,7 @@ from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import row_checksum_holds
 from kvp2p.core.errors import StoreCorrupt, StoreError, ValueUnavailable
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import (
-    CACHE_FETCHES_MAX,
-    CACHE_MEMORY_BYTES_MAX,
-    CACHE_READ_SECONDS_MAX,
-    CACHE_READERS_MAX,
-)
+from kvp2p.core.limits import CACHE_FETCHES_MAX, CACHE_MEMORY_BYTES_MAX, CACHE_READ_SECONDS_MAX
 from kvp2p.linux import create_memory_file
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime.cache.byte_budget import ByteBudget
@@ -59,6 +54,7 @@ from kvp2p.store.reads.cached_values import (
 )
 from kvp2p.version import __version__
 
+CACHE_READERS_MAX: Final = 8_192  # that wait for fetches, in all processes of a node; guess
 _REQUEST_BYTES_MAX: Final = 8 * 1024  # the longest key and row have under 6 KiB
 # All of these are guesses.
 _SCAN_WAIT_SECONDS: Final = 1.0  # how long a fetch waits for the scan at the start

@@ -47,15 +47,19 @@ from kvp2p.core.ids import TOKEN_HASH_BYTES
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     CLOCK_OFFSET_MS_MAX,
-    LOCAL_COUNTER_NAME_CHARS_MAX,
-    LOCAL_COUNTERS_MAX,
-    LOCAL_MESSAGE_BYTES_MAX,
-    LOCAL_NAME_CHARS_MAX,
+    DOCUMENT_NAME_CHARS_MAX,
     OPS_PER_WRITE_MAX,
     OUTBOX_ROW_BYTES_MAX,
     WRITE_BYTES_MAX,
 )
 from kvp2p.version import __version__
+
+LOCAL_MESSAGE_BYTES_MAX: Final = 1024 * 1024
+LOCAL_COUNTERS_MAX: Final = 4_096  # metrics of one process; guess
+LOCAL_COUNTER_NAME_CHARS_MAX: Final = 512  # name and labels of one metric
+LOCAL_NAME_CHARS_MAX: Final = (
+    DOCUMENT_NAME_CHARS_MAX  # the role of a process, or the name of a document
+)
 
 _Name = Annotated[str, length(0, LOCAL_NAME_CHARS_MAX)]
 _CounterName = Annotated[str, length(1, LOCAL_COUNTER_NAME_CHARS_MAX)]

@@ -27,6 +27,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from itertools import chain
+from typing import Final
 
 import structlog
 import trio
@@ -44,12 +45,8 @@ from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import NodeUnavailable, RemoteProtocolError
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
-    CHUNK_ANSWER_TIMEOUT_MS,
     FORWARDS_IN_FLIGHT_MAX,
     HELD_REPLY_MS,
-    LOCAL_QUEUE_BYTES_MAX,
-    LOCAL_SEND_BYTES_MAX,
-    LOCAL_VERSION_WAITS_MAX,
     WRITE_BYTES_MAX,
     WRITE_DEADLINE_MS,
 )
@@ -82,6 +79,17 @@ from kvp2p.runtime.ipc.pending_requests import (
     PendingRequest,
 )
 from kvp2p.runtime.ipc.stream import UnixStream
+
+LOCAL_QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024  # requests of one process that are not sent yet
+# Bytes of requests that are passed to the kernel in one call. There is a limit because a request
+# can be cancelled only before it is passed. Guess.
+LOCAL_SEND_BYTES_MAX: Final = 1024 * 1024
+# Reads of one process that wait for KV-Min-Version. They have their own limit, so that writes are
+# not rejected because of them. Guess.
+LOCAL_VERSION_WAITS_MAX: Final = 4_096
+# A gateway waits this long for the node's answer to a chunk, which may cross a thin line first:
+# eight chunks at 32 kbit/s.
+CHUNK_ANSWER_TIMEOUT_MS: Final = 600_000
 
 _LOG = structlog.get_logger("kvp2p.node_client")
 

@@ -4,6 +4,7 @@ Decides: how a request ends that gets no answer, and in which order chunks are s
 """
 
 from collections.abc import Callable
+from typing import Final
 
 import trio
 
@@ -11,10 +12,6 @@ from kvp2p.core.data.operations import (
     Outcome,
     refused,
     unknown,
-)
-from kvp2p.core.limits import (
-    LOCAL_CHUNKS_IN_FLIGHT_MAX,
-    LOCAL_CHUNKS_QUEUED_MAX,
 )
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
@@ -32,6 +29,11 @@ from kvp2p.runtime.ipc.messages import (
     RecoverToken,
     SubmitWrite,
 )
+
+LOCAL_CHUNKS_QUEUED_MAX: Final = 256  # chunks of one local process that are not stored yet; guess
+# Chunks that a local process has sent and the node has not stored yet. They take 4 MiB of the
+# node's memory for each gateway. Guess.
+LOCAL_CHUNKS_IN_FLIGHT_MAX: Final = 16
 
 MS = 1_000_000
 TOO_LATE = "the node process was too busy to accept the request; nothing was sent; retry"

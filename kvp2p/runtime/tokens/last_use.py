@@ -37,20 +37,16 @@ from kvp2p.core.data.system_rows import (
 )
 from kvp2p.core.errors import StoreError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, version_ms
-from kvp2p.core.limits import (
-    SIGN_IN_SECONDS_MAX,
-    TOKEN_IN_USE_DAYS,
-    TOKEN_USE_STORE_SECONDS,
-    TOKEN_USES_PER_WRITE_MAX,
-    TOKENS_MAX,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.limits import SIGN_IN_SECONDS_MAX, TOKEN_IN_USE_DAYS, TOKENS_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.signed_in import find_rule
 from kvp2p.schema.admin_documents import ExpiringToken
 from kvp2p.store.reads.replica import Replica
 
+# How often a gateway stores the last uses. Guess: after midnight, a few writes take them all.
+TOKEN_USE_STORE_SECONDS: Final = 60
+TOKEN_USES_PER_WRITE_MAX: Final = 200  # guess: reads wait for about 3 ms while they are looked up
 DAY_S: Final = 86_400
 # Only for tests: many of them expect that a cluster writes nothing by itself.
 INTERVAL_VARIABLE: Final = "KVP2P_TEST_TOKEN_USE_SECONDS"

@@ -38,12 +38,7 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.data.row import decode_chunk_list, encode_object
 from kvp2p.core.errors import BucketError, RemoteProtocolError, StoreError
-from kvp2p.core.limits import (
-    BUCKET_UPLOAD_BYTES_MAX,
-    BUCKET_UPLOADS_MAX,
-    BUCKET_WRITE_BYTES_MAX,
-    BUCKET_WRITES_MAX,
-)
+from kvp2p.core.limits import BUCKET_UPLOADS_MAX, BUCKET_WRITES_MAX
 from kvp2p.core.state.judge import NOT_IN_BUCKET
 from kvp2p.net.rate_limited_log import RateLimitedLog
 from kvp2p.runtime.cache.byte_budget import ByteBudget
@@ -53,6 +48,8 @@ from kvp2p.runtime.ipc.pending_requests import OutcomeWaiter
 from kvp2p.runtime.objects.bucket_values import BucketObjects, UploadedObject
 from kvp2p.server.node.ipc_server import LocalConnection
 
+BUCKET_UPLOAD_BYTES_MAX: Final = 64 * 1024 * 1024  # their objects, which are in memory; guess
+BUCKET_WRITE_BYTES_MAX: Final = 32 * 1024 * 1024  # their values, without those in chunks; guess
 _COMMIT_SECONDS: Final = 1.0  # the end of a write's time is for its commit; guess
 _UPLOADS_PER_WRITE_MAX: Final = BUCKET_UPLOADS_MAX // 2
 _TOO_MANY: Final = not_applied("overloaded", "too many writes wait for the bucket")

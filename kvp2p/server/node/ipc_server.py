@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from itertools import count
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -31,12 +31,10 @@ from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import Version
 from kvp2p.core.limits import (
-    CLOCK_REPORT_MS_MIN,
     DOCUMENT_BYTES_MAX,
     EXPLANATION_CHARS_MAX,
+    HTTP_CONNECTIONS_MAX,
     LAG_REPORT_MS_MIN,
-    LOCAL_ANSWERS_MAX,
-    LOCAL_UPLOADS_MAX,
     WRITE_TIMEOUT_MS_MAX,
 )
 from kvp2p.core.member.events import AskMember, DocumentFound, DocumentMade, MakeDocument
@@ -68,6 +66,16 @@ from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.server.node.member_driver import MS, MemberDriver, OutcomeCallback
 from kvp2p.server.node.status import CounterSums, put_refusal
 from kvp2p.server.node.token_recovery import TokenRecovery
+
+# Answers that the node keeps until a local process reads them. Guess: this is more than the
+# requests that a process can have in flight. So only a process that has stopped reading reaches
+# this limit.
+LOCAL_ANSWERS_MAX: Final = 65_536
+# The estimate of the leader's clock changes by some ms with each digest. The node reports a lower
+# estimate to its gateways at once, but a higher one only when it has risen by at least this much.
+# So the gateways may hide expired values a little late, but never early. Guess.
+CLOCK_REPORT_MS_MIN: Final = 20
+LOCAL_UPLOADS_MAX: Final = HTTP_CONNECTIONS_MAX  # uploads of one gateway: one for each connection
 
 _REPORT_INTERVAL_MS = 20  # the least time between two reports while a batch is written; guess
 log = structlog.get_logger("kvp2p.node")

@@ -15,7 +15,7 @@ import heapq
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -36,11 +36,7 @@ from kvp2p.core.data.row import ChunkId, is_value
 from kvp2p.core.data.system_rows import removed_key
 from kvp2p.core.errors import LinkClosed, StoreFull
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId, Now, Version
-from kvp2p.core.limits import (
-    INBOX_EVENTS_MAX,
-    INBOX_EVENTS_PER_PEER_MAX,
-    STORE_REQUESTS_PER_PEER_MAX,
-)
+from kvp2p.core.limits import STORE_REQUESTS_PER_PEER_MAX
 from kvp2p.core.member.events import (
     Await,
     Connect,
@@ -89,6 +85,12 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import voters_of
 from kvp2p.net.clocks import MONOTONIC_CLOCK, MonotonicClock, WallClock
 from kvp2p.server.node.store_writer import Store, StoreWriter
+
+INBOX_EVENTS_MAX: Final = 8_192
+# Events of one peer that may wait in the inbox. So if a peer floods this node, at most this many of
+# its events are ahead of those of other peers and local clients. Guess: what the replica handles in
+# two batches of events.
+INBOX_EVENTS_PER_PEER_MAX: Final = 128
 
 MS = 1_000_000
 _EVENT_BATCH_MAX = 64  # events handled before other tasks run; guess

@@ -8,15 +8,16 @@ import queue
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import Final, Protocol
 
 import trio
 
 from kvp2p.core.errors import StoreFull
-from kvp2p.core.limits import (
-    BATCHES_PER_SYNC_MAX,
-)
 from kvp2p.core.state.store_port import ReadTransaction, WriteTransaction
+
+# Batches that one sync to the disk covers. The limit exists because the first batch must wait until
+# the last one is written. Guess.
+BATCHES_PER_SYNC_MAX: Final = 256
 
 
 class Store(Protocol):

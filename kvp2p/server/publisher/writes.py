@@ -48,7 +48,7 @@ from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, Version, moved_version
 from kvp2p.core.limits import (
     BUCKET_THRESHOLD_BYTES_MIN,
     CHUNK_BYTES,
-    PUBLISHER_CHUNKS_MAX,
+    EDGE_UPLOAD_CHUNKS_MAX,
     UPLOAD_BYTES_WAITING_MAX,
     UPLOADS_MAX,
 )
@@ -65,6 +65,7 @@ from kvp2p.schema.key_validation import require_key
 from kvp2p.schema.value_headers import encode_headers
 from kvp2p.store.lmdb_store import LmdbStore
 
+PUBLISHER_CHUNKS_MAX: Final = 4 * EDGE_UPLOAD_CHUNKS_MAX  # of all edges at one member; guess
 _DRAIN_SECONDS: Final = REQUESTS_DRAIN_SECONDS - 1.0  # the last second is for the audit log
 _STATUS_DONE: Final = 204
 _STATUS_UNKNOWN: Final = 504

@@ -28,7 +28,7 @@ from kvp2p.core.data.row import decode_row, is_value
 from kvp2p.core.data.system_rows import decode_namespace, namespace_key
 from kvp2p.core.errors import RemoteProtocolError, StoreBeyondRepair, StoreCorrupt, StoreError
 from kvp2p.core.ids import ID_BYTES, SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.limits import SCRUB_DAMAGE_MAX, SCRUB_SLICE_BYTES
+from kvp2p.core.limits import SCRUB_DAMAGE_MAX
 from kvp2p.store.checks.consistency import Damage, StoreCheck
 from kvp2p.store.checks.damage_flag import report_damage
 from kvp2p.store.checks.salvage import require_own_state
@@ -38,6 +38,9 @@ from kvp2p.store.own_directory import examining
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import ROWS, split_key
 
+# Bytes that a scrub reads in one transaction. This takes about 30 ms for rows of 200 bytes, and
+# LMDB cannot reuse pages meanwhile. Guess.
+SCRUB_SLICE_BYTES: Final = 1024 * 1024
 _SLICE_SECONDS: Final = 0.1  # a slice reads at most what the speed limit allows in this time
 _PROGRESS_SECONDS: Final = 0.1
 # The kinds of damage that need a salvage. The node repairs the others while it runs.

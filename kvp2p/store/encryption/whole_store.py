@@ -38,7 +38,7 @@ from msgspec.structs import replace
 
 from kvp2p.core.errors import StoreFormatError
 from kvp2p.core.formats import MapStruct
-from kvp2p.core.limits import ENCRYPTION_SLICE_BYTES, STORE_RESERVE_BYTES
+from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.store.encryption.data_keys import (
     RING_NAME,
     KeyRing,
@@ -55,6 +55,9 @@ from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.tables.layout import META, ReadableTables, WritableTables
 from kvp2p.store.tables.records import CHECKSUMS_BYTES
 
+# Bytes that `kvp2p encrypt` encrypts in one transaction. Meanwhile the writes of the node wait, for
+# about 15 ms with rows of 200 bytes. Guess.
+ENCRYPTION_SLICE_BYTES: Final = 512 * 1024
 ENCRYPT: Final = "encrypt"
 REWRITE: Final = "rewrite"
 FILL: Final = "fill"

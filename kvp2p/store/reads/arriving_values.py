@@ -12,11 +12,11 @@ from typing import Final
 
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.errors import ValueArriving
-from kvp2p.core.limits import ARRIVING_WAIT_SECONDS
 from kvp2p.core.state.chunk_rows import shown_of
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 
+ARRIVING_WAIT_SECONDS: Final = 2.0  # a read waits this long for the first value of a key; guess
 _POLL_SECONDS: Final = 0.05  # each waiting read polls for itself; guess
 
 

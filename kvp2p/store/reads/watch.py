@@ -42,12 +42,7 @@ from kvp2p.core.ids import (
     Version,
     version_stamp,
 )
-from kvp2p.core.limits import (
-    WATCH_STEP_BYTES_MAX,
-    WATCH_STEP_ROWS_MAX,
-    WATCH_TITLE_WAIT_SECONDS,
-    WATCH_WAIT_SECONDS,
-)
+from kvp2p.core.limits import WATCH_TITLE_WAIT_SECONDS
 from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.catch_up import is_old, target_of
 from kvp2p.core.state.chunk_rows import shown_of
@@ -57,6 +52,11 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import is_hidden
 from kvp2p.store.tables.layout import expiry_key
 
+# One step of a watch reads this many rows, or rows of this size. That takes 1 to 5 ms.
+WATCH_STEP_ROWS_MAX: Final = 256
+WATCH_STEP_BYTES_MAX: Final = 64 * 1024
+# A watch waits this long for writes that its node lacks. Guess: a pull from a peer takes less.
+WATCH_WAIT_SECONDS: Final = 5.0
 # The text for a watcher without a position. If it returns with this text, it starts over.
 NO_POSITION: Final = "0"
 _POSITION_FORMAT: Final = b"\x01"

@@ -13,7 +13,6 @@ from typing import Final
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.ids import Version
-from kvp2p.core.limits import BACKLOG_DROP_BYTES_MAX
 from kvp2p.store.tables.layout import (
     BACKLOG,
     ReadableTables,
@@ -22,6 +21,7 @@ from kvp2p.store.tables.layout import (
     encode_tail_entry,
 )
 
+BACKLOG_DROP_BYTES_MAX: Final = 8 * 1024 * 1024  # entries that one batch drops: a few ms
 _HEAD_BYTES: Final = 9
 
 

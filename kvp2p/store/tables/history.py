@@ -64,7 +64,6 @@ from kvp2p.core.ids import (
     version_stamp,
     version_term,
 )
-from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.state.chunk_rows import ChunkRows
 from kvp2p.core.state.store_port import Replacement
 from kvp2p.store.tables.layout import (
@@ -78,6 +77,9 @@ from kvp2p.store.tables.layout import (
     short_hash,
 )
 
+# Links that a search for one version of a key follows. One in so many overwrites of a key changes a
+# page of the index. Guess.
+HISTORY_LINKS_MAX: Final = 16
 # A row counts as this many bytes more: 47 for its place and for LMDB, and a share of the index.
 ROW_OVERHEAD_BYTES: Final = 84
 UNDIVIDED: Final = b""  # the owner of the entries that do not name their namespace

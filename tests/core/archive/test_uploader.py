@@ -5,6 +5,7 @@ from msgspec import structs
 
 from kvp2p.core.archive.objects import SnapshotManifest
 from kvp2p.core.archive.uploader import (
+    ARCHIVE_GAPS_MAX,
     BucketAction,
     DeleteObjects,
     ListFolder,
@@ -18,7 +19,6 @@ from kvp2p.core.data.row import chunk_id, row_version
 from kvp2p.core.data.system_rows import encode_value
 from kvp2p.core.errors import ArchiveError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, DiskId, EpochId, version_ms
-from kvp2p.core.limits import ARCHIVE_GAPS_MAX
 from kvp2p.core.state.archive_backlog import ARCHIVE_ROW
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.core.state.store_port import RECOUNT_DUE

@@ -1,7 +1,6 @@
 """Which tokens a row names after many changes."""
 
-from kvp2p.core.data.provenance import Provenance
-from kvp2p.core.limits import PROVENANCE_IDS_MAX
+from kvp2p.core.data.provenance import PROVENANCE_IDS_MAX, Provenance
 
 
 def test_later_change_keeps_the_earlier_ones() -> None:

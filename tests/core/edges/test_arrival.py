@@ -13,10 +13,11 @@ from kvp2p.core.edges.arrival import ArrivalJudge, Reason, Verdict, require_comm
 from kvp2p.core.edges.contacts import ContactBook, MemberContacts, page_of
 from kvp2p.core.edges.events import Awaited, Resync, ShutDown
 from kvp2p.core.edges.messages import EdgeMessage, PassReport, Slice
-from kvp2p.core.edges.shown import ALL_NAMESPACES, Fetching, Shown, shown_by_member
+from kvp2p.core.edges.publisher.report_calls import CALLS_MAX
+from kvp2p.core.edges.shown import ALL_NAMESPACES, HELD_BACK_MAX, Fetching, Shown, shown_by_member
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, moved_version
-from kvp2p.core.limits import CALLS_MAX, CHUNK_BYTES, HELD_BACK_MAX, PENDING_VERSIONS_MAX
+from kvp2p.core.limits import CHUNK_BYTES, PENDING_VERSIONS_MAX
 from tests.core.edges.test_links import NEW_EPOCH, begin_epoch
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, MemberNode, Node, World
 

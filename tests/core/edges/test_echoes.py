@@ -7,11 +7,10 @@ from msgspec import structs
 
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.edges.echoes import SentPieces, large_pieces
+from kvp2p.core.edges.echoes import EDGE_ECHO_BYTES_MAX, EDGE_ECHOES_MAX, SentPieces, large_pieces
 from kvp2p.core.edges.link_flow import lane_of
 from kvp2p.core.edges.messages import Echo, EdgeMessage, Graft, Prune, Push, encode
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.limits import EDGE_ECHO_BYTES_MAX, EDGE_ECHOES_MAX
 from tests.core.edges.outbox.test_edge import queue
 from tests.core.edges.world import MENU, EdgeNode, Node, World, withhold
 

@@ -10,6 +10,7 @@ from msgspec import structs
 from kvp2p.core.data.operations import Delete, Put, RenameNamespace
 from kvp2p.core.edges import events, patches
 from kvp2p.core.edges.edge.store import PartBatch, apply_edge_batch
+from kvp2p.core.edges.edge.transfers.own_snapshot import EDGE_UNSTORED_PARTS_MAX
 from kvp2p.core.edges.messages import (
     EdgeMessage,
     Part,
@@ -18,18 +19,17 @@ from kvp2p.core.edges.messages import (
     decode_signed,
     decoded_bytes,
 )
+from kvp2p.core.edges.publisher.streams import EDGE_FAST_PART_BYTES
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import (
     DELTA_BYTES,
     EDGE_ANSWER_BYTES_MAX,
     EDGE_ANSWER_PARTS_MAX,
-    EDGE_FAST_PART_BYTES,
-    EDGE_PUSH_BYTES_MAX,
-    EDGE_UNSTORED_PARTS_MAX,
     ROW_VALUE_BYTES_MAX,
     RUN_BYTES_MAX,
 )
 from kvp2p.core.state.key_range_hashes import hash_runs
+from kvp2p.net.edges.links import EDGE_PUSH_BYTES_MAX
 from tests.core.edges.test_transfers import part_bytes, trim_log
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, Node, World
 from tests.simulator.world.virtual_time import MS, SECOND

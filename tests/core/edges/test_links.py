@@ -24,9 +24,10 @@ from kvp2p.core.edges.messages import (
     Renewal,
     encode,
 )
+from kvp2p.core.edges.publisher.machine import PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
-from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
+from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX
 from kvp2p.core.state.batches import ForkBatch
 from kvp2p.version import EDGE_PROTOCOLS
 from tests.core.edges.world import (

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from kvp2p.core.data.operations import Put
+from kvp2p.core.edges.edge.broadcast_tree import EDGE_UNSTORED_BYTES_MAX
 from kvp2p.core.edges.messages import (
     EdgeReport,
     Part,
@@ -17,7 +18,7 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.packing import pack, unpack
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX, EDGE_UNSTORED_BYTES_MAX
+from kvp2p.core.limits import EDGE_MESSAGE_BYTES_MAX
 from scripts.programs.bench.edges.costs import prices
 from tests.core.edges.world import MENU, World
 from tests.simulator.world.virtual_time import SECOND

@@ -9,9 +9,10 @@ from kvp2p.core.data.messages import LANE_OF, Digest, Lane, Member, PullEnd, Ros
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import INCARNATION_MAX, INCARNATION_OBSERVED_MAX, URL_CHARS_MAX
+from kvp2p.core.limits import INCARNATION_MAX, URL_CHARS_MAX
 from kvp2p.core.member.events import Connect, TimerFired
 from kvp2p.core.member.membership import peer_selection
+from kvp2p.core.member.membership.peer_selection import INCARNATION_OBSERVED_MAX
 from kvp2p.core.state.batches import NamespaceSweep
 from kvp2p.core.state.last_writer_wins import join_rows
 from kvp2p.core.wire.mesh_codec import encode_message

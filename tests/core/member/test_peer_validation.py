@@ -22,7 +22,7 @@ from kvp2p.core.data.messages import (
     Vote,
 )
 from kvp2p.core.ids import FIRST_DISK, VERSION_ZERO, version_stamp, version_term
-from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS
+from kvp2p.core.member.gossip.readiness import STAMP_AHEAD_WARNING_MS
 from tests.core.harness import (
     EPOCH_MS,
     MS,

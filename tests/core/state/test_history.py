@@ -4,12 +4,12 @@ import pytest
 
 from kvp2p.core.data.operations import Delete, Put
 from kvp2p.core.ids import SYSTEM_NAMESPACE, version_stamp
-from kvp2p.core.limits import HISTORY_TRIM_ROWS_MAX
 from kvp2p.core.member.settings import ReplicaSettings
 from kvp2p.core.state.apply import apply_batch
 from kvp2p.core.state.batches import ApplyBatch
 from kvp2p.store.tables.history import ROW_OVERHEAD_BYTES
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX
+from kvp2p.store.write_transaction import HISTORY_TRIM_ROWS_MAX
 from tests.core.harness import (
     SPACE,
     Cluster,

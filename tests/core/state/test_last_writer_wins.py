@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from kvp2p.core.data.log_entry import KeyedRow
 from kvp2p.core.data.row import Kind, encode_row
 from kvp2p.core.ids import IDEMPOTENCY_NAMESPACE, LAST_POSITION, SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.limits import CACHED_ROWS_MAX
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.store.tables.layout import HISTORY, HISTORY_INDEX, META, TABLE_NAMES
+from kvp2p.store.write_transaction import CACHED_ROWS_MAX
 from tests.core.harness import SPACE, all_rows, recounted_hash, version
 from tests.core.logs import state, store_with_space
 from tests.simulator.world.memory_store import MemoryStore

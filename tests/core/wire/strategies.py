@@ -6,6 +6,7 @@ from msgspec import structs
 from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.log_entry import KeyedRow, LogEntry, Purge, RowKey, is_purge_key
 from kvp2p.core.data.messages import (
+    CHUNK_PART_BYTES_MIN,
     Ack,
     Append,
     ChunkMissing,
@@ -71,7 +72,6 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
-    CHUNK_PART_BYTES_MIN,
     CLOCK_OFFSET_MS_MAX,
     COUNTER_MAX,
     EXPIRES_AT_MAX,

@@ -6,8 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvp2p.core.errors import RemoteProtocolError
-from kvp2p.core.limits import CBOR_DEPTH_MAX
-from kvp2p.core.wire.cbor import CborValue, array_head, decode, encode
+from kvp2p.core.wire.cbor import CBOR_DEPTH_MAX, CborValue, array_head, decode, encode
 
 BYTES_MAX = 1 << 20
 

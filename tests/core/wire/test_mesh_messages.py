@@ -11,6 +11,7 @@ from msgspec import structs
 
 from kvp2p.core.data.log_entry import LogEntry, Tail, entry_of
 from kvp2p.core.data.messages import (
+    CHUNK_PART_BYTES_MIN,
     Ack,
     Append,
     ChunkPart,
@@ -47,7 +48,6 @@ from kvp2p.core.ids import VERSION_ZERO, AccountId, ClusterId, NamespaceId, Node
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     CHUNK_PART_BYTES,
-    CHUNK_PART_BYTES_MIN,
     CHUNKS_PER_WRITE_MAX,
     ENTRY_POSITIONS_MAX,
     KEY_BYTES_MAX,

@@ -17,15 +17,12 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.row import row_version
 from kvp2p.core.data.system_rows import Permission, hash_token
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import (
-    AUDIT_BUFFER_BYTES_MAX,
-    AUDIT_REFUSALS_PER_MINUTE_MAX,
-    LOG_EVENTS_PER_MINUTE_MAX,
-)
+from kvp2p.core.limits import AUDIT_REFUSALS_PER_MINUTE_MAX
 from kvp2p.runtime import log_output
 from kvp2p.runtime.audit import audit_log
-from kvp2p.runtime.audit.audit_log import AuditLog
+from kvp2p.runtime.audit.audit_log import AUDIT_BUFFER_BYTES_MAX, AuditLog
 from kvp2p.runtime.ipc import node_client
+from kvp2p.runtime.log_output import LOG_EVENTS_PER_MINUTE_MAX
 from kvp2p.runtime.secret_hiding import hide_secrets, hide_secrets_in_name
 from tests.core.data.test_flags import flag
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, serving_rest

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 from kvp2p.core.flags import why_not_a_flag
-from kvp2p.core.limits import FLAGS_CACHED_SECONDS
 from kvp2p.http.gateway.flags import evaluation
-from kvp2p.http.gateway.flags.evaluation import Flag, FlagCache
+from kvp2p.http.gateway.flags.evaluation import FLAGS_CACHED_SECONDS, Flag, FlagCache
 from kvp2p.http.gateway.flags.rule_values import parse_value
 from tests.core.data.test_flags import DEEP, X, around_quotes, flag
 from tests.fuzz.flag_costs import costs_of, excesses

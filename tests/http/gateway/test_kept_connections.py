@@ -9,7 +9,7 @@ import trio
 
 from kvp2p.core.data.operations import Delete, Put, refused
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.limits import HTTP_REQUESTS_BYTES_PER_SLICE
+from kvp2p.http.gateway.request.parser import HTTP_REQUESTS_BYTES_PER_SLICE
 from kvp2p.http.gateway.router import Router
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.store.reads.replica import View

@@ -14,16 +14,15 @@ import trio
 from kvp2p.core.data.operations import Delete
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.data.system_rows import hash_token
-from kvp2p.core.limits import (
-    CHUNK_BYTES,
-    HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN,
-    HTTP_DOWNLOAD_STEP_BYTES,
-    HTTP_DOWNLOADS_CROWD,
-    HTTP_STREAM_NOT_SENT_BYTES,
-)
+from kvp2p.core.limits import CHUNK_BYTES, HTTP_DOWNLOAD_BYTES_PER_SECOND_MIN
 from kvp2p.http.gateway import server
 from kvp2p.http.gateway.connection import response_sender
+from kvp2p.http.gateway.connection.response_sender import (
+    HTTP_DOWNLOAD_STEP_BYTES,
+    HTTP_STREAM_NOT_SENT_BYTES,
+)
 from kvp2p.http.gateway.response import downloads
+from kvp2p.http.gateway.response.downloads import HTTP_DOWNLOADS_CROWD
 from kvp2p.linux import TCP_NOTSENT_LOWAT
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.tokens.fair_shares import Holder

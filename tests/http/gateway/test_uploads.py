@@ -14,15 +14,14 @@ from kvp2p.core.ids import Stamp
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_BODY_BYTES_HELD_MAX,
-    HTTP_DISCARDED_BODY_BYTES_MAX,
-    HTTP_UPLOAD_BYTES_HELD_MAX,
     INLINE_VALUE_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
 from kvp2p.http import uploads
 from kvp2p.http.gateway import server
 from kvp2p.http.gateway.connection.connection import Connection
-from kvp2p.http.uploads import BUFFER_BYTES, BodyMemory, Upload
+from kvp2p.http.gateway.request.body import HTTP_DISCARDED_BODY_BYTES_MAX
+from kvp2p.http.uploads import BUFFER_BYTES, HTTP_UPLOAD_BYTES_HELD_MAX, BodyMemory, Upload
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc.messages import LocalOutcome, encode_local
 from tests.http.gateway.rig import NAMESPACE, READER, WRITER, Reply, Rig, request, rig

@@ -38,14 +38,12 @@ from kvp2p.core.ids import ClusterId, NodeId
 from kvp2p.core.limits import (
     EDGE_FIRST_BYTES_MAX,
     EDGE_MESSAGE_BYTES_MAX,
-    EDGE_PUSH_BYTES_MAX,
-    TUNNEL_HOPS_MAX,
     UNAUTHENTICATED_LINKS_MAX,
 )
 from kvp2p.net.edges import links as edge_links
 from kvp2p.net.edges import tunnels
-from kvp2p.net.edges.links import EdgeLinks, LinkEvent
-from kvp2p.net.edges.tunnels import open_way
+from kvp2p.net.edges.links import EDGE_PUSH_BYTES_MAX, EdgeLinks, LinkEvent
+from kvp2p.net.edges.tunnels import TUNNEL_HOPS_MAX, open_way
 from kvp2p.net.link_security import EdgeHandover
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tls.authority import create_authority, create_private_key, issue

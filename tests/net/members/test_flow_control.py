@@ -18,22 +18,18 @@ from kvp2p.core.data.messages import (
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import VERSION_ZERO
-from kvp2p.core.limits import (
-    CHUNK_BYTES,
-    CHUNK_PART_BYTES,
-    CHUNK_PAYLOAD_BYTES_MAX,
-    CONTROL_QUEUE_BYTES_MAX,
-    CREDITS_PER_WINDOW,
-    DATA_CREDIT_BYTES_MAX,
-    DATA_QUEUE_BYTES_MAX,
-    MESH_MESSAGE_BYTES_MAX,
-    SHARED_PAYLOAD_BYTES_MAX,
-)
+from kvp2p.core.limits import CHUNK_BYTES, CHUNK_PART_BYTES, MESH_MESSAGE_BYTES_MAX
 from kvp2p.core.wire.mesh_codec import encode_message
 from kvp2p.core.wire.mesh_format import ELEMENT_BYTES_MAX, Credit, Ping, ReceiptRequest
 from kvp2p.net.members.flow_control import (
+    CHUNK_PAYLOAD_BYTES_MAX,
+    CONTROL_QUEUE_BYTES_MAX,
     CREDIT_BYTES_MAX,
+    CREDITS_PER_WINDOW,
+    DATA_CREDIT_BYTES_MAX,
+    DATA_QUEUE_BYTES_MAX,
     QUEUE_BYTES_MAX,
+    SHARED_PAYLOAD_BYTES_MAX,
     ReceiveLanes,
     SendLanes,
 )

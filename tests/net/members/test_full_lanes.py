@@ -20,7 +20,8 @@ from kvp2p.core.data.messages import (
 )
 from kvp2p.core.data.row import ChunkId, encode_plain_row
 from kvp2p.core.ids import VERSION_ZERO, Stamp, with_stamp
-from kvp2p.core.limits import GROUP_BYTES_MAX, TAIL_BYTES_MAX
+from kvp2p.core.limits import TAIL_BYTES_MAX
+from kvp2p.core.member.writes.write_queue import GROUP_BYTES_MAX
 from kvp2p.net.members.link import Link
 from tests.net.members.test_link import NAMESPACE, in_ms, links
 from tests.net.pipes import Consumer

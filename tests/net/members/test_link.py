@@ -13,16 +13,15 @@ from kvp2p.core.data.messages import Forward, Lane, Message, Pull, ReleaseChunks
 from kvp2p.core.data.operations import Acknowledge, DeleteNamespace, Put
 from kvp2p.core.errors import LinkClosed, LocalProtocolError
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, NodeId
-from kvp2p.core.limits import (
+from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
+from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
+from kvp2p.net.members.flow_control import (
     CONTROL_QUEUE_BYTES_MAX,
     DATA_CREDIT_BYTES_MAX,
     DATA_QUEUE_BYTES_MAX,
-    LINK_PROGRESS_BYTES_MIN,
     QUEUE_RESERVE_BYTES,
 )
-from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
-from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
-from kvp2p.net.members.link import SEND_WAITS_ABOVE_BYTES, Encoder, Link
+from kvp2p.net.members.link import LINK_PROGRESS_BYTES_MIN, SEND_WAITS_ABOVE_BYTES, Encoder, Link
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CODE_NORMAL, CODE_PROTOCOL_ERROR
 from tests.net.pipes import Consumer, MemoryPipe, pipe_pair

@@ -17,12 +17,13 @@ import trio.testing
 from kvp2p.core.data.messages import Forward, Lane, Message
 from kvp2p.core.data.operations import Put
 from kvp2p.core.ids import ClusterId, NamespaceId, NodeId
-from kvp2p.core.limits import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX, LINK_PROGRESS_BYTES_MIN
 from kvp2p.net import rate_limited_log
 from kvp2p.net.join_messages import EdgeWelcome, Welcome
 from kvp2p.net.link_security import EdgeRequest
 from kvp2p.net.members import link_registry
+from kvp2p.net.members.flow_control import DATA_CREDIT_BYTES_MAX, DATA_QUEUE_BYTES_MAX
 from kvp2p.net.members.handshake import CHECKS, Refusal
+from kvp2p.net.members.link import LINK_PROGRESS_BYTES_MIN
 from kvp2p.net.members.link_opening import FailedDial
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.tcp import PeerCertificate

@@ -20,14 +20,10 @@ from hypothesis import strategies as st
 from kvp2p.core.data.system_rows import Permission, Token
 from kvp2p.core.errors import ConfigError, RequestError
 from kvp2p.core.ids import AccountId
-from kvp2p.core.limits import (
-    AUDIT_BUFFER_BYTES_MAX,
-    AUDIT_REFUSALS_PER_MINUTE_MAX,
-    KEY_BYTES_MAX,
-    TOKEN_NAME_CHARS_MAX,
-)
+from kvp2p.core.limits import AUDIT_REFUSALS_PER_MINUTE_MAX, KEY_BYTES_MAX, TOKEN_NAME_CHARS_MAX
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.audit_log import (
+    AUDIT_BUFFER_BYTES_MAX,
     CREATE_NAMESPACE,
     CREATE_TOKEN,
     GET_KEY,

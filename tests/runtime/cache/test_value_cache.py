@@ -16,9 +16,10 @@ from kvp2p.core.data.operations import CreateNamespace, Delete
 from kvp2p.core.data.row import Kind, encode_row, row_version
 from kvp2p.core.errors import StoreError, ValueUnavailable
 from kvp2p.core.ids import moved_version, version_stamp
-from kvp2p.core.limits import CACHE_FETCHES_MAX, CACHE_FREE_BYTES_MIN, CHUNK_BYTES
+from kvp2p.core.limits import CACHE_FETCHES_MAX, CHUNK_BYTES
 from kvp2p.core.state.batches import ApplyBatch
 from kvp2p.runtime.cache.fetch import Fetch
+from kvp2p.runtime.cache.files import CACHE_FREE_BYTES_MIN
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_cache import ValueCache
 from kvp2p.runtime.listeners import open_cache_listener

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from kvp2p.core.data.operations import Delete, DeleteNamespace
 from kvp2p.core.errors import LocalProtocolError, RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX, LOCAL_MESSAGE_BYTES_MAX
+from kvp2p.core.limits import CLOCK_OFFSET_MS_MAX
 from kvp2p.runtime.ipc.messages import (
+    LOCAL_MESSAGE_BYTES_MAX,
     SOCKET_VERSION,
     Hello,
     LocalDecoder,

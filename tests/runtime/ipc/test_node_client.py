@@ -38,7 +38,7 @@ from kvp2p.runtime.ipc.messages import (
     SubmitWrite,
     encode_local,
 )
-from kvp2p.runtime.ipc.node_client import NodeClient
+from kvp2p.runtime.ipc.node_client import LOCAL_QUEUE_BYTES_MAX, NodeClient
 from tests.waiting import until
 
 NAMESPACE = NamespaceId(b"n" * 16)
@@ -260,7 +260,7 @@ async def test_full_queue_refuses_writes_as_overloaded(short_tmp_path: Path) -> 
         value = b"x" * limits.ROW_VALUE_BYTES_MAX
         # The kernel takes some of the writes, and a part of one more. These do not count for the
         # limit of the queue.
-        taken_max = math.ceil(limits.LOCAL_QUEUE_BYTES_MAX / len(value)) + 8
+        taken_max = math.ceil(LOCAL_QUEUE_BYTES_MAX / len(value)) + 8
         for _ in range(taken_max):
             client.submit_nowait(a_put(b"k", value), 5_000, outcomes.append)
         assert outcomes

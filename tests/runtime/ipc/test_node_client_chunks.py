@@ -2,9 +2,13 @@
 
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.data.row import ChunkId
-from kvp2p.core.limits import LOCAL_CHUNKS_IN_FLIGHT_MAX, LOCAL_CHUNKS_QUEUED_MAX
 from kvp2p.runtime.ipc.messages import LocalEndUpload, LocalStageChunk
-from kvp2p.runtime.ipc.pending_requests import ChunkQueue, PendingRequest
+from kvp2p.runtime.ipc.pending_requests import (
+    LOCAL_CHUNKS_IN_FLIGHT_MAX,
+    LOCAL_CHUNKS_QUEUED_MAX,
+    ChunkQueue,
+    PendingRequest,
+)
 
 NAME = ChunkId(b"c" * 32)
 

@@ -31,7 +31,7 @@ from kvp2p.core.ids import (
     moved_version,
     version_stamp,
 )
-from kvp2p.core.limits import CHUNK_BYTES, CLOCK_REPORT_MS_MIN
+from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.core.member.garbage_collection.leader_clock import LeaderClock
 from kvp2p.core.state.apply import mark_restored, write_alone
 from kvp2p.http.api.metrics import families
@@ -59,7 +59,7 @@ from kvp2p.runtime.ipc.messages import (
 from kvp2p.runtime.ipc.pending_requests import AdminCommand
 from kvp2p.runtime.listeners import open_unix_listener
 from kvp2p.server.node import ipc_server
-from kvp2p.server.node.ipc_server import MemberServer
+from kvp2p.server.node.ipc_server import CLOCK_REPORT_MS_MIN, MemberServer
 from kvp2p.server.node.member_driver import MS, MemberDriver
 from kvp2p.server.node.status import (
     CounterSums,

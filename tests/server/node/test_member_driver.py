@@ -37,11 +37,7 @@ from kvp2p.core.data.system_rows import (
     removed_key,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NodeId, Now
-from kvp2p.core.limits import (
-    INBOX_EVENTS_MAX,
-    INBOX_EVENTS_PER_PEER_MAX,
-    STORE_REQUESTS_PER_PEER_MAX,
-)
+from kvp2p.core.limits import STORE_REQUESTS_PER_PEER_MAX
 from kvp2p.core.member.events import (
     Await,
     Effect,
@@ -57,7 +53,11 @@ from kvp2p.core.member.events import (
 )
 from kvp2p.core.member.machine import MemberMachine
 from kvp2p.net.clocks import MonotonicClock
-from kvp2p.server.node.member_driver import MemberDriver
+from kvp2p.server.node.member_driver import (
+    INBOX_EVENTS_MAX,
+    INBOX_EVENTS_PER_PEER_MAX,
+    MemberDriver,
+)
 from tests.server.node.fake_mesh import (
     NAMESPACE,
     QUICK,

@@ -16,10 +16,17 @@ from typing import Final
 from kvp2p.core.data.row import is_chunked
 from kvp2p.core.errors import RequestError, StoreCorrupt
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import WATCH_STEP_ROWS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.store.reads.listing import require_namespace
-from kvp2p.store.reads.watch import Event, EventGroup, Position, StopReason, Watch, encode_position
+from kvp2p.store.reads.watch import (
+    WATCH_STEP_ROWS_MAX,
+    Event,
+    EventGroup,
+    Position,
+    StopReason,
+    Watch,
+    encode_position,
+)
 from tests.simulator.exemptions import Exemption
 from tests.simulator.history import Watched, WatchEvent, WatchFinished, WatchOpened
 from tests.simulator.observers.store_inspection import served_content

@@ -27,7 +27,6 @@ from kvp2p.core.data.row import (
     row_version,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
-from kvp2p.core.limits import HISTORY_LINKS_MAX
 from kvp2p.core.state.apply_purge import purge_at
 from kvp2p.core.state.chunk_rows import shown_row
 from kvp2p.core.state.last_writer_wins import state_hash_seed
@@ -36,6 +35,7 @@ from kvp2p.core.state.store_port import ChunkState, ReadTransaction, system_rows
 from kvp2p.core.state.system_state import is_namespace_deleted
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.large_values import read_whole_value
+from kvp2p.store.tables.history import HISTORY_LINKS_MAX
 from kvp2p.store.tables.layout import CHUNKS, HISTORY, STATE_MARK, decode_chunk_state
 from tests.simulator.history import (
     ABSENT_CONTENT,

@@ -4,10 +4,9 @@ In and out: the Purges that leaders judge, and the position of a watcher, in; a 
 """
 
 from kvp2p.core.ids import Version
-from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.member.events import Judged
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.store.reads.watch import Position, expiries_upto
+from kvp2p.store.reads.watch import WATCH_WAIT_SECONDS, Position, expiries_upto
 from tests.simulator.exemptions import Exemption
 from tests.simulator.world.host import Host
 

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final
 
-from kvp2p.core.limits import INBOX_EVENTS_MAX
 from kvp2p.server.node import member_driver
+from kvp2p.server.node.member_driver import INBOX_EVENTS_MAX
 from tests.simulator.faults.scenarios import scenario_plan
 from tests.simulator.features.thin_line import ThinLine
 from tests.simulator.real_nodes.deterministic_trio import deterministic, replacing

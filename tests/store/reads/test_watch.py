@@ -8,10 +8,16 @@ from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.row import row_value_at
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import VERSION_ZERO, Version
-from kvp2p.core.limits import WATCH_STEP_ROWS_MAX, WATCH_WAIT_SECONDS
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch, SnapshotBatch
 from kvp2p.core.state.serving.requests import serve
-from kvp2p.store.reads.watch import Event, StopReason, Watch, encode_position
+from kvp2p.store.reads.watch import (
+    WATCH_STEP_ROWS_MAX,
+    WATCH_WAIT_SECONDS,
+    Event,
+    StopReason,
+    Watch,
+    encode_position,
+)
 from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import (
     IDENTITY,

@@ -5,9 +5,8 @@ from msgspec import structs
 
 from kvp2p.core.data.log_entry import Tail
 from kvp2p.core.ids import FIRST_DISK, EpochId
-from kvp2p.core.limits import WATCH_WAIT_SECONDS
 from kvp2p.core.state.batches import ForkBatch, SnapshotBatch
-from kvp2p.store.reads.watch import StopReason, Watch, encode_position
+from kvp2p.store.reads.watch import WATCH_WAIT_SECONDS, StopReason, Watch, encode_position
 from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import apply, at
 from tests.store.reads.test_watch import NOW_S, SPACE, Client, Log, atomic, ready_client

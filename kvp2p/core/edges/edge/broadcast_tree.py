@@ -45,14 +45,10 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.signatures import require_signed
 from kvp2p.core.ids import VERSION_ZERO, Version, moved_version, version_ms
-from kvp2p.core.limits import (
-    CATCH_UP_AGE_MS,
-    DELTA_BYTES,
-    EDGE_HOPS_MAX,
-    EDGE_UNSTORED_BYTES_MAX,
-)
+from kvp2p.core.limits import CATCH_UP_AGE_MS, DELTA_BYTES, EDGE_HOPS_MAX
 from kvp2p.core.state.catch_up import Known, is_old
 
+EDGE_UNSTORED_BYTES_MAX: Final = 2 * 1024 * 1024  # deltas that wait for its disk; guess
 STALE_NS: Final = HEARTBEAT_NS + 500 * MS
 # The following values are guesses.
 _SLOW_STALE_NS: Final = 10_000 * MS  # STALE_NS while a message is arriving slowly

@@ -38,7 +38,6 @@ from kvp2p.core.edges.events import CallerWrite
 from kvp2p.core.edges.messages import Graft, UploadChunk, UploadEnd, WriteRequest, WriteResponse
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import (
-    CHUNK_STORE_TIMEOUT_MS,
     EDGE_MESSAGE_BYTES_MAX,
     EDGE_QUEUE_BYTES_MAX,
     EDGE_WRITES_MAX,
@@ -50,6 +49,7 @@ from kvp2p.core.member.garbage_collection.leader_clock import DRIFT_PARTS
 from kvp2p.core.wire import cbor
 from kvp2p.core.wire.operation_codec import decode_outcome, encode_operations
 
+CHUNK_STORE_TIMEOUT_MS: Final = 30_000  # the time to store a chunk; guess: the disk may stall
 FRESH_NS: Final = 1_000 * MS  # for this long after it was heard, a link needs no probe; guess
 _PROBE_NS: Final = 1_000 * MS  # then an edge dials, too. TCP can repeat a lost packet before
 _PROBED_TRIP_MS_MAX: Final = 2_000  # twice this fits into the deadline of a write

@@ -25,10 +25,12 @@ from kvp2p.core.edges.messages import Delta, decode_signed, decoded_bytes
 from kvp2p.core.edges.signatures import is_signed
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version, version_ms
-from kvp2p.core.limits import EDGE_CERTIFICATE_MS, EDGE_KEPT_BYTES_MAX, EDGE_WAITING_DELTAS_MAX
+from kvp2p.core.limits import EDGE_CERTIFICATE_MS
 from kvp2p.core.state.catch_up import Known
 from kvp2p.core.state.store_port import KeptDelta
 
+EDGE_KEPT_BYTES_MAX: Final = 4 * 1024 * 1024  # deltas that an edge keeps for its neighbours; guess
+EDGE_WAITING_DELTAS_MAX: Final = 64  # that change no row, and are not stored yet; guess
 _OVERHEAD_BYTES: Final = 300  # what a small delta takes in memory besides its bytes
 
 

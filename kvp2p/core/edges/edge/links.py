@@ -60,12 +60,12 @@ from kvp2p.core.limits import (
     EDGE_CERTIFICATE_MS,
     EDGE_LINKS_MAX,
     EDGE_NEIGHBOURS_MAX,
-    EDGE_REVOCATIONS_MAX,
     EXPLANATION_CHARS_MAX,
 )
 from kvp2p.core.places import Places
 from kvp2p.version import EDGE_PROTOCOLS
 
+EDGE_REVOCATIONS_MAX: Final = 1_024  # with more, an edge takes all older certificates for void
 OPENING_ROUND_TRIPS: Final = 3  # of TCP, TLS and the websocket
 
 # All of these are guesses.

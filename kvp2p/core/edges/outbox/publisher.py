@@ -31,16 +31,13 @@ from kvp2p.core.edges.messages import OutboxRequest, OutboxResponse
 from kvp2p.core.edges.publisher.directory import KnownEdge
 from kvp2p.core.edges.publisher.edge_writes import LinkWrites
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from kvp2p.core.limits import (
-    PUBLISHER_QUEUED_BYTES_MAX,
-    WRITE_BYTES_MAX,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.limits import WRITE_BYTES_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Reply
 from kvp2p.core.state.judge_queued import OTHER_EPOCH
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import cluster_version_of
 
+PUBLISHER_QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024  # batches that wait for their turn; guess
 _SUBMITTED_BYTES: Final = WRITE_BYTES_MAX  # with so many at the leader, further batches wait
 _OVERLOADED: Final = not_applied("overloaded", "too many queued writes wait at this member")
 _BEHIND: Final = Outcome(Ending.UNKNOWN, "not_caught_up", "it does not show the writes yet")

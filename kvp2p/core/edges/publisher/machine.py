@@ -86,13 +86,7 @@ from kvp2p.core.ids import (
     version_epoch,
     version_ms,
 )
-from kvp2p.core.limits import (
-    EXPLANATION_CHARS_MAX,
-    PUBLISHER_LINKS_MAX,
-    PUBLISHER_LINKS_PER_EDGE_MAX,
-    PUBLISHER_UNPROVEN_MAX,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.limits import EXPLANATION_CHARS_MAX, PUBLISHER_UNPROVEN_MAX, WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Notice, Reply
 from kvp2p.core.member.shared_state import Random
 from kvp2p.core.places import Places
@@ -102,6 +96,8 @@ from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.core.state.system_state import removed_members_of
 from kvp2p.version import EDGE_PROTOCOLS
 
+PUBLISHER_LINKS_MAX: Final = 8_192  # the links of edges to one member; guess
+PUBLISHER_LINKS_PER_EDGE_MAX: Final = 8  # so a stolen edge cannot take them all. An edge dials 6
 _SILENCE_NS: Final = 4 * REPORT_NS
 _REVIEW_NS: Final = 1_000 * MS
 _DRAIN_NS: Final = WRITE_DEADLINE_MS * MS

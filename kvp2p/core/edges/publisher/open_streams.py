@@ -40,9 +40,10 @@ from kvp2p.core.edges.publisher.streams import (
     state_digest,
 )
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, Version
-from kvp2p.core.limits import DELTA_POSITIONS_MAX, PUBLISHER_KEPT_BYTES_MAX
+from kvp2p.core.limits import DELTA_POSITIONS_MAX
 from kvp2p.core.state.store_port import ReadTransaction
 
+PUBLISHER_KEPT_BYTES_MAX: Final = 32 * 1024 * 1024  # writes that wait for their streams; guess
 _DIGEST_NS: Final = 10_000 * MS  # between two deltas with the state hash; guess
 # Each of the two queues gets this much of a turn, which takes a few milliseconds. The host sends
 # and receives between two turns. Guess.

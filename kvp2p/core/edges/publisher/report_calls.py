@@ -18,8 +18,9 @@ from kvp2p.core.edges.events import Awaited
 from kvp2p.core.edges.messages import ReportCall
 from kvp2p.core.edges.shown import ALL_NAMESPACES
 from kvp2p.core.ids import VERSION_ZERO, NamespaceId, Version
-from kvp2p.core.limits import CALLS_MAX
+from kvp2p.core.limits import WAITS_MAX
 
+CALLS_MAX: Final = 4 * WAITS_MAX  # namespaces for which one member calls for reports; guess
 LEASE_NS: Final = 4_000 * MS  # a member that hangs delays the next renewal by 2 s
 _PAUSE_NS_PER_LINK: Final = MS // 2  # a link may bring several reports, of 0.15 ms each; guess
 _ALL_PAUSE_FACTOR: Final = 40  # the lists call all edges, and a console asks again and again

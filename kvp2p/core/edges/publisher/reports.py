@@ -18,8 +18,8 @@ from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.edges.signatures import Purpose, context, is_signed
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import ClusterId
-from kvp2p.core.limits import OUTBOX_OBSTACLES_MAX
 
+OUTBOX_OBSTACLES_MAX: Final = 32  # edges of 0.2 for which a member keeps why they wait; guess
 _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
 TRUSTED_AHEAD_MS_MAX: Final = 5_000  # an edge overestimates the clock by its round trip; guess
 _SIGNER_BYTES: Final = 8  # an edge cannot choose the key of its successor

@@ -54,9 +54,7 @@ from kvp2p.core.ids import (
 from kvp2p.core.limits import (
     ATOMIC_OPERATIONS_MAX,
     DELTA_BYTES,
-    DELTA_BYTES_MAX,
     DELTA_POSITIONS_MAX,
-    EDGE_FAST_PART_BYTES,
     RUN_BYTES_MAX,
     RUN_ROWS_MAX,
     RUNS_MAX,
@@ -67,6 +65,9 @@ from kvp2p.core.state.log_positions import written_row
 from kvp2p.core.state.lost_ranges import is_lost
 from kvp2p.core.state.store_port import NO_TOTALS, ReadTransaction
 
+DELTA_BYTES_MAX: Final = 300 * 1024  # but no write is cut
+# A part of a snapshot ends after DELTA_BYTES. On a fast line, it may grow up to this size.
+EDGE_FAST_PART_BYTES: Final = 256 * 1024
 _ROW_OVERHEAD_BYTES: Final = 48  # a namespace, a position, and the heads of MessagePack
 _TOKEN_ID_KEY_BYTES: Final = len(TOKEN_PREFIX) + 16
 _TOKENS_CACHED: Final = 64  # a new token may go to thousands of streams in a row; guess

@@ -16,12 +16,18 @@ Keeps true
 In and out: the garbage of the store in; `PurgeLimits` and `LogTrim` out.
 """
 
+from typing import Final
+
 from kvp2p.core.ids import version_stamp
-from kvp2p.core.limits import LOG_TRIM_MAX, PURGE_ROWS_MAX
+from kvp2p.core.limits import LOG_TRIM_MAX
 from kvp2p.core.member.garbage_collection.stamp_ages import StampAges
 from kvp2p.core.member.raft.election import Election
 from kvp2p.core.member.shared_state import MS, SharedState, Timer
 from kvp2p.core.state.batches import LogTrim, PurgeLimits
+
+# One Purge removes up to this many tombstones, and up to this many expired rows. That takes about
+# 50 ms. Guess.
+PURGE_ROWS_MAX: Final = 4_096
 
 
 class PurgeSchedule:

@@ -14,12 +14,18 @@ also measures the replication lag, and the skew between this node's clock and th
 In and out: digests and positions in; results for `status` and `/readyz`, and log lines, out.
 """
 
+from typing import Final
+
 from kvp2p.core.data.messages import Digest
 from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, version_ms
-from kvp2p.core.limits import STAMP_AHEAD_WARNING_MS, STORE_CURRENT_MS
+from kvp2p.core.limits import STORE_CURRENT_MS
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.shared_state import MS, SharedState
 from kvp2p.core.state.batches import NodeStateBatch
+
+# A node logs a stamp that is this far ahead of its own clock. Guess: no maintained clock is an hour
+# wrong.
+STAMP_AHEAD_WARNING_MS: Final = 3_600_000
 
 # The number of samples kept. A sample is the leader's clock in a digest, minus this node's clock at
 # its arrival. The greatest sample counts, because its digest had the shortest delay.

@@ -19,10 +19,11 @@ from typing import Final
 from kvp2p.core.data.messages import Digest, DigestRequest
 from kvp2p.core.data.row import STATE_HASH_MASK
 from kvp2p.core.ids import NodeId, Version
-from kvp2p.core.limits import STATE_HASHES_MAX
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.shared_state import SharedState
 
+# A node remembers its state hashes at this many positions, for digests that are behind. Guess.
+STATE_HASHES_MAX: Final = 1_024
 UNKNOWN_HASH: Final = b"\xff" * 16  # in the digest of a node that has lost rows
 
 

@@ -36,6 +36,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
+from typing import Final
 
 from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, Lane
 from kvp2p.core.data.operations import Outcome, not_applied
@@ -43,18 +44,27 @@ from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import NodeId, Version
 from kvp2p.core.limits import (
     CHUNK_BYTES,
-    CHUNK_BYTES_UNSYNCED_MAX,
-    CHUNK_PAUSE_MS_MAX,
-    CHUNK_PULLS_BUSY_MAX,
-    CHUNK_PULLS_MAX,
     MISSING_CHUNKS_FIRST_MAX,
     MISSING_CHUNKS_MAX,
     PEERS_MAX,
     STORE_REQUESTS_PER_PEER_MAX,
-    WRITE_CHUNK_PULLS_MAX,
 )
 from kvp2p.core.member.shared_state import MS, SharedState, Timer
 from kvp2p.core.state.batches import BatchResult, ChunkBatch
+
+# Bytes of chunks that are being written to the disk. A small write may wait for them. Guess.
+CHUNK_BYTES_UNSYNCED_MAX: Final = 2 * CHUNK_BYTES
+# Chunks for pending rows that a replica pulls at the same time. They take 1.5 MiB of memory. Guess.
+CHUNK_PULLS_MAX: Final = 6
+# Replaces CHUNK_PULLS_MAX while other entries arrive. Pulling four chunks at a time delayed small
+# writes twice as much as pulling two (measured with `scripts/bench large`).
+CHUNK_PULLS_BUSY_MAX: Final = 2
+# While other entries arrive, each pull of a chunk is followed by a pause. The pause is as long as
+# the pull was, but not longer than this. Guess.
+CHUNK_PAUSE_MS_MAX: Final = 200
+# Chunks that the leader pulls from each peer at a time, for writes that wait for them. With
+# PEERS_MAX peers they take 16 MiB of memory. Guess.
+WRITE_CHUNK_PULLS_MAX: Final = 2
 
 _REQUESTS_PER_PEER_MAX = CHUNK_PULLS_MAX + WRITE_CHUNK_PULLS_MAX  # open requests at one peer
 assert _REQUESTS_PER_PEER_MAX <= STORE_REQUESTS_PER_PEER_MAX, (

@@ -25,11 +25,12 @@ from kvp2p.core.data.messages import ChunksStaged, ReleaseChunks, StageChunks
 from kvp2p.core.data.operations import Outcome, not_applied, refused
 from kvp2p.core.data.row import ChunkId
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import CHUNK_REFERENCES_RELEASED_MAX, LARGE_WRITES_MAX
+from kvp2p.core.limits import LARGE_WRITES_MAX
 from kvp2p.core.member.large_values.chunk_pulls import ChunkPulls
 from kvp2p.core.member.shared_state import SharedState, Timer
 from kvp2p.core.state.batches import BatchResult, ChunkBatch
 
+CHUNK_REFERENCES_RELEASED_MAX: Final = 256  # chunks of ended uploads that one transaction releases
 # The chunks of a peer's upload stay for this long after its link has closed, and after it has
 # returned. Guesses: the restart of a router; the next request of the peer or of its client.
 LOST_UPLOAD_MS: Final = 120_000

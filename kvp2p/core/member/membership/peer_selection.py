@@ -20,15 +20,22 @@ In and out: rosters in; Connect, rosters and NodeStateBatch out.
 """
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from msgspec import structs
 
 from kvp2p.core.data.messages import Member, Roster
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import INCARNATION_OBSERVED_MAX, ROSTER_BYTES_MAX, ROSTER_ROWS_MAX
+from kvp2p.core.limits import INCARNATION_MAX, ROSTER_ROWS_MAX
 from kvp2p.core.member.events import Connect, Disconnect, StopDialling
 from kvp2p.core.member.shared_state import SharedState, Timer
 from kvp2p.core.state.batches import NodeStateBatch, StoreSummary
+
+# If a peer reports a greater incarnation of this node than its current one, the node raises its
+# incarnation above the reported one, but never above this limit. So 2^32 incarnations remain, one
+# for each later start.
+INCARNATION_OBSERVED_MAX: Final = INCARNATION_MAX - 2**32
+ROSTER_BYTES_MAX: Final = 224 * 1024  # the whole roster must fit into one message
 
 _HEAD_BYTES = 48  # node id, incarnation, and the type bytes of six fields
 # A removed node closes its links when it learns of its removal. After this time, the other side

@@ -19,15 +19,20 @@ at which the logs agree. Here, a follower pulls committed entries from any peer.
 """
 
 from collections import deque
+from typing import Final
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Ack, Append, Heartbeat
 from kvp2p.core.data.operations import Outcome
 from kvp2p.core.ids import VERSION_ZERO, NodeId, Version, is_same_term, version_term
-from kvp2p.core.limits import FOLLOWER_TAIL_FACTOR, TAIL_BYTES_MAX, TAIL_ENTRIES_MAX
+from kvp2p.core.limits import TAIL_BYTES_MAX, TAIL_ENTRIES_MAX
 from kvp2p.core.member.large_values.staging import Staging, Stagings
 from kvp2p.core.member.raft.log import Log, chunks_of_entry, stores_no_value
 from kvp2p.core.member.shared_state import MS, SharedState
+
+# A follower learns of commits later than its leader, so its tail may be this many times as long.
+# It keeps as much in memory for entries that it cannot append yet. Guess.
+FOLLOWER_TAIL_FACTOR: Final = 4
 
 _BYTES_MAX = FOLLOWER_TAIL_FACTOR * TAIL_BYTES_MAX
 _ENTRIES_MAX = FOLLOWER_TAIL_FACTOR * TAIL_ENTRIES_MAX

@@ -11,15 +11,19 @@ In and out: `MoveLeader` and the state of the leader in; TimeoutNow and a reply 
 Source: leadership transfer, Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.10.
 """
 
+from typing import Final
+
 from kvp2p.core.data.messages import TimeoutNow
 from kvp2p.core.data.operations import Ending, Outcome, refused, unknown
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import NodeId
-from kvp2p.core.limits import HANDOVER_MS_MAX
 from kvp2p.core.member.events import MoveLeader, Reply
 from kvp2p.core.member.membership.peer_selection import Membership
 from kvp2p.core.member.raft.leader import Leader
 from kvp2p.core.member.shared_state import MS, SharedState, Timer
+
+# A leader that hands over continues to lead if no other node leads after this time. Guess.
+HANDOVER_MS_MAX: Final = 5_000
 
 
 class Handover:

@@ -22,6 +22,7 @@ Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 3.5.
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Digest
@@ -29,12 +30,16 @@ from kvp2p.core.data.row import ChunkId, is_tombstone, row_chunks
 from kvp2p.core.data.system_rows import VOTERS_KEY
 from kvp2p.core.data.voters import Voters
 from kvp2p.core.ids import RESERVED_NAMESPACES, SYSTEM_NAMESPACE, VERSION_ZERO, Version
-from kvp2p.core.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
+from kvp2p.core.limits import PERSIST_BYTES_IN_FLIGHT_MAX
 from kvp2p.core.member.large_values.staging import ChunkReferences
 from kvp2p.core.member.shared_state import SharedState, Timer
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch
 from kvp2p.core.state.catch_up import Known
 from kvp2p.core.state.system_state import voters_in
+
+# A smaller batch of received rows counts as this many bytes towards PERSIST_BYTES_IN_FLIGHT_MAX. So
+# at most 256 batches are ahead of a client's write. They keep the disk busy for about 10 ms. Guess.
+BATCH_BYTES_MIN: Final = 64 * 1024
 
 # Called when a batch has ended: with "" if it is durable, else with the reason.
 Ended = Callable[[str], None]

@@ -16,10 +16,10 @@ from msgspec import structs
 
 from kvp2p.core.data.operations import Ending, Operation, Outcome, refused
 from kvp2p.core.ids import Version
-from kvp2p.core.limits import HELD_REPLIES_MAX
 from kvp2p.core.member.events import Reply
 from kvp2p.core.member.shared_state import Deadlines, SharedState, Timer
 
+HELD_REPLIES_MAX: Final = 16_384  # held replies, and waiting reads with KV-Min-Version
 _NOT_CAUGHT_UP: Final = refused(
     "not_caught_up", "this node does not show all writes up to the requested version yet"
 )

@@ -44,20 +44,15 @@ from kvp2p.core.data.operations import (
 )
 from kvp2p.core.fast_dataclass import fast_dataclass
 from kvp2p.core.ids import NodeId, Version, version_ms
-from kvp2p.core.limits import (
-    GROUP_BYTES_MAX,
-    GROUP_OPS_MAX,
-    TAIL_BYTES_MAX,
-    TAIL_ENTRIES_MAX,
-    WRITE_QUEUE_BYTES_MAX,
-    WRITE_QUEUE_MAX,
-)
+from kvp2p.core.limits import GROUP_OPS_MAX, TAIL_BYTES_MAX, TAIL_ENTRIES_MAX, WRITE_QUEUE_MAX
 from kvp2p.core.member.events import Judge, Judged, Reply, Write
 from kvp2p.core.member.raft.replication import Replication
 from kvp2p.core.member.shared_state import Peer, SharedState
 from kvp2p.core.state.batches import PurgeLimits
 from kvp2p.core.state.judge import WriteGroup
 
+WRITE_QUEUE_BYTES_MAX: Final = 64 * 1024 * 1024
+GROUP_BYTES_MAX: Final = 1024 * 1024
 # With this many operations behind a commit, the leader is under load. If it announced each commit
 # at once, 32 clients would lose 17 % of their rate, and 128 would take 18 % more processor time.
 LOAD_OPS_MIN: Final = 16

@@ -50,11 +50,7 @@ from kvp2p.core.ids import (
     Version,
     version_ms,
 )
-from kvp2p.core.limits import (
-    JOURNAL_STEP_BYTES_MAX,
-    JOURNAL_STEP_ROWS_MAX,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.state.store_port import ReadTransaction
 from kvp2p.http.api.admin.bodies import read_request
 from kvp2p.http.api.admin.cluster import empty_response, parse_hex
@@ -71,6 +67,9 @@ from kvp2p.store.reads.replica import stored_value
 if TYPE_CHECKING:
     from kvp2p.runtime.objects.bucket_values import BucketObjects
 
+# One request lists or exports about this many rows of the journal, or values of this size. Guess.
+JOURNAL_STEP_ROWS_MAX: Final = 256
+JOURNAL_STEP_BYTES_MAX: Final = 8 * 1024 * 1024
 _TOKEN_ID_CHARS: Final = 16  # the public part of the hash of a token
 
 

@@ -20,11 +20,11 @@ import socket
 from collections.abc import Callable
 from functools import partial
 from time import monotonic
+from typing import Final
 
 import structlog
 
 from kvp2p.core.errors import RequestError
-from kvp2p.core.limits import HTTP_LINGER_SECONDS
 from kvp2p.http.gateway.connection.context import ConnectionContext
 from kvp2p.http.gateway.connection.pipeline import Pipeline
 from kvp2p.http.gateway.connection.response_sender import ResponseSender
@@ -34,6 +34,10 @@ from kvp2p.http.gateway.request.routes import Resolver
 from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.tokens.token_limits import client_address
+
+# When the gateway ends a connection, it gives the client up to this long to read the last response,
+# and then closes the socket. If it closed the socket at once, the response could be lost.
+HTTP_LINGER_SECONDS: Final = 1.0
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 

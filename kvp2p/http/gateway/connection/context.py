@@ -8,17 +8,15 @@ import select
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic
-from typing import Protocol
+from typing import Final, Protocol
 
 import trio
 
 from kvp2p.core.limits import (
     CHUNK_BYTES,
-    HTTP_CONNECTIONS_PER_ROUND,
     HTTP_READING_SECONDS,
     HTTP_RECEIVE_BYTES,
     HTTP_ROUND_SECONDS,
-    HTTP_TIME_SLICE_SECONDS_MIN,
 )
 from kvp2p.http.gateway.connection.forwarding import ApiProcess
 from kvp2p.http.gateway.connection.repeated_get import RepeatedGets
@@ -34,6 +32,12 @@ from kvp2p.http.pause_detector import PauseDetector
 from kvp2p.http.uploads import BodyMemory, LargeWriteQueue
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc.node_client import NodeClient
+
+# The gateway reads from this many connections, and then answers their requests. Guess: with more,
+# the first response would wait too long.
+HTTP_CONNECTIONS_PER_ROUND: Final = 64
+# the shortest time slice, however many connections are busy; guess
+HTTP_TIME_SLICE_SECONDS_MIN: Final = 0.00025
 
 
 @dataclass(slots=True, kw_only=True)

@@ -25,12 +25,7 @@ from typing import Final
 from kvp2p.core.data.row import ROW_VERSION, is_object, is_value
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.ids import NamespaceId, Version
-from kvp2p.core.limits import (
-    HTTP_HEADERS_MAX,
-    HTTP_REPEATED_GETS_BYTES_MAX,
-    HTTP_SLOW_REQUEST_SECONDS,
-    HTTP_URL_BYTES_MAX,
-)
+from kvp2p.core.limits import HTTP_HEADERS_MAX, HTTP_SLOW_REQUEST_SECONDS, HTTP_URL_BYTES_MAX
 from kvp2p.http.gateway.connection.slow_requests import SlowRequests
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.http.gateway.request.client_address import Sender, is_from_proxy
@@ -46,6 +41,8 @@ from kvp2p.runtime.url_paths import decode_key
 from kvp2p.store.reads.cached_values import needs_cache
 from kvp2p.store.reads.large_values import chunk_list_of
 
+# What a gateway keeps of GETs that may be repeated: enough for about 6 000 usual ones. Guess.
+HTTP_REPEATED_GETS_BYTES_MAX: Final = 8 * 1024 * 1024
 # A request line with the path before the key, the key, and the query. This only finds the parts:
 # `routes.py` has decided what they mean.
 _GET: Final = re.compile(

@@ -22,17 +22,20 @@ import structlog
 import trio
 
 from kvp2p.core.errors import StoreError, ValueUnavailable
-from kvp2p.core.limits import (
-    HTTP_DOWNLOAD_STEP_BYTES,
-    HTTP_RESPONSE_BUFFER_BYTES_MAX,
-    HTTP_STREAM_NOT_SENT_BYTES,
-)
+from kvp2p.core.limits import HTTP_RESPONSE_BUFFER_BYTES_MAX
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.http.gateway.response.downloads import Download
 from kvp2p.linux import TCP_NOTSENT_LOWAT
 from kvp2p.net.tls.tls_socket import TlsSocket
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.config import HttpSettings
+
+# A download lets other connections run after so many bytes. They take a gateway 0.1 ms, or about
+# 1 ms with TLS and an encrypted store (`scripts/bench downloads`).
+HTTP_DOWNLOAD_STEP_BYTES: Final = 1024 * 1024
+# The kernel keeps at most this many unsent bytes of a connection with a long response. Without this
+# limit, each stalled client could take 4 MiB of the kernel's memory.
+HTTP_STREAM_NOT_SENT_BYTES: Final = 256 * 1024
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER of 0 s: `close` drops all unsent bytes

@@ -18,8 +18,13 @@ from msgspec.json import encode
 from kvp2p.core.data.row import is_value, row_body
 from kvp2p.core.errors import RequestError
 from kvp2p.core.flags import parse_flag
-from kvp2p.core.limits import FLAGS_CACHED_BYTES_MAX, FLAGS_CACHED_SECONDS
 from kvp2p.http.gateway.flags.rule_values import RuleFailed, RuleRun, value_of
+
+# The memory of a gateway's compiled flags. FLAGS_MAX flags like that of the example fit.
+FLAGS_CACHED_BYTES_MAX: Final = 32 * 1024 * 1024
+# An unused compiled flag is dropped after once or twice this time. A guess: providers poll more
+# often.
+FLAGS_CACHED_SECONDS: Final = 900.0
 
 Context = dict[str, Any]  # from `parse_value`
 Answer = tuple[int, bytes]  # the HTTP status, and JSON

@@ -32,12 +32,7 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.system_rows import Token
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import NamespaceId, Version, version_stamp, with_stamps
-from kvp2p.core.limits import (
-    BATCH_BYTES_OPEN_MAX,
-    BATCH_KEY_BYTES_MIN,
-    HTTP_PIPELINED_WRITES_MAX,
-    WRITE_DEADLINE_MS,
-)
+from kvp2p.core.limits import BATCH_BYTES_OPEN_MAX, HTTP_PIPELINED_WRITES_MAX, WRITE_DEADLINE_MS
 from kvp2p.http.gateway.current_view import WRITE
 from kvp2p.http.gateway.merged_puts import PAUSED
 from kvp2p.http.gateway.native.writes import batch_items, batch_operation, named_key
@@ -55,6 +50,7 @@ from kvp2p.runtime.url_paths import title_in
 from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS, failure_of
 from kvp2p.schema.json_text import ascii_json
 
+BATCH_KEY_BYTES_MIN: Final = 256  # a key counts at least so much for that limit; guess
 # The refusals that may concern only some keys of a write. `unavailable` may come from one damaged
 # row. A full disk refuses puts, but accepts deletes. `forbidden` may be for a site's prefix.
 _OF_ONE_KEY: Final = frozenset(

@@ -20,7 +20,6 @@ from kvp2p.core.limits import (
     BULK_GET_BODY_BYTES_MAX,
     FLAG_CONTEXT_BYTES_MAX,
     FLAG_TRIAL_BYTES_MAX,
-    HTTP_DISCARDED_BODY_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
     URL_TOKEN_BODY_BYTES_MAX,
     VALUE_BYTES_MAX,
@@ -34,6 +33,10 @@ from kvp2p.http.uploads import BodyMemory
 from kvp2p.runtime.tokens.fair_shares import NO_TOKEN, Holder
 from kvp2p.schema.error_statuses import value_too_large
 
+# The gateway rejects a body that is too large (status 413). If the body is not longer than this,
+# the gateway reads and drops all of it, so that the connection stays usable. Otherwise it closes
+# the connection.
+HTTP_DISCARDED_BODY_BYTES_MAX: Final = VALUE_BYTES_MAX + 1024 * 1024
 _OVERLOADED: Final = (
     "this gateway is receiving too many values, in all or of this token; nothing was stored; "
     "retry later"

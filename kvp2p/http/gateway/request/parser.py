@@ -23,7 +23,6 @@ from kvp2p.core.limits import (
     HTTP_CHUNK_EXTENSION_BYTES_MAX,
     HTTP_HEADER_BYTES_MAX,
     HTTP_HEADERS_MAX,
-    HTTP_REQUESTS_BYTES_PER_SLICE,
     HTTP_URL_BYTES_MAX,
 )
 from kvp2p.http.gateway.request.body import BodyRules, RequestBody, RequestQueue
@@ -31,6 +30,9 @@ from kvp2p.http.gateway.request.exchange import FORWARDED, Exchange, Route
 from kvp2p.http.gateway.request.headers import KNOWN_STARTS, HeaderFields
 from kvp2p.http.gateway.request.routes import Resolver
 
+# After a connection has parsed this many bytes of requests, it lets other connections run. This is
+# about a hundred small requests. Guess.
+HTTP_REQUESTS_BYTES_PER_SLICE: Final = 8 * 1024
 _LINES_MAX: Final = HTTP_HEADERS_MAX + 3  # with the request line, the empty line and the end
 # How many chunks and chunk headers one call reads. They take less time than a slow request.
 _STEPS_MAX: Final = 100

@@ -20,16 +20,18 @@ from typing import Final
 from kvp2p.core.data.log_entry import RowKey
 from kvp2p.core.data.row import ChunkList
 from kvp2p.core.errors import ValueUnavailable
-from kvp2p.core.limits import (
-    CHUNK_BYTES,
-    HTTP_DOWNLOADS_CROWD,
-    STORE_DOWNLOAD_HOLD_SECONDS,
-)
+from kvp2p.core.limits import CHUNK_BYTES
 from kvp2p.http.gateway.current_view import CurrentView
 from kvp2p.runtime.cache.reads import CacheRead
 from kvp2p.runtime.tokens.fair_shares import Holder, StepQueue, WaitingPlaces
 from kvp2p.store.reads.large_values import ChunkReader, read_chunk
 
+# With more downloads in a gateway, those of one token take turns, and no further one keeps its
+# chunk in memory while it waits. Guess: 16 MiB of chunks.
+HTTP_DOWNLOADS_CROWD: Final = 64
+# A download keeps the transaction of its row for so long, in which writes cannot reuse free pages.
+# Guess: enough for 25 MiB at 100 Mbit/s.
+STORE_DOWNLOAD_HOLD_SECONDS: Final = 2.0
 _NOTHING: Final = memoryview(b"")
 
 

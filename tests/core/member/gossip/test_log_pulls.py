@@ -5,8 +5,9 @@ import pytest
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Pull, PullEnd, PullResult, SnapshotRequest
 from kvp2p.core.ids import VERSION_ZERO, version_stamp
-from kvp2p.core.limits import BATCH_BYTES_MIN, PERSIST_BYTES_IN_FLIGHT_MAX
+from kvp2p.core.limits import PERSIST_BYTES_IN_FLIGHT_MAX
 from kvp2p.core.member.raft import log
+from kvp2p.core.member.raft.log import BATCH_BYTES_MIN
 from tests.core.harness import (
     SETTINGS,
     SPACE,

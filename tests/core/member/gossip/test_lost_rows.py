@@ -6,9 +6,9 @@ from kvp2p.core.data.messages import ChunkPart, SnapshotPart, SnapshotRequest
 from kvp2p.core.data.operations import Condition, Delete, DeleteNamespace, Ending, Put
 from kvp2p.core.errors import RowsLost
 from kvp2p.core.ids import FIRST_EPOCH, DiskId
-from kvp2p.core.limits import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.member.gossip.repair import RepairState
 from kvp2p.core.state import key_range_hashes
+from kvp2p.core.state.apply_purge import LOST_ROWS_WAIT_SECONDS
 from kvp2p.core.state.batches import RepairBatch
 from kvp2p.core.state.lost_ranges import require_not_lost
 from tests.core.harness import (

@@ -17,8 +17,8 @@ from kvp2p.core.data.operations import Delete, Ending, Put
 from kvp2p.core.data.row import Kind, chunk_id, encode_row, row_version
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, NodeId
-from kvp2p.core.limits import STATE_HASHES_MAX
 from kvp2p.core.member.gossip.repair import ROUND_MS, RepairState
+from kvp2p.core.member.gossip.state_hashes import STATE_HASHES_MAX
 from kvp2p.core.state import key_range_hashes, repair_rows
 from kvp2p.core.state.batches import HashBatch, RecountBatch, RepairBatch
 from kvp2p.core.state.store_port import NamespaceTotals, Usage

@@ -9,8 +9,12 @@ from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, Forward
 from kvp2p.core.data.operations import Ending, Put
 from kvp2p.core.data.row import ChunkId, ChunkList, Kind, chunk_id, encode_chunk_list, encode_row
 from kvp2p.core.limits import CHUNK_BYTES as CHUNK_BYTES_MAX
-from kvp2p.core.limits import CHUNK_PAUSE_MS_MAX, CHUNK_PULLS_BUSY_MAX, CHUNK_PULLS_MAX
 from kvp2p.core.member.large_values import chunk_pulls
+from kvp2p.core.member.large_values.chunk_pulls import (
+    CHUNK_PAUSE_MS_MAX,
+    CHUNK_PULLS_BUSY_MAX,
+    CHUNK_PULLS_MAX,
+)
 from kvp2p.core.state import chunk_rows
 from kvp2p.core.state.batches import ChunkBatch
 from kvp2p.core.state.serving.requests import serve

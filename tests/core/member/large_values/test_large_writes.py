@@ -8,9 +8,9 @@ from kvp2p.core.data.messages import ChunkMissing, ChunkPart, ChunkPull, Forward
 from kvp2p.core.data.operations import Ending, Operation
 from kvp2p.core.data.row import chunk_id
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId
-from kvp2p.core.limits import CHUNK_PULLS_MAX, WRITE_CHUNK_PULLS_MAX
 from kvp2p.core.member.events import Stop
 from kvp2p.core.member.large_values import large_values
+from kvp2p.core.member.large_values.chunk_pulls import CHUNK_PULLS_MAX, WRITE_CHUNK_PULLS_MAX
 from kvp2p.core.state.batches import ApplyBatch, ChunkBatch
 from tests.core.harness import (
     CHUNK_BYTES,

@@ -4,9 +4,10 @@ import pytest
 
 from kvp2p.core.data.operations import Ending
 from kvp2p.core.data.row import ChunkId, chunk_id
-from kvp2p.core.limits import CHUNK_BYTES, CHUNK_BYTES_UNSYNCED_MAX, CHUNKS_PER_VALUE_MAX
+from kvp2p.core.limits import CHUNK_BYTES, CHUNKS_PER_VALUE_MAX
 from kvp2p.core.member.events import Stop
 from kvp2p.core.member.large_values import chunk_pulls, large_values, staging
+from kvp2p.core.member.large_values.chunk_pulls import CHUNK_BYTES_UNSYNCED_MAX
 from kvp2p.core.state.batches import ChunkBatch
 from tests.core.harness import SETTINGS, Cluster, Node, chunks_in, staged_in
 

@@ -7,8 +7,9 @@ import pytest
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import Append, Roster, SnapshotPart, TimeoutNow
 from kvp2p.core.data.operations import Ending
-from kvp2p.core.limits import HANDOVER_MS_MAX, LEADERLESS_MS_MAX
+from kvp2p.core.limits import LEADERLESS_MS_MAX
 from kvp2p.core.member.events import Stop
+from kvp2p.core.member.raft.handover import HANDOVER_MS_MAX
 from tests.core.harness import SETTINGS, Cluster, Node, digest_of, member, put, value_at
 from tests.core.plays import deliver_one, started
 

@@ -20,8 +20,8 @@ from kvp2p.core.edges.edge.shared_state import EdgeLink, EdgeState
 from kvp2p.core.edges.messages import PartRequest, RangeDelta, decode_signed
 from kvp2p.core.edges.signatures import Purpose, context, require_signed
 from kvp2p.core.ids import VERSION_ZERO, Version
-from kvp2p.core.limits import EDGE_PARTS_BYTES_MAX
 
+EDGE_PARTS_BYTES_MAX: Final = 4 * 1024 * 1024  # parts of snapshots that it keeps for them; guess
 # All of these are guesses.
 _KEPT_NS: Final = 60_000 * MS
 _FIRST_PART_AGE_MS_MAX: Final = 120_000

@@ -34,9 +34,10 @@ from kvp2p.core.edges.edge.transfers.kept_parts import KeptPart, KeptParts
 from kvp2p.core.edges.messages import KnownRows, PartRequest, RangeDelta
 from kvp2p.core.edges.publisher.streams import sent_bytes
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, version_ms
-from kvp2p.core.limits import DELTA_BYTES, EDGE_ANSWER_PARTS_MAX, EDGE_UNSTORED_PARTS_MAX
+from kvp2p.core.limits import DELTA_BYTES, EDGE_ANSWER_PARTS_MAX
 from kvp2p.core.state.batches import HashBatch
 
+EDGE_UNSTORED_PARTS_MAX: Final = 2 * EDGE_ANSWER_PARTS_MAX  # parts that wait for its disk
 _LOG_NS: Final = 10_000 * MS  # between two lines about the progress; guess
 # Where a snapshot is after its last part. It is not None, so that a new holding still restarts it.
 _END: Final = (SYSTEM_NAMESPACE, b"")
