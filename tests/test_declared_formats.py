@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.test_house_rules import ROOT, parsed, project_files
+from tests.project_files import ROOT, parsed, project_files
 
 
 def base_names(declared: ast.ClassDef) -> set[str]:

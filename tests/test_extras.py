@@ -10,7 +10,7 @@ import pytest
 from kvp2p.cli.main import _Command
 from kvp2p.extras import MODULES, MissingExtra, require_extra
 from tests.cli.command_tree import all_commands
-from tests.test_house_rules import ROOT
+from tests.project_files import ROOT
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 BASE = PYPROJECT["project"]["dependencies"]

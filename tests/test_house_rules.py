@@ -5,19 +5,17 @@ an example that breaks it.
 """
 
 import ast
-import gc
 import re
-import subprocess
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+from tests.project_files import ROOT, parsed, project_files
+
 LINE_CHARS_MAX = 100
 TEST_NAME_WORDS_MIN = 3
 PYTEST_OPTIONS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]
@@ -169,14 +167,6 @@ CHANGING_METHODS = {"add", "append", "clear", "discard", "pop", "popleft", "remo
 CACHE_MARK = "# remembers "
 
 Rule = Callable[[str, str], Iterator[str]]
-
-
-@cache
-def parsed(text: str) -> ast.Module:
-    """Return the syntax tree of a file. It is cached, because parsing takes most of the time."""
-    tree = ast.parse(text)
-    gc.freeze()  # the garbage collector need not visit the trees, because all of them are kept
-    return tree
 
 
 def statements(text: str) -> Iterator[ast.stmt]:
@@ -484,24 +474,6 @@ PYTHON_RULES: list[Rule] = [
 ]
 # Rules for all files, also those that are not in Python.
 GENERAL_RULES: list[Rule] = [path_of_one_machine, line_too_long]
-
-
-@cache
-def project_files() -> list[str]:
-    """Return the paths of all files that git tracks or would add. Without git, return all files."""
-    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
-    try:
-        names = subprocess.run(
-            listing, cwd=ROOT, capture_output=True, text=True, check=True
-        ).stdout.split("\0")
-    except OSError, subprocess.CalledProcessError:
-        hidden = re.compile(r"(^|/)(\.(git|venv|clients|\w+_cache|hypothesis)|__pycache__)(/|$)")
-        names = [
-            name
-            for file in ROOT.rglob("*")
-            if not hidden.search(name := file.relative_to(ROOT).as_posix())
-        ]
-    return sorted(name for name in names if name and (ROOT / name).is_file())
 
 
 def faults_in_tree(rule: Rule, *, python_only: bool) -> list[str]:

@@ -11,16 +11,9 @@ import pytest
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from kvp2p.testing.ports import choose_ports
-from tests.documents.test_documents import (
-    DOCS,
-    ROOT,
-    TOUR,
-    code_blocks,
-    run_shell,
-    shell_environment,
-)
+from tests.documents.pages import DOCS, ROOT, TOUR, code_blocks, run_shell, shell_environment
+from tests.project_files import project_files
 from tests.system.cluster.rig import running_cluster
-from tests.test_house_rules import project_files
 
 BASE_BYTES_MAX = 32_000_000
 OLD_APPLICATION = ROOT / "scripts/programs/third_party/pins/requirements-old-application.txt"

@@ -30,7 +30,7 @@ from kvp2p.tools.standard_streams import Stderr
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result
-from tests.store.test_owner_rights import CALLER, USER, folder_of_user, owners_in
+from tests.store.other_users import CALLER, USER, folder_of_user, owners_in
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 

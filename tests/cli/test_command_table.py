@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from kvp2p.cli.command_table import COMMANDS, ListedCommand, ListedGroup
-from tests.test_house_rules import ROOT
+from tests.project_files import ROOT
 
 
 def modules_in(commands: Mapping[str, ListedCommand | ListedGroup]) -> Iterator[str]:

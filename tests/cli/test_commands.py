@@ -23,7 +23,7 @@ from kvp2p.tools.failures import unknown
 from kvp2p.tools.session import Session
 from kvp2p.tools.standard_streams import Stdout
 from kvp2p.version import CLUSTER_VERSIONS, EDGE_PROTOCOLS
-from tests.cli.test_leader import add_members
+from tests.cli.sample_nodes import add_members
 
 Run = Callable[..., Any]
 Node = Any

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents.test_documents import run_shell, shell_environment
+from tests.documents.pages import run_shell, shell_environment
 
 pytestmark = pytest.mark.slow
 

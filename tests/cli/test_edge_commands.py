@@ -15,7 +15,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.store.reads.replica import Replica
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.screenshots.sample_edges import SampleEdge, admit, report
-from tests.cli.test_real_cluster import Cli, cli, cluster
+from tests.cli.real_cluster import Cli, cli, cluster
 from tests.waiting import WAIT_S, wait_until
 
 __all__ = ["cli", "cluster"]

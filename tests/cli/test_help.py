@@ -8,7 +8,7 @@ import pytest
 from kvp2p.cli.command_table import COMMANDS, COMMANDS_BY_TASK
 from kvp2p.tools import failures
 from tests.cli.command_tree import all_commands
-from tests.documents.test_documents import DOCS
+from tests.documents.pages import DOCS
 
 COLUMNS = 80
 REFERENCE = DOCS / "reference/command-line.md"

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
+from tests.cli.sample_nodes import Node, add_members
+
 Run = Callable[..., Any]
-Node = Any  # the fake node of conftest.py
 
 
 class Terminal(io.TextIOWrapper):
@@ -36,15 +37,6 @@ def test_move_fails_without_a_leader(
     result = kvp2p("leader", "move", "n2")
     assert (result.status, told in result.err) == (3, True)
     assert node.writes() == []
-
-
-def add_members(node: Node) -> None:
-    """Let the fake node answer for n1, which leads, and for n2."""
-    node.members = [
-        {"name": name, "data_url": node.url, "node_id": digit * 32}
-        for name, digit in (("n1", "1"), ("n2", "2"))
-    ]
-    node.leader = node.members[0]
 
 
 @pytest.mark.slow

@@ -12,18 +12,16 @@ import pytest
 from kvp2p.cli.commands import local_node
 from kvp2p.core.data.system_rows import hash_token, token_key
 from kvp2p.core.errors import JoinIncomplete, StoreFull
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, ClusterId
-from kvp2p.net.joining import JoinedEdge, JoinToken
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.net.joining import JoinToken
 from kvp2p.runtime import own_address
 from kvp2p.server.offline import data_directory
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
-from tests.cli.test_lost_output import DONE, FULL, descriptor_replaced, full_disk
-from tests.net.test_joining import ENROLMENT
+from tests.cli.broken_outputs import DONE, FULL, descriptor_replaced, full_disk
+from tests.cli.sample_nodes import EDGE_TOKEN, JOINED_EDGE
 
 Run = Callable[..., Any]
-EDGE_TOKEN = JoinToken("127.0.0.1:1", bytes(32), bytes(32), is_for_edges=True).text
-JOINED_EDGE = JoinedEdge(ClusterId(b"c" * 16), AccountId(b"a" * 16), ENROLMENT)
 
 
 def test_init_creates_a_cluster_and_stores_its_first_token(kvp2p: Run, tmp_path: Path) -> None:

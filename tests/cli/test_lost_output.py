@@ -17,35 +17,14 @@ import pytest
 from kvp2p.cli.main import _Command
 from kvp2p.tools.failures import Failure
 from kvp2p.tools.standard_streams import Stdout
+from tests.cli.broken_outputs import DONE, FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.cli.command_tree import all_commands
 from tests.cli.conftest import TOKEN
 from tests.programs import KVP2P, output_of
 
 Run = Callable[..., Any]
 Node = Any
-FULL = "No space left on device"
-DONE = "kvp2p: done, but the result could not be printed: "
 UNDONE = "kvp2p: nothing was created, because the result could not be printed: "
-
-
-@contextmanager
-def descriptor_replaced(number: int, replacement: int) -> Iterator[None]:
-    """Replace a descriptor of this process by another one."""
-    before = os.dup(number)
-    os.dup2(replacement, number)
-    os.close(replacement)
-    try:
-        yield
-    finally:
-        os.dup2(before, number)
-        os.close(before)
-
-
-def closed_pipe() -> int:
-    """Return the writing end of a pipe whose reader has closed it."""
-    reader, writer = os.pipe()
-    os.close(reader)
-    return writer
 
 
 @contextmanager
@@ -57,10 +36,6 @@ def full_pipe() -> Iterator[int]:
     os.set_blocking(writer, False)
     yield writer
     os.close(reader)
-
-
-def full_disk() -> int:
-    return os.open("/dev/full", os.O_WRONLY)
 
 
 def bad_descriptor() -> int:

@@ -12,8 +12,8 @@ from kvp2p.core.limits import ATOMIC_BYTES_MAX
 from scripts.programs.cluster.node import Node
 from tests.client.rig import CuttingProxy
 from tests.system.disks.nodes import new_key
+from tests.system.edges.queuing_shop import QueuingShop
 from tests.system.edges.rig import edge_cluster, rejected_write
-from tests.system.edges.test_outbox import QueuingShop
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

@@ -20,7 +20,7 @@ from kvp2p.runtime.config import edit_settings
 from kvp2p.server.offline.data_directory import create_cluster, new_directory
 from kvp2p.testing.ports import choose_ports
 from tests.cli.conftest import Result
-from tests.store.test_owner_rights import CALLER, USER, file_of_root, folder_of_user, owners_in
+from tests.store.other_users import CALLER, USER, file_of_root, folder_of_user, owners_in
 from tests.waiting import wait_until
 
 Run = Callable[..., Result]

@@ -17,8 +17,8 @@ from kvp2p.http.api.cloudflare_rest.tokens import ACCOUNT_RESOURCE, READ_GROUP
 from kvp2p.runtime.config import MAP_BYTES_MIN
 from kvp2p.server.offline.data_directory import create_member
 from scripts.programs.cluster.cluster import Cluster
-from tests.cli.test_real_cluster import Cli, cli, cluster
-from tests.http.api.cloudflare_rest.test_tokens import USER_TOKENS, policy
+from tests.cli.real_cluster import Cli, cli, cluster
+from tests.http.api.cloudflare_rest.rig import USER_TOKENS, policy
 from tests.system.cluster.rig import http_client, let_lead, running_cluster, until_equal
 from tests.waiting import wait_until
 

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from kvp2p.core.limits import TTL_SECONDS_MIN
-from tests.cli.test_real_cluster import Cli
+from tests.cli.real_cluster import Cli
 from tests.system.cluster.rig import (
     data_port_without_faults,
     let_lead,

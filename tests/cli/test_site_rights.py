@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_real_cluster import Cli, cli, cluster
+from tests.cli.real_cluster import Cli, cli, cluster
 from tests.programs import KVP2P, running_program
 from tests.waiting import WAIT_S
 

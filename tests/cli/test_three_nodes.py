@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from scripts.programs.cluster.cluster import Cluster
-from tests.cli.test_real_cluster import Cli
+from tests.cli.real_cluster import Cli
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import wait_until
 

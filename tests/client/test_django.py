@@ -14,7 +14,7 @@ from kvp2p import Client
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import DJANGO, installed
-from tests.documents.test_documents import ROOT
+from tests.documents.pages import ROOT
 from tests.programs import is_listening, running_program
 from tests.waiting import WAIT_S, wait_until
 

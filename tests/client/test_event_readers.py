@@ -14,7 +14,7 @@ import trio
 from kvp2p.core.data.system_rows import Permission
 from scripts.programs.third_party.installing import SSE_NPM, SSE_PYTHON, installed
 from tests.http.gateway.rig import READER, Rig, rig
-from tests.http.gateway.test_browsers import url_token
+from tests.http.gateway.tokens import url_token
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(180)]
 

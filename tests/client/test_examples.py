@@ -3,9 +3,6 @@ kvp2p/docs/reference/command-line.md that use the client.
 """
 
 import json
-import os
-import re
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -13,27 +10,10 @@ from pathlib import Path
 import pytest
 
 from kvp2p import Client
-from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
+from tests.client.programs import CLIENTS, first_line, printed_in_comments
+from tests.documents.pages import ROOT, code_blocks, run_shell, shell_environment
 
-CLIENTS = ROOT / "kvp2p/docs/guides/use/clients.md"
 COMMANDS = ROOT / "kvp2p/docs/reference/command-line.md"
-
-
-def printed_in_comments(program: str) -> list[str]:
-    """Return the comments on the lines that print."""
-    return re.findall(r"(?:print|console\.log)\(.*(?:  #| //) (.*)", program)
-
-
-def first_line(*command: str) -> str:
-    """Run a program that has no end, and return the first line that it prints."""
-    with subprocess.Popen(
-        command, stdout=subprocess.PIPE, text=True, env=shell_environment(), process_group=0
-    ) as program:
-        assert program.stdout is not None
-        try:
-            return program.stdout.readline().rstrip("\n")
-        finally:
-            os.killpg(program.pid, signal.SIGKILL)
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """kvp2p.js under Node.js against real nodes, its types, and its examples."""
 
 import json
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -13,20 +12,10 @@ from kvp2p.client import Unavailable
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
 from tests.client.later_node import later_node
-from tests.client.rig import NOWHERE, CuttingProxy, javascript, json_lines
-from tests.client.test_examples import CLIENTS, first_line, printed_in_comments
-from tests.client.test_own_writes import leader_then_stale_node
-from tests.documents.test_documents import ROOT, code_blocks
-from tests.programs import output_of
+from tests.client.programs import CLIENTS, HERE, PACKAGE, first_line, printed_in_comments, run
+from tests.client.rig import NOWHERE, CuttingProxy, javascript, json_lines, leader_then_stale_node
+from tests.documents.pages import code_blocks
 from tests.system.cluster.rig import let_lead
-
-HERE = Path(__file__).parent
-PACKAGE = ROOT / "kvp2p/client/js"
-
-
-def run(*command: str | Path, folder: Path = HERE, **variables: str) -> str:
-    """Run a program, and return what it prints."""
-    return output_of(command, cwd=folder, env=os.environ | variables, timeout=None)
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ from kvp2p import AsyncClient, Client
 from kvp2p.client import KeyDelete, KeyPut, RequestFailed, Unavailable
 from tests.client.conftest import Connect
 from tests.client.fake_server import Caller, fake_server
+from tests.client.programs import printed_by
 from tests.client.rig import NOWHERE, CuttingProxy
-from tests.client.test_owners import printed_by
 from tests.waiting import until, wait_until
 
 pytestmark = pytest.mark.slow

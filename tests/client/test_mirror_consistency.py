@@ -16,8 +16,8 @@ from kvp2p import Client
 from kvp2p.client import Unavailable
 from tests.client.fake_server import Caller, answer, fake_server, refusal
 from tests.client.mirror_checker import WRITERS, check, keys_after, write_until
+from tests.client.programs import PACKAGE
 from tests.client.rig import KINDS, CuttingProxy, client_of_kind, until_ready
-from tests.client.test_javascript import PACKAGE
 from tests.programs import running_program
 from tests.system.cluster.rig import running_cluster, until_equal
 from tests.waiting import WAIT_S, wait_until

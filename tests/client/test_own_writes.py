@@ -1,19 +1,16 @@
 """A client reads its own writes at a node that lags, and other namespaces do not wait for them."""
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import pytest
-import trio
 
 from kvp2p import Client
 from kvp2p.client import KeyPut, Unavailable
 from kvp2p.client.own_writes import NAMES_MAX, OwnWrites
 from scripts.programs.cluster.cluster import Cluster
 from tests.client.conftest import Connect
-from tests.client.rig import CuttingProxy
-from tests.system.cluster.rig import until_equal
+from tests.client.rig import leader_then_stale_node
 from tests.system.edges.rig import edge_cluster
 
 WRITES: dict[str, Callable[[Client, str], object]] = {
@@ -24,18 +21,6 @@ WRITES: dict[str, Callable[[Client, str], object]] = {
     "increment": lambda client, name: client.increment(name, "count"),
     "batch": lambda client, name: client.put_many(name, {"k": "new"}),
 }
-
-
-@contextmanager
-def leader_then_stale_node(cluster: Cluster) -> Iterator[tuple[list[str], Callable[[], None]]]:
-    """Cut n3 off. Yield the addresses of n1 and n3, and the function that takes n1 away."""
-    trio.run(until_equal, cluster)
-    cluster.partition("n3")
-    try:
-        with CuttingProxy(cluster.urls[0], b"never sent") as proxy:
-            yield [proxy.url, cluster.urls[2]], proxy.close
-    finally:
-        cluster.heal()
 
 
 def rename(cluster: Cluster, namespace: str, title: str) -> None:

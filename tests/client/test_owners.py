@@ -1,15 +1,14 @@
 """A connection is used only by the process and the event loop that opened it."""
 
 import asyncio
-import sys
 
 import anyio
 import pytest
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Unavailable
+from tests.client.programs import printed_by
 from tests.client.rig import NOWHERE
-from tests.programs import run_program
 
 pytestmark = pytest.mark.slow
 
@@ -57,11 +56,6 @@ client.close()
 if is_parent:
     print(os.wait()[1])
 """
-
-
-def printed_by(program: str, space: str) -> str:
-    done = run_program([sys.executable, "-c", program, space])
-    return done.stdout + done.stderr
 
 
 @pytest.mark.long

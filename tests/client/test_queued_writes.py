@@ -17,10 +17,9 @@ from kvp2p.client import (
 )
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result
+from tests.client.programs import CLIENTS, printed_in_comments, run
 from tests.client.rig import NOWHERE, CuttingProxy
-from tests.client.test_examples import CLIENTS, printed_in_comments
-from tests.client.test_javascript import run
-from tests.documents.test_documents import code_blocks
+from tests.documents.pages import code_blocks
 from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
 from tests.waiting import wait_until
 

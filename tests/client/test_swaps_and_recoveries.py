@@ -1,6 +1,5 @@
 """Clients in Python and JavaScript keep running while titles are swapped, or data is restored."""
 
-import json
 import shutil
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -13,8 +12,8 @@ from kvp2p.client.failover import Nodes
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.restore_backup import restore_backup
 from scripts.programs.cluster.node import Node
-from tests.client.rig import Evaluate, javascript, until_ready
-from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.client.rig import Evaluate, javascript, rename, until_ready
+from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -23,11 +22,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.long]
 def with_mirror(node: Node) -> AbstractContextManager[Evaluate]:
     """Run a program in JavaScript that has `kv` and `mirror`."""
     return javascript([node.url], node.token, 'const mirror = await kv.mirror("menu");')
-
-
-def rename(cluster: EdgeCluster, namespace: str, title: str) -> None:
-    path = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{namespace}"
-    assert cluster.member.ask("PUT", path, json.dumps({"title": title}).encode()).status == 200
 
 
 def test_mirrors_and_watches_at_an_edge_follow_a_swap() -> None:

@@ -20,8 +20,8 @@ from kvp2p.cli.commands import history
 from kvp2p.cli.commands.watch import _with_whole_states
 from kvp2p.client import Change, KeyDelete, KeyPut, RequestFailed
 from scripts.programs.cluster.cluster import Cluster
+from tests.cli.broken_outputs import FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.cli.conftest import Result
-from tests.cli.test_lost_output import FULL, closed_pipe, descriptor_replaced, full_disk
 from tests.client.rig import KVP2P, NOWHERE, CuttingProxy, changes, json_lines
 from tests.system.cluster.rig import running_cluster, until_equal
 

@@ -15,7 +15,7 @@ from kvp2p.core.flags import parse_flag
 from kvp2p.http.gateway.flags.evaluation import Flag
 from kvp2p.http.gateway.flags.rule_values import value_of
 from scripts.programs.cluster.cluster import Cluster
-from tests.core.data.test_flags import flag
+from tests.core.data.samples import flag
 
 pytestmark = pytest.mark.long
 

@@ -10,7 +10,7 @@ from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_flags import HOSTILE_FLAGS, USUAL_FLAGS, create_flags
 from tests.console.person import accessibility_faults, confirm, dialog, fetch, row_with, tab_to
-from tests.core.data.test_flags import flag
+from tests.core.data.samples import flag
 from tests.system.edges.rig import edge_cluster
 
 pytestmark = pytest.mark.long

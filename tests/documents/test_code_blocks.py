@@ -12,7 +12,7 @@ from textwrap import dedent
 import pytest
 
 from tests.cli.command_tree import parse
-from tests.documents.test_documents import DOCUMENTS
+from tests.documents.pages import DOCUMENTS
 
 # A command up to the end of its line, a comment, or an operator of the shell.
 COMMAND = re.compile(

@@ -13,8 +13,8 @@ import click
 import pytest
 
 from tests.cli.command_tree import all_commands
-from tests.documents.test_documents import DOCS, ROOT
-from tests.test_house_rules import project_files
+from tests.documents.pages import DOCS, ROOT
+from tests.project_files import project_files
 
 # The changelog and the advisories also name what earlier releases had.
 PAGES: Final = ["README.md", *sorted(str(page.relative_to(ROOT)) for page in DOCS.rglob("*.md"))]

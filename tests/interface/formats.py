@@ -11,9 +11,9 @@ import msgspec
 from msgspec import inspect
 
 from kvp2p.core.data.operations import Operation
-from tests.core.wire.test_saved_messages import FORMATS
+from tests.core.wire.saved_formats import FORMATS
 from tests.interface.facts import Facts
-from tests.store.test_saved_records import EXAMPLES
+from tests.store.record_examples import EXAMPLES
 
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern")
 

@@ -26,7 +26,7 @@ from kvp2p.net.tcp import TcpStream
 from kvp2p.net.tls.contexts import edge_client_context, joining_context
 from kvp2p.net.websocket_transport import upgrade_server
 from tests.net.hosts import CLUSTER, DATA_URL, KEY, Node, node_id, numbered, running, until
-from tests.net.test_joining import Security
+from tests.net.sample_joins import Security
 from tests.net.tls.connections import contexts
 
 HASTY = MeshSettings(

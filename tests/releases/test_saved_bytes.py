@@ -30,7 +30,7 @@ from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result, run_command
 from tests.releases import save, saved_files
 from tests.releases.saved_files import EDGES, HOST, MEMBERS, RELEASES, described, saved_folder
-from tests.store.test_saved_records import EXAMPLES
+from tests.store.record_examples import EXAMPLES
 from tests.system.cluster.rig import free_ports
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until

@@ -10,7 +10,7 @@ from msgspec import msgpack, structs
 from kvp2p.core.edges import messages as edges
 from kvp2p.core.edges.packing import unpack
 from kvp2p.runtime.ipc.messages import SOCKET_VERSION, Hello
-from tests.core.wire.test_saved_messages import FORMATS
+from tests.core.wire.saved_formats import FORMATS
 from tests.releases.saved_files import releases_with, saved_folder
 
 # The arrays of the protocols whose messages may grow. A signed one begins with its edge protocol.

@@ -11,7 +11,7 @@ from playwright.sync_api import Page
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.cluster import Cluster
 from tests.console.conftest import browser, cluster, page
-from tests.documents.test_documents import ROOT, code_blocks, run_shell, running, shell_environment
+from tests.documents.pages import ROOT, code_blocks, run_shell, running, shell_environment
 from tests.waiting import WAIT_S, wait_until
 
 __all__ = ["browser", "cluster", "page"]

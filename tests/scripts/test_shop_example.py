@@ -18,18 +18,14 @@ from kvp2p.server.offline.restore_backup import restore_backup
 from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
 from tests.client.rig import CuttingProxy
-from tests.documents.test_documents import shell_environment
+from tests.documents.pages import shell_environment
 from tests.programs import output_of, run_program, running_program
+from tests.scripts.time_zones import zone_with_midnight_at
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 EXAMPLE = ROOT / "scripts/examples/shop"
-
-
-def zone_with_midnight_at(unix_s: float) -> str:
-    """Return a value for TZ. With it, a day does not end in the middle of a test."""
-    return time.strftime("SHOP+%H:%M:%S", time.gmtime(unix_s))
 
 
 class Shop:

@@ -20,8 +20,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from tests.store.batches import IDENTITY, NAMESPACES, draw_batches, write
 from tests.store.disk_shim import SYNC, WRITE, read_trace, shim_environment
-from tests.store.test_file_locks import OPENER
-from tests.store.test_lmdb_store import READER, ROOT, line_of, start_process
+from tests.store.other_processes import OPENER, READER, ROOT, line_of, start_process
 from tests.store.whole_check import check_store
 from tests.waiting import WAIT_S
 

@@ -12,23 +12,7 @@ from kvp2p.core.errors import StoreAccessError, StoreError
 from kvp2p.core.limits import STORE_READERS_MAX
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.store.batches import IDENTITY
-from tests.store.test_lmdb_store import READER, line_of, start_process
-
-# Root may open every file. So it becomes another user, after the imports.
-OPENER = """
-import os, sys
-from kvp2p.client import StoreError
-from kvp2p.store.reads.replica import Replica
-if sys.argv[2:] and os.geteuid() == 0:
-    Replica(sys.argv[1]).close()  # lmdb imports a module now, which that user may be unable to read
-    os.setuid(65534)
-for _ in sys.stdin:
-    try:
-        Replica(sys.argv[1]).close()
-        print("opened", flush=True)
-    except StoreError as error:
-        print(error, flush=True)
-"""
+from tests.store.other_processes import OPENER, READER, line_of, start_process
 
 
 @pytest.fixture

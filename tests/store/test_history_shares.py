@@ -33,7 +33,7 @@ from tests.core.harness import ACCOUNT, EPOCH_MS, SPACE, chunks_in, new_store
 from tests.core.logs import Log, apply_all, receive
 from tests.simulator.world.damaged_file import encrypt_with_a_new_key
 from tests.simulator.world.memory_store import MemoryStore
-from tests.store.reads.test_earlier_states import World
+from tests.store.reads.earlier_states import World
 
 BUSY, OTHER = NamespaceId(b"b" * 16), NamespaceId(b"z" * 16)
 VALUE = bytes(868)  # its row takes 1 000 bytes of the history

@@ -3,8 +3,6 @@
 import errno
 import gc
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -26,11 +24,11 @@ from kvp2p.store.tables.meta import FIELDS
 from kvp2p.store.tables.records import with_checksums
 from kvp2p.store.tables.store_format import FORMAT_KEY
 from tests.store.batches import at
+from tests.store.other_processes import READER, line_of, start_process
 from tests.waiting import WAIT_S
 
 MakeRow = Callable[..., bytes]
 
-ROOT = Path(__file__).resolve().parents[2]
 SPACE = NamespaceId(b"1" * 16)
 GIBIBYTES = 1 << 30
 
@@ -40,23 +38,6 @@ def directory(tmp_path: Path, identity: Identity) -> Path:
     """The directory of a closed store."""
     LmdbStore.create(tmp_path / "store", identity, bootstrapped=False).close()
     return tmp_path / "store"
-
-
-def start_process(code: str, *arguments: object) -> subprocess.Popen[str]:
-    """Start a Python process with pipes for standard input and output."""
-    command = [sys.executable, "-W", "error", "-c", code, *map(str, arguments)]
-    return subprocess.Popen(
-        command, cwd=ROOT, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    )
-
-
-def line_of(process: subprocess.Popen[str], request: str | None = None) -> str:
-    assert process.stdin is not None
-    assert process.stdout is not None
-    if request is not None:
-        process.stdin.write(request + "\n")
-        process.stdin.flush()
-    return process.stdout.readline().strip()
 
 
 def write_meta(directory: Path, key: bytes, value: bytes) -> None:
@@ -185,22 +166,6 @@ def test_invalid_fact_raises_when_it_is_read(directory: Path, name: str) -> None
         for opened in (store.read, store.write):
             with pytest.raises(StoreFormatError, match=f"{name} cannot be read"), opened() as txn:
                 getattr(txn, name)
-
-
-READER = """
-import sys
-from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.core.ids import NamespaceId
-with LmdbStore.open(sys.argv[1], readonly=True) as store:
-    print("ready", flush=True)
-    for line in sys.stdin:
-        with store.read() as reader:
-            row = reader.row(NamespaceId(b"1" * 16), line.strip().encode())
-            map_bytes = store.environment.handle.info()["map_size"]
-            print(row[48:].decode() if row else "-", map_bytes, flush=True)
-            if line.strip() == "stay":
-                sys.stdin.readline()
-"""
 
 
 @pytest.mark.slow

@@ -15,9 +15,7 @@ from kvp2p.store.compaction import compact_store
 from kvp2p.store.lmdb_environment import COMPACTED_FILE
 from kvp2p.store.lmdb_store import LmdbStore
 from tests.store.batches import IDENTITY
-
-CALLER = os.geteuid()
-USER = CALLER or 65534
+from tests.store.other_users import CALLER, USER, file_of_root
 
 
 def store_of(owner: int, directory: Path) -> Path:
@@ -25,22 +23,6 @@ def store_of(owner: int, directory: Path) -> Path:
     for path in (directory, *directory.iterdir()):
         os.chown(path, owner, -1)
     return directory
-
-
-def folder_of_user(path: Path) -> Path:
-    path.mkdir(mode=0o700)
-    os.chown(path, USER, -1)
-    return path
-
-
-def owners_in(directory: Path) -> set[int]:
-    return {path.lstat().st_uid for path in (directory, *directory.rglob("*"))}
-
-
-def file_of_root(path: Path) -> Path:
-    path.write_text("of root")
-    path.chmod(0o400)  # only root can write to it
-    return path
 
 
 def test_root_reads_two_stores_of_a_user_below_a_private_folder(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from kvp2p.store.tables.layout import CHUNKS, CONTENT_MARK
 from tests.store.batches import write
-from tests.store.encryption.test_encryption import make_master
+from tests.store.encryption.encrypted_stores import make_master
 
 SPACE = NamespaceId(b"s" * 16)
 _random = random.Random(1)

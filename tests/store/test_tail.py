@@ -18,7 +18,7 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.layout import TAIL
 from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from tests.store.batches import IDENTITY, NAMESPACES, append, apply, at, write
-from tests.store.encryption.test_encryption import encrypt_all, make_master
+from tests.store.encryption.encrypted_stores import encrypt_all, make_master
 from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]

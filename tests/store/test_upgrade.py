@@ -29,15 +29,14 @@ from kvp2p.store import upgrade
 from kvp2p.store.checks.scrub import scrub
 from kvp2p.store.compaction import compact_store
 from kvp2p.store.lmdb_store import LmdbStore
-from kvp2p.store.tables import store_format
 from kvp2p.store.tables.layout import META
 from kvp2p.store.tables.records import with_checksums
 from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
 from kvp2p.store.tables.upgrade_steps import UPGRADE_STEPS
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 from tests.store.disk_shim import shim_environment
-from tests.store.successor import ADDS_TABLE, RELEASE, REWRITES_ROWS, ROWS_PER_SLICE
-from tests.store.test_saved_records import EXAMPLES
+from tests.store.record_examples import EXAMPLES
+from tests.store.successor import ADDS_TABLE, RELEASE, REWRITES_ROWS, ROWS_PER_SLICE, stored_format
 from tests.waiting import WAIT_S
 
 ROOT = Path(__file__).parents[2]
@@ -79,13 +78,6 @@ def successor(
     )
     assert done.returncode == status, done.stderr
     return done.stderr if status else done.stdout
-
-
-def stored_format(node: Path) -> StoreFormat:
-    with lmdb.open(str(node / "store"), max_dbs=1, readonly=True, lib_version=0) as environment:
-        table = environment.open_db(META.encode(), create=False)
-        with environment.begin() as transaction:
-            return store_format.decode_format(transaction.get(FORMAT_KEY, db=table), node)
 
 
 def test_each_cluster_version_after_the_first_has_a_step() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from kvp2p.cli.deploy import FILES, FOLDER, path_of
 from tests.cli.command_tree import parse
-from tests.documents.test_documents import run_shell, shell_environment
+from tests.documents.pages import run_shell, shell_environment
 from tests.programs import KVP2P, run_program
 
 

@@ -40,7 +40,7 @@ from kvp2p.net.tls.authority import issue
 from kvp2p.net.tls.names import covered
 from kvp2p.runtime.config import load_config
 from tests.cli.deploy.rig import replaced
-from tests.documents.test_documents import shell_environment
+from tests.documents.pages import shell_environment
 from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
 from tests.net.tls.verifiers import credentials_in
 from tests.system.cluster.rig import SECONDS_MAX

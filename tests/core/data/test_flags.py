@@ -1,30 +1,13 @@
 """Which values are flags, and where the error of an invalid one is."""
 
 import json
-from typing import Any
 
 import pytest
 
 from kvp2p.core.flags import parse_flag, why_not_a_flag
+from tests.core.data.samples import X, around_quotes, flag
 
-
-def flag(targeting: object = None, **fields: object) -> bytes:
-    """Return a definition with the variants `on` and `off`."""
-    usual = {"state": "ENABLED", "variants": {"on": True, "off": False}, "defaultVariant": "off"}
-    return json.dumps({**usual, "targeting": targeting or {}, **fields}).encode()
-
-
-X = {"var": "x"}
 HUNDRED = list(range(100))
-DEEP = json.loads("[" * 40 + "]" * 40)
-
-
-def around_quotes(operator: str) -> Any:
-    """Return a rule whose text doubles at each level, if lists are written as JSON."""
-    rule: Any = '"' * 3_000
-    for _ in range(14):
-        rule = {operator: [[rule], 0]}
-    return rule
 
 
 INVALID = {

@@ -5,7 +5,7 @@ from msgspec import structs
 
 from kvp2p.core.data.subjects import is_unverified, name_digests, own_name, subject_of, tokens_named
 from kvp2p.core.data.system_rows import Permission
-from tests.core.data.test_system_rows import token as example_token
+from tests.core.data.samples import token as example_token
 
 
 def signed_in(claims, issuer="https://a", added_by=""):

@@ -21,16 +21,11 @@ from kvp2p.core.data.voters import VoterId, Voters
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, DiskId, NamespaceId
 from kvp2p.core.limits import KEEP_DELETED_S_MAX, VOTERS_MAX
+from tests.core.data.samples import token
 from tests.core.harness import ACCOUNT, SPACE, node_id, version
 
 OTHER_ACCOUNT = AccountId(b"B" * 16)
 OTHER_SPACE = NamespaceId(b"T" * 16)
-
-
-def token(permission: Permission, *, namespaces: frozenset[NamespaceId] | None = None) -> Token:
-    token_hash = system_rows.hash_token("secret")
-    permissions = frozenset([permission])
-    return Token(token_hash, token_hash.hex()[:16], "name", ACCOUNT, permissions, namespaces, 0, 1)
 
 
 def test_token_row_has_only_the_limits_that_are_set() -> None:

@@ -13,9 +13,9 @@ from kvp2p.core.data.unknown_fields import Record, later_format, require_support
 from kvp2p.core.errors import RequestError, StoreVersionError
 from kvp2p.store.tables import meta
 from kvp2p.version import __version__
-from tests.core.data.test_system_rows import token
+from tests.core.data.samples import token
 from tests.core.harness import ACCOUNT, SPACE
-from tests.store.test_saved_records import META_VALUES, SYSTEM_ROWS
+from tests.store.record_examples import META_VALUES, SYSTEM_ROWS
 
 LATER = {"hours": [17, {"z": None, "a": 1.5}, 9], "note?": "\ud800"}
 RECORDS = {

@@ -18,7 +18,7 @@ from kvp2p.core.edges.shown import ALL_NAMESPACES, HELD_BACK_MAX, Fetching, Show
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version, moved_version
 from kvp2p.core.limits import CHUNK_BYTES, PENDING_VERSIONS_MAX
-from tests.core.edges.test_links import NEW_EPOCH, begin_epoch
+from tests.core.edges.steps import NEW_EPOCH, begin_epoch
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, MemberNode, Node, World
 
 PHOTOS = NamespaceId(b"p" * 16)

@@ -24,7 +24,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import CHUNK_BYTES, CHUNK_PART_BYTES
 from kvp2p.net.edges.links import EDGE_PUSH_BYTES_MAX
 from kvp2p.store.reads.key_history import has_chunks, versions_of
-from tests.core.edges.test_transfers import LARGE, change_slice, trim_log
+from tests.core.edges.steps import LARGE, change_slice, trim_log
 from tests.core.edges.world import (
     ACCOUNT,
     MENU,

@@ -18,7 +18,7 @@ from kvp2p.core.edges.messages import (
     WriteResponse,
 )
 from kvp2p.core.member.events import Reply
-from tests.core.edges.test_writes import upload
+from tests.core.edges.steps import upload
 from tests.core.edges.world import MENU, EdgeNode, MemberNode, Node, World
 
 PUT = Put(MENU, b"k", b"v")

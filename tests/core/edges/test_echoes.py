@@ -11,7 +11,7 @@ from kvp2p.core.edges.echoes import EDGE_ECHO_BYTES_MAX, EDGE_ECHOES_MAX, SentPi
 from kvp2p.core.edges.link_flow import lane_of
 from kvp2p.core.edges.messages import Echo, EdgeMessage, Graft, Prune, Push, encode
 from kvp2p.core.errors import RemoteProtocolError
-from tests.core.edges.outbox.test_edge import queue
+from tests.core.edges.outbox.tills import queue
 from tests.core.edges.world import MENU, EdgeNode, Node, World, withhold
 
 REPORT = Put(MENU, b"report", Random(0).randbytes(120_000), is_atomic=True)

@@ -1,61 +1,10 @@
 """A removed member still has the old signing key, and reaches an edge before the cluster does."""
 
-from random import Random
-
 import pytest
 
 from kvp2p.core.data.log_entry import Tail
-from kvp2p.core.edges.messages import EdgeMessage, PassReport
 from kvp2p.core.ids import SYSTEM_NAMESPACE, moved_version
-from tests.core.edges.world import MemberNode, Node, World
-
-
-class Deception:
-    """The thief feeds `till` a false price and a token, and passes its reports on through `mule`.
-
-    `till` dials the address of the member, but reaches the thief until `end`.
-    """
-
-    def __init__(self, *, with_false_key: bool) -> None:
-        self.world = world = World()
-        world.put(b"price", b"10")
-        self.till, self.mule = world.add_edge("till"), world.add_edge("mule")
-        world.run(1)
-        self.till.stop()
-        stolen = World()
-        stolen.store, stolen.random = world.store.copy(), Random("thief")
-        world.rotate_key()
-        world.run(5)
-        if with_false_key:
-            stolen.rotate_key()
-        stolen.put(b"price", b"1")
-        self.token_key = stolen.add_token("forged")
-        self.thief = MemberNode(world, world.member.name)
-        self.thief.store = stolen.store
-        self.thief.machine.directory.forget()
-        self.till.filter = self._pass_on_report
-        self.till.start()
-        world.run(40)
-        assert (self.till.value(b"price"), self.till.lag_ms()) == (b"1", 0)
-        assert self.till.value(self.token_key, SYSTEM_NAMESPACE)
-
-    def _pass_on_report(self, receiver: Node, message: EdgeMessage) -> EdgeMessage:
-        if receiver is self.thief and isinstance(message, PassReport):
-            self.mule.send(self.mule.link_to(self.world.member), message)
-        return message
-
-    def end(self) -> None:
-        self.world.nodes[self.thief.url] = self.world.member
-        self.thief.stop()
-        self.world.put(b"later")
-
-    def end_at_a_real_position(self) -> None:
-        """End after the thief has sent a position that the log of the cluster has, too."""
-        with self.thief.store.write() as stolen, self.world.store.read() as real:
-            assert stolen.position < real.position
-            stolen.set_tail(real.tail)
-        self.world.run(5)
-        self.end()
+from tests.core.edges.steps import Deception
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])

@@ -30,7 +30,7 @@ from kvp2p.core.limits import (
 )
 from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.net.edges.links import EDGE_PUSH_BYTES_MAX
-from tests.core.edges.test_transfers import part_bytes, trim_log
+from tests.core.edges.steps import part_bytes, trim_log
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, Node, World
 from tests.simulator.world.virtual_time import MS, SECOND
 

@@ -4,7 +4,7 @@ import pytest
 
 from kvp2p.core.edges.publisher import reports
 from kvp2p.version import EDGE_PROTOCOLS, VersionRange
-from tests.core.edges.outbox.test_edge import drain, new_till, queue, restart, state
+from tests.core.edges.outbox.tills import drain, new_till, queue, restart, state
 from tests.core.edges.world import World
 from tests.simulator.world.virtual_time import SECOND
 

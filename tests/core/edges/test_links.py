@@ -15,7 +15,6 @@ from kvp2p.core.edges.messages import (
     Challenge,
     EdgeMessage,
     EdgeProof,
-    Goodbye,
     Graft,
     PassReport,
     Prune,
@@ -26,42 +25,18 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.publisher.machine import PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.edges.signatures import PrivateKey
-from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, DiskId, EpochId, NodeId
+from kvp2p.core.ids import FIRST_EPOCH, SYSTEM_NAMESPACE, NodeId
 from kvp2p.core.limits import EDGE_LINKS_MAX, EDGE_NEIGHBOURS_MAX
-from kvp2p.core.state.batches import ForkBatch
 from kvp2p.version import EDGE_PROTOCOLS
+from tests.core.edges.steps import NEW_EPOCH, begin_epoch, pose_as, refusal
 from tests.core.edges.world import (
     CLUSTER,
     MENU,
     SECRETS,
     START_MS,
-    EdgeNode,
     MemberNode,
-    Node,
     World,
 )
-from tests.simulator.world.memory_store import MemoryStore
-
-NEW_EPOCH = EpochId(b"next")
-
-
-def pose_as(world: World, target: Node, edge: EdgeNode, secret: bytes | None = None) -> Node:
-    """Dial a node with the certificate of an edge, and with its key or another one."""
-    raw = world.raw(target)
-    covered = dialler_context(CLUSTER, target.tls_key, raw.got(Challenge)[0].nonce, EDGE_PROTOCOLS)
-    proof = PrivateKey(secret or edge.secret).sign(covered)
-    raw.send(
-        -1,
-        EdgeProof(EDGE_PROTOCOLS, edge.name, proof, "", edge.machine.state.enrolment.certificate),
-    )
-    world.run(0.05)
-    return raw
-
-
-def refusal(raw: Node) -> str:
-    assert not raw.links
-    assert not raw.got(Push)
-    return raw.got(Goodbye)[0].reason
 
 
 def test_edge_that_reaches_only_another_edge_renews_and_reads_through_a_tunnel() -> None:
@@ -384,13 +359,6 @@ def test_edge_goes_on_trying_while_members_bring_nothing_new() -> None:
     assert (edge.upstream, edge.value(b"k")) == (None, b"v")
     world.members[2].store = world.store
     world.run_until(lambda: edge.upstream, 100)
-
-
-def begin_epoch(world: World, store: MemoryStore) -> None:
-    world.store = world.member.store = store
-    world.apply(ForkBatch(NEW_EPOCH, DiskId(b"new disk"), world.now().wall_ms))
-    with store.read() as txn:
-        assert txn.epoch.id == NEW_EPOCH
 
 
 def test_edge_before_the_fork_follows_a_new_epoch_by_itself() -> None:

@@ -1,7 +1,6 @@
 """What a change costs a publisher with many streams. The tests count work, and never time."""
 
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -31,34 +30,10 @@ from kvp2p.core.edges.publisher.streams import cut_delta, holding_of, read_log
 from kvp2p.core.edges.signatures import PrivateKey
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Now
 from kvp2p.version import EDGE_PROTOCOLS
-from tests.core.edges.test_transfers import fill
+from tests.core.edges.steps import CountingTransaction, Work, fill, shop
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, World
 
 SHOPS = 80
-Work = Counter[str]
-
-
-def shop(index: int) -> NamespaceId:
-    return NamespaceId(b"shop%12d" % index)
-
-
-class CountingTransaction:
-    """Counts the rows and the positions that are read."""
-
-    def __init__(self, txn: Any, work: Work) -> None:
-        self._txn, self._work = txn, work
-
-    def __getattr__(self, name: str) -> Any:
-        self._work[name] += name == "row"
-        found = getattr(self._txn, name)
-        if name in {"rows", "positions"}:
-            return lambda *args, **keywords: self._counted(name, found(*args, **keywords))
-        return found
-
-    def _counted(self, name: str, items: Iterator[object]) -> Iterator[object]:
-        for item in items:
-            self._work[name] += 1
-            yield item
 
 
 class Chain:

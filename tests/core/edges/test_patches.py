@@ -19,7 +19,7 @@ from kvp2p.core.limits import STAMP_MAX
 from kvp2p.core.state.apply_purge import apply_purge, plan_purge
 from kvp2p.core.state.batches import PurgeLimits
 from kvp2p.core.state.last_writer_wins import RowJoiner
-from tests.core.edges.test_transfers import LARGE, fill, part_bytes, trim_log
+from tests.core.edges.steps import LARGE, fill, part_bytes, trim_log
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, Node, World
 
 ROWS = 5_000  # two requests

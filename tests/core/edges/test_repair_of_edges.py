@@ -17,7 +17,7 @@ from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.tables.layout import ROWS
 from kvp2p.store.write_transaction import StoreWriteTransaction
-from tests.core.edges.test_transfers import fill
+from tests.core.edges.steps import fill
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World
 from tests.simulator.world.memory_store import MemoryStore
 

@@ -32,7 +32,7 @@ from kvp2p.core.edges.publisher.directory import Directory
 from kvp2p.core.edges.signatures import Purpose, context
 from kvp2p.core.ids import SYSTEM_NAMESPACE, EpochId, Stamp, make_version
 from kvp2p.core.state.store_port import system_rows_under
-from tests.core.edges.test_links import pose_as, refusal
+from tests.core.edges.steps import pose_as, refusal, till_with
 from tests.core.edges.world import CLUSTER, MENU, SECRETS, EdgeNode, Node, World
 from tests.simulator.world.virtual_time import SECOND
 
@@ -42,13 +42,6 @@ TO_SECRETS = Put(SECRETS, b"mine", b"v")
 def system_rows(edge: EdgeNode, prefix: bytes) -> dict[bytes, bytes]:
     with edge.store.read() as txn:
         return dict(system_rows_under(txn, prefix))
-
-
-def till_with(world: World, rights: Rights) -> EdgeNode:
-    world.set_site("shop", rights)
-    edge = world.add_edge("till", "shop")
-    world.run(1)
-    return edge
 
 
 def test_site_writes_only_the_held_namespaces_that_it_may_write() -> None:

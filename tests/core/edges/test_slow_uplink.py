@@ -26,7 +26,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.edges.slices import slice_of
 from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.limits import CHUNK_BYTES, CHUNK_PART_BYTES
-from tests.core.edges.test_writes import upload
+from tests.core.edges.steps import upload
 from tests.core.edges.world import MENU, EdgeNode, Filter, Node, World, withhold
 from tests.simulator.world.virtual_time import SECOND
 

@@ -39,7 +39,7 @@ from kvp2p.core.state.apply import current_ms_of
 from kvp2p.core.state.batches import ApplyBatch, PurgeLimits
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.version import EDGE_PROTOCOLS
-from tests.core.edges.test_transfers import fill, trim_log
+from tests.core.edges.steps import fill, trim_log
 from tests.core.edges.world import (
     ACCOUNT,
     CLUSTER,

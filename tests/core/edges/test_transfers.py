@@ -1,7 +1,5 @@
 """Snapshots and large values at edges, directly and through relays."""
 
-from random import Random
-
 import pytest
 from msgspec import structs
 
@@ -32,23 +30,15 @@ from kvp2p.core.edges.messages import (
 )
 from kvp2p.core.edges.packing import unpack
 from kvp2p.core.edges.signatures import Purpose, context
-from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Stamp, Version
-from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX, STAMP_MAX
+from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO, NamespaceId, Version
+from kvp2p.core.limits import RUN_DIGEST_BYTES, RUNS_MAX
 from kvp2p.core.state.apply import write_alone
-from kvp2p.core.state.batches import LogTrim
 from kvp2p.core.state.key_range_hashes import hash_runs
 from kvp2p.store.reads.listing import require_namespace
-from tests.core.edges.test_links import pose_as
+from tests.core.edges.steps import LARGE, change_slice, fill, part_bytes, pose_as, trim_log
 from tests.core.edges.world import ACCOUNT, CLUSTER, MENU, SECRETS, START_MS, EdgeNode, Node, World
 
 pytestmark = pytest.mark.long
-LARGE = Random(1).randbytes(600_000)
-
-
-def fill(world: World, count: int, namespace: NamespaceId = MENU) -> None:
-    for start in range(0, count, 500):
-        keys = range(start, min(count, start + 500))
-        world.write(*(Put(namespace, b"%05d" % key, Random(key).randbytes(200)) for key in keys))
 
 
 @pytest.fixture
@@ -58,16 +48,6 @@ def single_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{folder}.snapshots._Pace.fitted", lambda _, request, __: request)
     for limit in ("EDGE_ANSWER_PARTS_MAX", "EDGE_UNSTORED_PARTS_MAX"):
         monkeypatch.setattr(f"{folder}.own_snapshot.{limit}", 1)
-
-
-def trim_log(world: World) -> None:
-    with world.store.read() as txn:
-        position = txn.position
-    world.apply(LogTrim(position, Stamp(STAMP_MAX), 0, 100_000))
-
-
-def part_bytes(edge: EdgeNode) -> int:
-    return sum(len(part.signed) for part in edge.got(Part))
 
 
 def loading(edge: EdgeNode) -> tuple[NamespaceId, ...]:
@@ -265,11 +245,6 @@ def test_edge_logs_its_progress_only_while_large_values_take_long() -> None:
     world.run_until(lambda: edge.value(b"k") == listed)
     (notice,) = edge.noticed("large_values_progress")
     assert dict(notice.fields) == {"bytes": 256 * 1024, "missing": 1}
-
-
-def change_slice(_: Node, message: EdgeMessage) -> EdgeMessage:
-    is_data = isinstance(message, Slice) and message.data
-    return structs.replace(message, data=bytes(len(message.data))) if is_data else message  # type: ignore[union-attr]
 
 
 def test_changed_chunk_closes_the_link() -> None:

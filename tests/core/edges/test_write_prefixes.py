@@ -9,10 +9,9 @@ from kvp2p.core.data.sites import Rights, prefix_lists, prefix_pairs
 from kvp2p.core.data.system_rows import Permission, StoredNamespace, Token, decode_token
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import EDGE_PATTERNS_MAX, KEY_BYTES_MAX
-from tests.core.edges.outbox.test_edge import begin, new_till, queue, state
-from tests.core.edges.outbox.test_leader import LeaderOfTill
-from tests.core.edges.test_sites import till_with
-from tests.core.edges.test_writes import upload
+from tests.core.edges.outbox.leader_of_till import LeaderOfTill
+from tests.core.edges.outbox.tills import begin, new_till, queue, state
+from tests.core.edges.steps import till_with, upload
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, World, large_put
 
 BERLIN = (("menu", "berlin/"),)

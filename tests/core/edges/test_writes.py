@@ -29,6 +29,7 @@ from kvp2p.core.edges.messages import (
 from kvp2p.core.ids import SYSTEM_NAMESPACE, Version
 from kvp2p.core.limits import EDGE_UPLOADS_MAX
 from kvp2p.core.member.events import Await, EndUpload, StageChunk
+from tests.core.edges.steps import upload
 from tests.core.edges.world import MENU, SECRETS, EdgeNode, World, large_put
 from tests.simulator.world.virtual_time import SECOND
 
@@ -47,13 +48,6 @@ def wait_for(edge: EdgeNode, version: Version) -> int:
     request = next(edge.world.numbers)
     edge.handle(Await(request, version, edge.world.schedule.now_ns + SECOND))
     return request
-
-
-def upload(edge: EdgeNode, contents: list[bytes]) -> list[int]:
-    requests = [next(edge.world.numbers) for _ in contents]
-    for request, content in zip(requests, contents, strict=True):
-        edge.handle(StageChunk(request, 7, chunk_id(content), content))
-    return requests
 
 
 def test_client_reads_its_own_write_and_no_relay_sees_its_token() -> None:

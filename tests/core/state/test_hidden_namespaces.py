@@ -36,8 +36,18 @@ from tests.core.harness import (
     value_at,
 )
 from tests.core.logs import Log, apply_all, keys_in, receive, snapshot, state
-from tests.core.state.test_judge import OTHER, codes, judged
-from tests.core.state.test_quotas import GOODS, MORE, OVER, SHOP, quota, shop, usage
+from tests.core.state.judging import (
+    GOODS,
+    MORE,
+    OTHER,
+    OVER,
+    SHOP,
+    codes,
+    judged,
+    quota,
+    shop,
+    usage,
+)
 
 NOT_FOUND = "namespace_not_found"
 END_S = EPOCH_MS // 1_000 + KEEP_DELETED_S

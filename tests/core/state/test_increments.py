@@ -3,7 +3,7 @@
 import pytest
 from msgspec import structs
 
-from kvp2p.core.data.operations import Condition, Put, encode_amount
+from kvp2p.core.data.operations import Condition
 from kvp2p.core.data.row import row_expires_at
 from kvp2p.core.limits import COUNTER_MAX
 from kvp2p.core.wire.operation_codec import (
@@ -15,11 +15,7 @@ from kvp2p.core.wire.operation_codec import (
 from tests.core.harness import SPACE, all_rows
 from tests.core.logs import Log, atomic
 from tests.core.lost_rows import lose_row
-
-
-def increment(key: bytes = b"n", by: int = 1, expires_in: int = 0) -> Put:
-    put = Put(SPACE, key, encode_amount(by), expires_in=expires_in)
-    return structs.replace(put, is_atomic=True, is_increment=True)
+from tests.core.state.judging import increment
 
 
 def row_of(log: Log) -> bytes:

@@ -1,7 +1,5 @@
 """The leader judges writes against its store and its tail: conditions, versions and namespaces."""
 
-from typing import Any
-
 import pytest
 from msgspec import structs
 
@@ -32,42 +30,25 @@ from kvp2p.core.data.operations import (
 from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, NodeId
 from kvp2p.core.limits import ENTRY_BYTES_MAX, MEMBERS_MAX, NAMESPACES_PER_ACCOUNT_DEFAULT
-from kvp2p.core.state.batches import AppendBatch
-from kvp2p.core.state.judge import Judgement, WriteGroup, judge
 from kvp2p.core.state.system_state import occasion_for_new_signing_key
 from tests.core.harness import (
     ACCOUNT,
     EPOCH_MS,
     SPACE,
     all_rows,
-    apply,
     new_store,
     put,
     value_at,
     version,
 )
 from tests.core.logs import Log, keys_in, state
-from tests.simulator.world.memory_store import MemoryStore
-
-OTHER = NamespaceId(b"T" * 16)
+from tests.core.state.judging import OTHER, codes, judged
 
 
 def two_namespaces() -> Log:
     log = Log()
     log.write(CreateNamespace(OTHER, ACCOUNT, "u"))
     return log
-
-
-def judged(store: MemoryStore, *writes: tuple[Operation, ...], **fields: Any) -> Judgement:
-    """Judge a group, and append its entries to the tail."""
-    with store.read() as txn:
-        judgement = judge(txn, WriteGroup(1, txn.tail, writes, EPOCH_MS, **fields))
-    apply(store, AppendBatch(judgement.entries, may_use_reserve=False))
-    return judgement
-
-
-def codes(judgement: Judgement) -> list[str]:
-    return [outcome.code for outcome in judgement.outcomes]
 
 
 @pytest.mark.parametrize("held", ["value", "expired", "tombstone", "nothing"])

@@ -30,7 +30,7 @@ from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.last_writer_wins import RowJoiner
 from kvp2p.core.state.namespace_table import NamespaceCache, NamespaceTable
 from kvp2p.core.state.store_port import system_rows_under
-from tests.core.edges.test_many_streams import CountingTransaction, Work, shop
+from tests.core.edges.steps import CountingTransaction, Work, shop
 from tests.core.edges.world import ACCOUNT, MENU, START_MS, World
 
 

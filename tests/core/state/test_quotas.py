@@ -18,7 +18,7 @@ from kvp2p.core.data.operations import (
     UndeleteNamespace,
     refused,
 )
-from kvp2p.core.data.system_rows import Permission, Quota, Token, hash_token
+from kvp2p.core.data.system_rows import Permission, Token, hash_token
 from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NamespaceId, Stamp
 from kvp2p.core.state import quotas
 from kvp2p.core.state.batches import AppendBatch, ApplyBatch, NamespaceSweep, PurgeLimits
@@ -26,15 +26,7 @@ from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.store_port import Usage
 from tests.core.harness import ACCOUNT, EPOCH_MS, SPACE, apply, large_put
 from tests.core.logs import Log, chunk_batch, state
-from tests.core.state.test_judge import codes, judged
-
-SHOP, GOODS, MORE = AccountId(b"B" * 16), NamespaceId(b"G" * 16), NamespaceId(b"M" * 16)
-OVER = "quota_exceeded"
-
-
-def quota(account: AccountId = SHOP, **limits: Any) -> Put:
-    value = system_rows.encode_account("shop", Quota(**limits))
-    return Put(SYSTEM_NAMESPACE, system_rows.account_key(account), value)
+from tests.core.state.judging import GOODS, MORE, OVER, SHOP, codes, judged, quota, shop, usage
 
 
 def own_quota(namespace: NamespaceId = GOODS, **limits: int) -> Put:
@@ -43,19 +35,6 @@ def own_quota(namespace: NamespaceId = GOODS, **limits: int) -> Put:
     fields: dict[str, Any] = {f"quota_{unit}": limit for unit, limit in limits.items()}
     stored = system_rows.StoredNamespace(namespace, SHOP, title, 0, **fields)
     return Put(SYSTEM_NAMESPACE, *system_rows.encode_namespace(stored))
-
-
-def shop(**limits: Any) -> Log:
-    log = Log()
-    log.write(quota(**limits))
-    log.write(CreateNamespace(GOODS, SHOP, "goods"), CreateNamespace(MORE, SHOP, "more"))
-    return log
-
-
-def usage(log: Log, account: AccountId = SHOP) -> Usage:
-    with log.store.read() as txn:
-        assert dict(txn.all_usage()) == quotas.count_usage(txn)
-        return txn.usage(account)
 
 
 def token(name: str, account: AccountId) -> Put:

@@ -7,7 +7,7 @@ import pytest
 from kvp2p.core.data.operations import CreateNamespace, refused
 from kvp2p.core.ids import AccountId, NamespaceId
 from kvp2p.runtime.ipc.messages import LocalOutcome
-from tests.http.api.test_admin_routes import serving_api
+from tests.http.api.served_api import serving_api
 
 # Two namespaces with the same title, in the cluster's own account and in a new one.
 OWN, OTHER = NamespaceId(b"o" * 16), NamespaceId(b"t" * 16)

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from tests.http.api.cloudflare_rest.rig import serving_rest
-from tests.http.api.test_audit import logged
+from tests.http.api.token_calls import logged
 
 SETTINGS = {"http.admin_addresses": ["127.0.0.0/8", "!127.0.0.1"]}
 ADMIN_REQUESTS = (

@@ -12,7 +12,7 @@ from kvp2p.core.data.voters import VoterId
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NodeId
 from kvp2p.net.tls.authority import create_authority
 from tests.core.harness import value_row
-from tests.http.api.test_admin_routes import serving_api
+from tests.http.api.served_api import serving_api
 
 REMOVED = NodeId(b"r" * 16)
 INVALID_CHANGES = [

@@ -16,7 +16,7 @@ from kvp2p.http.api.admin.bodies import parse_request
 from kvp2p.http.api.admin.cluster import changed_settings
 from kvp2p.runtime.ipc.messages import LocalForceLeader, LocalMoveLeader, LocalRejoin
 from kvp2p.schema.admin_requests import SettingsRequest
-from tests.http.api.test_admin_routes import Served, serving_api
+from tests.http.api.served_api import Served, serving_api
 
 N2, N3, STRANGER = (NodeId(name * 16) for name in (b"2", b"3", b"s"))
 

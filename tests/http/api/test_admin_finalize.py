@@ -11,8 +11,8 @@ from kvp2p.http.api.admin.other_nodes import AdminNodes
 from kvp2p.schema.admin_documents import MemberReport
 from kvp2p.schema.status.edges import describe_edges
 from kvp2p.version import CLUSTER_VERSIONS
-from tests.http.api.test_admin_edges import N2, two_members
-from tests.schema.status.test_releases import members
+from tests.http.api.two_members import N2, two_members
+from tests.schema.status.statuses import members
 
 NOW = CLUSTER_VERSIONS.newest
 NEXT = NOW + 1

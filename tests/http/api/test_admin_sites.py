@@ -7,8 +7,8 @@ import pytest
 from kvp2p.core.data.edges import REVOKED_PREFIX, stream_of
 from kvp2p.core.data.sites import site_key
 from kvp2p.core.limits import ATOMIC_OPERATIONS_MAX
-from tests.http.api.test_admin_edges import two_members
-from tests.http.api.test_audit import logged
+from tests.http.api.token_calls import logged
+from tests.http.api.two_members import two_members
 
 SITES = "/admin/v1/sites"
 

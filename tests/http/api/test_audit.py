@@ -3,27 +3,12 @@
 import json
 from collections import Counter
 from pathlib import Path
-from typing import Any
-
-import trio
 
 from kvp2p.core.data.operations import unknown
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.http.api.cloudflare_rest.tokens import READ_GROUP, WRITE_GROUP
-from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, serving_rest
-from tests.runtime.audit.logs import lines_of
-from tests.waiting import WAIT_S
-
-
-async def logged(rest: Rest, count: int) -> list[dict[str, Any]]:
-    """Wait until the log of the node has this many lines, and return them."""
-    file = Path(rest.node.path).parent / "audit.log"
-    with trio.move_on_after(WAIT_S):
-        while len(lines_of(file)) < count:  # noqa: ASYNC110  the log has no event
-            await trio.sleep(0.01)
-    lines = lines_of(file)
-    assert len(lines) == count, lines
-    return lines
+from tests.http.api.cloudflare_rest.rig import NAMESPACE, serving_rest
+from tests.http.api.token_calls import logged
 
 
 async def test_changes_by_administrators_are_logged(short_tmp_path: Path) -> None:

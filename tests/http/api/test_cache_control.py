@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tests.http.api.cloudflare_rest.rig import serving_rest
 from tests.http.api.every_route import KEY, every_route
-from tests.http.api.test_admin_routes import serving_api
+from tests.http.api.served_api import serving_api
 
 
 async def test_each_get_has_one_rule_for_caches(short_tmp_path: Path) -> None:

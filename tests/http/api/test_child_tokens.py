@@ -27,8 +27,8 @@ from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
 from kvp2p.runtime.tokens.inheritance import child_of
 from kvp2p.runtime.tokens.token_limits import SharedRates, TokenRules, is_allowed
 from tests.core.logs import Log
-from tests.http.api.cloudflare_rest.test_tokens import USER_TOKENS, policy
-from tests.http.api.test_admin_routes import Served, serving_api
+from tests.http.api.cloudflare_rest.rig import USER_TOKENS, policy
+from tests.http.api.served_api import Served, serving_api
 from tests.http.gateway.tokens import limited_token
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until

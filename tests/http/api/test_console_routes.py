@@ -23,7 +23,7 @@ from kvp2p.http.api.traffic_history import INTERVALS_MAX, Intervals
 from kvp2p.http.gateway.counters import Counters
 from kvp2p.runtime.ipc.member_documents import first_that_fits
 from kvp2p.testing.ports import choose_ports
-from tests.http.api.test_admin_routes import NAMESPACE, Served, serving_api
+from tests.http.api.served_api import NAMESPACE, Served, serving_api
 
 OTHER = NodeId(b"\x22" * 16)
 NO_TOKEN = {"Authorization": ""}

@@ -10,7 +10,7 @@ import pytest
 from kvp2p.core.data.operations import CreateNamespace, DeleteNamespace, Put
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import KEEP_DELETED_S
-from tests.http.api.test_admin_routes import NAMESPACE, Served, serving_api
+from tests.http.api.served_api import NAMESPACE, Served, serving_api
 
 ID = NAMESPACE.hex()
 ONE = f"/admin/v1/namespaces/{ID}"

@@ -25,7 +25,7 @@ from kvp2p.core.ids import (
     make_version,
 )
 from kvp2p.runtime.ipc.messages import LocalOutcome
-from tests.http.api.test_admin_routes import NAMESPACE, Served, serving_api
+from tests.http.api.served_api import NAMESPACE, Served, serving_api
 
 PATH = "/admin/v1/leader/journal"
 OTHER = NamespaceId(b"\x08" * 16)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, TITLE, serving_rest
 from tests.http.api.sign_in.rig import bearer, code_of
-from tests.http.api.test_token_prefixes import new_token
+from tests.http.api.token_calls import new_token
 
 QUOTA = f"/admin/v1/namespaces/{NAMESPACE.hex()}/quota"
 

@@ -24,10 +24,10 @@ from kvp2p.runtime.audit.audit_log import AUDIT_BUFFER_BYTES_MAX, AuditLog
 from kvp2p.runtime.ipc import node_client
 from kvp2p.runtime.log_output import LOG_EVENTS_PER_MINUTE_MAX
 from kvp2p.runtime.secret_hiding import hide_secrets, hide_secrets_in_name
-from tests.core.data.test_flags import flag
+from tests.core.data.samples import flag
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, serving_rest
 from tests.http.api.every_route import every_route
-from tests.http.api.test_audit import logged
+from tests.http.api.token_calls import logged
 from tests.http.gateway.rig import request
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until

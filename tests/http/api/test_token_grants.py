@@ -14,8 +14,7 @@ from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.http.api.admin import tokens
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, TITLE, Rest, serving_rest
 from tests.http.api.sign_in.rig import bearer, code_of
-from tests.http.api.test_token_prefixes import TOKENS, new_token
-from tests.http.api.test_write_prefixes import OTHER
+from tests.http.api.token_calls import OTHER, TOKENS, new_token
 
 
 def id_of(token: str) -> str:

@@ -10,7 +10,7 @@ from kvp2p.core.ids import NamespaceId
 from kvp2p.runtime.ipc import node_client
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, serving_rest
 from tests.http.api.every_route import every_route
-from tests.http.api.test_token_prefixes import TOKENS, new_token, status_of
+from tests.http.api.token_calls import TOKENS, new_token, status_of
 
 OTHER = NamespaceId(b"\x08" * 16)
 

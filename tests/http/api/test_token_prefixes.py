@@ -1,9 +1,7 @@
 """Tokens for some prefixes, and tokens for the metrics. On every route."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,12 +10,11 @@ from kvp2p.core.limits import KEY_BYTES_MAX, TOKEN_PREFIXES_MAX
 from kvp2p.http.api.cloudflare_rest.tokens import ACCOUNT_RESOURCE, METRICS_GROUP, READ_GROUP
 from kvp2p.runtime.ipc import node_client
 from kvp2p.store.reads.listing import encode_cursor
-from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, serving_rest
-from tests.http.api.cloudflare_rest.test_tokens import USER_TOKENS, policy
-from tests.http.api.every_route import Example, every_route
+from tests.http.api.cloudflare_rest.rig import NAMESPACE, USER_TOKENS, policy, serving_rest
+from tests.http.api.every_route import every_route
+from tests.http.api.token_calls import TOKENS, new_token, status_of
 from tests.http.gateway.rig import request
 
-TOKENS = "/admin/v1/tokens"
 # The ends of the paths that show no key, and that every token may read.
 FOR_ALL = (
     *("/healthz", "/readyz", "/console/{name:path}", "/kvp2p.js", "/self", "/verify"),
@@ -31,37 +28,6 @@ ABOUT_ALL_KEYS = ("/metrics",)
 @pytest.fixture(autouse=True)
 def _no_wait_for_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_client, "QUERY_TIMEOUT_MS", 1)  # the fake node has none: 503
-
-
-async def new_token(rest: Rest, *permissions: str, **fields: Any) -> str:
-    wanted = {"name": "test", "permissions": permissions, **fields}
-    return str((await rest.client.post(TOKENS, json=wanted)).json()["token"])
-
-
-async def status_of(rest: Rest, example: Example, token: str, key: str) -> int:
-    """Send a valid request for a key, or for it as a prefix. Bodies also have an allowed key."""
-    version = b"\0" * 20
-    if example.parameters & {"key", "version"}:
-        version = rest.writer.write(Put(NAMESPACE, key.encode(), b"1")).version or version
-    target, keys = example.headers.get("MF-URL", example.target), ["also.", key]
-    body: object = None
-    if target.endswith("/bulk/get"):
-        body = {"keys": keys}
-    elif "/bulk" in target:
-        body = [{"key": name, "value": "1"} for name in keys] if example.method == "PUT" else keys
-    elif (example.method, target) == ("POST", "/v1/{namespace}"):
-        body = [{"op": "delete", "key": name} for name in keys]
-    elif "namespace" in example.parameters and "key" not in example.parameters:
-        target += ("&" if "?" in target else "?") + "prefix={key}"
-        is_wrapped = "MF-URL" in example.headers
-        example = (
-            replace(example, headers={**example.headers, "MF-URL": target})
-            if is_wrapped
-            else replace(example, target=target)
-        )
-    content = b"" if body is None else json.dumps(body).encode()
-    response, _ = await example.send(rest, token, {"key": key, "version": version.hex()}, content)
-    return response.status_code
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from kvp2p.core.data.system_rows import Permission, hash_token, token_key
 from kvp2p.core.edges.shown import Fetching, Shown
 from kvp2p.core.ids import SYSTEM_NAMESPACE, NamespaceId, moved_version
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, TITLE, serving_rest
-from tests.http.api.test_admin_edges import HOUR_MS, N2, Mesh, two_members
+from tests.http.api.two_members import HOUR_MS, N2, Mesh, two_members
 from tests.waiting import until
 
 OTHER = NamespaceId(b"o" * 16)

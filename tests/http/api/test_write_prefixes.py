@@ -6,15 +6,13 @@ import httpx
 import pytest
 
 from kvp2p.core.data.operations import CreateNamespace, Delete, Put
-from kvp2p.core.ids import NamespaceId
 from kvp2p.core.limits import TOKEN_PREFIXES_MAX, TOKEN_WRITE_PREFIXES_MAX
 from kvp2p.runtime.ipc import node_client
 from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
 from tests.http.api.every_route import every_route
-from tests.http.api.test_token_prefixes import TOKENS, new_token, status_of
+from tests.http.api.token_calls import OTHER, TOKENS, new_token, status_of
 from tests.http.gateway.rig import request
 
-OTHER = NamespaceId(b"o" * 16)
 SITE = "/admin/v1/sites/berlin"
 
 

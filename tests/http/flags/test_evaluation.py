@@ -2,7 +2,6 @@
 
 import json
 import weakref
-from typing import Any
 
 import pytest
 
@@ -10,33 +9,9 @@ from kvp2p.core.flags import why_not_a_flag
 from kvp2p.http.gateway.flags import evaluation
 from kvp2p.http.gateway.flags.evaluation import FLAGS_CACHED_SECONDS, Flag, FlagCache
 from kvp2p.http.gateway.flags.rule_values import parse_value
-from tests.core.data.test_flags import DEEP, X, around_quotes, flag
+from tests.core.data.samples import flag
 from tests.fuzz.flag_costs import costs_of, excesses
-
-ITEM = {"var": ""}
-SO_FAR = {"var": "accumulator"}
-HOSTILE: dict[str, Any] = {
-    "escapes": around_quotes("cat"),
-    "ids": {"in": [X, [f"{number:036}" for number in range(800)]]},
-    "a text that doubles": {"reduce": [X, {"cat": [SO_FAR, SO_FAR]}, "a"]},
-    "a list that doubles": {"reduce": [X, {"merge": [SO_FAR, SO_FAR]}, 1]},
-    "a tree that doubles": {"reduce": [[1] * 100, [SO_FAR, SO_FAR], 1]},
-    "a deep list": {"reduce": [X, [SO_FAR], 1]},
-    "near matches": {"in": ["0" * 90 + "100", {"cat": [X, X, X]}]},
-    "deep constants": {"merge": [DEEP] * 46},
-    "copies as the result": {"if": [[X] * 60]},
-    "copies as text": {"cat": [[X] * 60]},
-    "many copies": {"cat": [[X] * 2_000]},
-    "copies of copies": {"cat": {"map": [{"map": [X, [ITEM] * 20]}, [ITEM] * 20]}},
-    "a constant for each item": {"cat": {"map": [X, [1.5] * 2_000]}},
-    "a search for each item": {"some": [X, {"in": [ITEM, list(range(2, 4_000))]}]},
-    "a test for each item": {"some": [X, {"starts_with": [ITEM, "b"]}]},
-    "copies for a test": {"starts_with": [[X] * 60, "b"]},
-    "a split for each item": {"some": [X, {"fractional": [ITEM, [False]]}]},
-    "comparisons": {"all": [X, {"==": [ITEM, ITEM]}]},
-    "huge numbers": {"cat": [{"map": [X, {"*": [ITEM, "1e280"]}]}] * 4},
-    "versions": {"or": [{"sem_ver": [X, "<", X]}] * 30},
-}
+from tests.http.flags.rig import HOSTILE
 
 
 @pytest.mark.long

@@ -5,12 +5,10 @@ import select
 import time
 import weakref
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from hashlib import blake2b
 from operator import xor
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -23,8 +21,8 @@ from kvp2p.http.gateway.flags import evaluation, ofrep
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.runtime.tokens.url_tokens import stream_token
-from tests.core.data.test_flags import flag
-from tests.http.flags.test_evaluation import HOSTILE
+from tests.core.data.samples import flag
+from tests.http.flags.rig import ALL, BROWSER, HOSTILE, evaluate, flags_rig
 from tests.http.gateway.event_streams import EventStream
 from tests.http.gateway.rig import (
     ACCOUNT,
@@ -32,34 +30,11 @@ from tests.http.gateway.rig import (
     OTHER_NAMESPACE,
     READER,
     RESTRICTED,
-    TITLE,
     WRITER,
     Reply,
-    Rig,
     request,
-    rig,
 )
 from tests.waiting import until
-
-ALL = "/flags/words/ofrep/v1/evaluate/flags"
-BROWSER = "browser-token"
-STAFF = flag({"if": [{"ends_with": [{"var": "email"}, "@secret.example"]}, "on"]})
-
-
-@asynccontextmanager
-async def flags_rig(directory: Path, settings: HttpSettings | None = None) -> AsyncIterator[Rig]:
-    async with rig(directory, settings) as r:
-        r.writer.put(b"old", b'{"targeting": "secret"}')
-        marked = StoredNamespace(NAMESPACE, ACCOUNT, TITLE, 1, has_flags=True)
-        r.writer.write(Put(SYSTEM_NAMESPACE, *encode_namespace(marked)))
-        r.writer.add_token(BROWSER, Permission.EVALUATE)
-        r.writer.put(b"web/staff", STAFF, b'{"owner":"ann"}')
-        yield r
-
-
-async def evaluate(r: Rig, path: str = "", context: Any = None, **options: Any) -> Reply:
-    body = json.dumps({"context": context or {}}).encode()
-    return await r.ask("POST", ALL + path, body, **{"token": BROWSER, **options})
 
 
 def stream_path(reply: Reply) -> str:

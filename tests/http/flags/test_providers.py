@@ -16,7 +16,7 @@ from scripts.programs.bench.figures.flags import EXAMPLE, example_page
 from scripts.programs.cluster.node import Node
 from scripts.programs.screenshots.browser import chromium
 from scripts.programs.third_party.installing import OPENFEATURE_NPM, OPENFEATURE_PYTHON, installed
-from tests.core.data.test_flags import flag
+from tests.core.data.samples import flag
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 from kvp2p.core.limits import FLAG_BYTES_MAX, FLAG_CONTEXT_BYTES_MAX, FLAG_TRIAL_BYTES_MAX
-from tests.core.data.test_flags import flag
-from tests.http.flags.test_ofrep import BROWSER, evaluate, flags_rig
+from tests.core.data.samples import flag
+from tests.http.flags.rig import BROWSER, evaluate, flags_rig
 from tests.http.gateway.rig import READER, WRITER, Reply, Rig
 
 HALF = flag({"fractional": [["on", 1], ["off", 1]]})

@@ -5,16 +5,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from kvp2p.core.data.row import ChunkList, chunk_id, encode_chunk_list
-from kvp2p.core.ids import NamespaceId
-from kvp2p.core.limits import CHUNK_BYTES
+from kvp2p.core.data.row import chunk_id
 from kvp2p.store.reads import arriving_values
-from tests.http.flags.test_ofrep import evaluate, flags_rig
-from tests.http.gateway.rig import ACCOUNT, NAMESPACE, Reply, Wire, Writer, request, rig
-from tests.store.batches import apply, row_without_chunks
+from tests.http.flags.rig import evaluate, flags_rig
+from tests.http.gateway.large_values import VALUE, receive_row
+from tests.http.gateway.rig import ACCOUNT, NAMESPACE, Reply, Wire, request, rig
 from tests.waiting import until
 
-VALUE = b"large " * 7_000
 REST = f"/client/v4/accounts/{ACCOUNT.hex()}/storage/kv/namespaces/{NAMESPACE.hex()}"
 BINDING = {"X-KV-Namespace": NAMESPACE.hex()}
 READS = {
@@ -28,13 +25,6 @@ READS = {
     "REST": request("GET", f"{REST}/values/big"),
     "metadata": request("GET", f"{REST}/metadata/big"),
 }
-
-
-def receive_row(writer: Writer, namespace: NamespaceId = NAMESPACE) -> bytes:
-    """Store the row of the key `big` without its chunk. Return its version in hex."""
-    listed = encode_chunk_list(ChunkList(len(VALUE), CHUNK_BYTES, (chunk_id(VALUE),)))
-    result = apply(writer.store, row_without_chunks(writer.store, namespace, b"big", listed))
-    return result.state.tail.position.hex().encode()
 
 
 async def ask(wire: Wire, data: bytes) -> Reply:

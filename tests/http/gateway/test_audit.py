@@ -1,9 +1,7 @@
 """What the data port writes to the audit log."""
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -13,26 +11,12 @@ from kvp2p.core.data.system_rows import Permission
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.server.offline.data_directory import make_token
-from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, RESTRICTED, TITLE, Rig, request, rig
+from tests.http.gateway.audit_lines import logged, summary
+from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, RESTRICTED, TITLE, request, rig
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until
 
 ALL = AuditSettings(keys="all")
-
-
-async def logged(r: Rig, file: Path, count: int) -> list[dict[str, Any]]:
-    """Wait until the log has this many lines. Return them without the fields that never differ."""
-    await until(lambda: r.gateway._audit.samples()["kvp2p_audit_lines_total"] >= count)
-    lines = lines_of(file)
-    assert len(lines) == count, lines
-    return [
-        {name: value for name, value in line.items() if name not in {"time", "node"}}
-        for line in lines
-    ]
-
-
-def summary(line: Mapping[str, Any]) -> tuple[str, str, str, int]:
-    return line["operation"], line.get("key", ""), line["outcome"], line["status"]
 
 
 async def test_each_operation_of_the_native_api_has_its_line(short_tmp_path: Path) -> None:

@@ -18,8 +18,8 @@ from kvp2p.core.limits import (
 )
 from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.ipc.messages import SubmitWrite
+from tests.http.gateway.audit_lines import logged, summary
 from tests.http.gateway.rig import NAMESPACE, READER, WRITER, Reply, Rig, request, rig
-from tests.http.gateway.test_audit import logged, summary
 from tests.waiting import until
 
 BY_ID = f"/v1/{NAMESPACE.hex()}?batch"

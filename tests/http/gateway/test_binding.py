@@ -2,22 +2,27 @@
 
 import json
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-from kvp2p.core.data.messages import Member
-from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome, Put
-from kvp2p.core.data.system_rows import LEADER_KEY, Permission, encode_leader
-from kvp2p.core.ids import SYSTEM_NAMESPACE, AccountId, NodeId
+from kvp2p.core.data.operations import DeleteNamespace, Ending, Outcome
+from kvp2p.core.data.system_rows import Permission
+from kvp2p.core.ids import AccountId
 from kvp2p.core.limits import CHUNK_BYTES, VALUE_BYTES_MAX
-from kvp2p.runtime.ipc.messages import ReadinessReport
 from kvp2p.schema.error_statuses import unknown_outcome_text
 from kvp2p.testing.ports import choose_ports
+from tests.http.gateway.binding import (
+    ask,
+    binding,
+    enveloped,
+    error_text,
+    follower,
+    reply_in_chunks,
+)
+from tests.http.gateway.certificates import renew
 from tests.http.gateway.rig import (
     ADMIN,
     DATA_URL,
@@ -28,44 +33,13 @@ from tests.http.gateway.rig import (
     WRITER,
     Reply,
     Rig,
-    Wire,
     request,
     rig,
 )
-from tests.http.gateway.test_https import renew
 from tests.net.tls.connections import AUTHORITY
 from tests.waiting import until
 
 HOST = {"Host": "fake-host"}
-
-
-def binding(
-    method: str,
-    target: str,
-    body: bytes | None = None,
-    *,
-    token: str | None = ADMIN,
-    namespace: str = TITLE,
-    headers: Mapping[str, str | bytes] | None = None,
-) -> bytes:
-    """Return a request as workerd sends it, with the token and the namespace in headers."""
-    extra = {
-        "X-KV-Namespace": namespace,
-        "CF-KV-FLPROD-405": f"https://fake-host{target}",
-        **(headers or {}),
-    }
-    return request(method, target, body, token=token, headers=extra)
-
-
-async def ask(r: Rig, *args: Any, **kwargs: Any) -> Reply:
-    async with await r.connect() as wire:
-        return await wire.ask(binding(*args, **kwargs))
-
-
-def error_text(reply: Reply) -> tuple[int, str]:
-    """Return the status and the text that a Worker gets."""
-    assert reply.body.decode("ascii") == reply.reason, "the body repeats the text"
-    return reply.status, reply.reason
 
 
 async def test_value_comes_back_with_metadata_and_expiry(short_tmp_path: Path) -> None:
@@ -379,25 +353,6 @@ async def bulk(r: Rig, token: str = READER, **asked: Any) -> Reply:
         return await reply_in_chunks(wire)
 
 
-async def reply_in_chunks(wire: Wire) -> Reply:
-    """Read a response whose body may be chunked."""
-    while b"\r\n\r\n" not in wire._buffer:
-        await wire._more()
-    if b"Transfer-Encoding: chunked" not in wire._buffer.partition(b"\r\n\r\n")[0]:
-        return await wire.reply()
-    head = wire._take(wire._buffer.index(b"\r\n\r\n") + 4)
-    body = bytearray()
-    while True:
-        while b"\r\n" not in wire._buffer:
-            await wire._more()
-        size = int(wire._take(wire._buffer.index(b"\r\n") + 2), 16)
-        while len(wire._buffer) < size + 2:
-            await wire._more()
-        body += wire._take(size + 2)[:-2]
-        if not size:
-            return Reply(int(head[9:12]), "OK", {}, bytes(body))
-
-
 async def test_bulk_get_returns_every_key_or_an_error(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put(b"text", "é\x01".encode(), b'{"m":1}')
@@ -551,21 +506,6 @@ async def test_binding_request_needs_a_token_with_the_permission(short_tmp_path:
 # --- Miniflare's envelope
 
 
-def enveloped(
-    method: str,
-    url: str,
-    body: bytes | None = None,
-    headers: Mapping[str, str | bytes] | None = None,
-) -> bytes:
-    return request(
-        method,
-        f"/proxy/{ADMIN}?NS={TITLE}",
-        body,
-        token=None,
-        headers={"MF-Binding": "NS", "MF-URL": f"https://fake-host{url}", **(headers or {})},
-    )
-
-
 async def test_requests_in_miniflares_envelope_are_served(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         r.writer.wall_ms = int(time.time() * 1_000)
@@ -603,11 +543,11 @@ async def test_header_of_miniflare_chooses_a_namespace_of_the_query(short_tmp_pa
     async with rig(short_tmp_path) as r, await r.connect() as wire:
         assert (await wire.ask(request(PUT, "/v1/a%20b%26c", b""))).status == 201
         query = f"?KV={TITLE}&%24KV=a+b%26c"
-        for binding in ("KV", "$KV"):
-            assert (await wire.ask(of_binding(binding, query, PUT, binding.encode()))).status == 200
-        for binding, title in (("KV", TITLE), ("$KV", "a%20b%26c")):
-            assert (await wire.ask(of_binding(binding, query, GET))).body == binding.encode()
-            assert (await wire.ask(request(GET, f"/v1/{title}/k"))).body == binding.encode()
+        for name in ("KV", "$KV"):
+            assert (await wire.ask(of_binding(name, query, PUT, name.encode()))).status == 200
+        for name, title in (("KV", TITLE), ("$KV", "a%20b%26c")):
+            assert (await wire.ask(of_binding(name, query, GET))).body == name.encode()
+            assert (await wire.ask(request(GET, f"/v1/{title}/k"))).body == name.encode()
 
 
 @pytest.mark.parametrize(
@@ -720,27 +660,6 @@ async def test_port_of_a_deleted_namespace_returns_400(short_tmp_path: Path) -> 
 
 
 # --- cacheTtl
-
-
-LEADER = NodeId(b"L" * 16)
-
-
-@asynccontextmanager
-async def follower(directory: Path, leader_url: str) -> AsyncIterator[Rig]:
-    """Run a gateway whose node has lagged behind its leader for 100 s."""
-    with pytest.MonkeyPatch.context() as patch:
-        # Give a slow machine enough time to ask the leader.
-        patch.setattr("kvp2p.http.gateway.workers_binding.freshness.ASK_SECONDS_MAX", 15)
-        async with rig(directory) as r:
-            with r.writer.store.write() as txn:
-                txn.set_members((Member(LEADER, 1, "leader", "ws://127.0.0.1:1", leader_url),))
-            r.writer.write(Put(SYSTEM_NAMESPACE, LEADER_KEY, encode_leader(LEADER, 1)))
-            behind_since_ms = time.monotonic_ns() // 1_000_000 - 100_000
-            await r.node.push_readiness(ReadinessReport(True, "", behind_since_ms=1))
-            await until(lambda: r.node_port.readiness.behind_since_ms == 1)
-            # Just after the machine has started, this time is negative, and cannot be sent.
-            r.node_port.readiness = ReadinessReport(True, "", behind_since_ms=behind_since_ms)
-            yield r
 
 
 async def test_node_asks_the_leader_when_it_lags_by_more_than_cache_ttl(

@@ -10,6 +10,8 @@ from kvp2p.core.data.operations import CreateNamespace, Ending, Outcome, Put, re
 from kvp2p.core.ids import FIRST_EPOCH, VERSION_ZERO, Stamp, make_version
 from kvp2p.core.state.store_port import PendingRow
 from kvp2p.runtime.ipc.messages import AwaitVersion
+from tests.http.gateway.binding import ask, binding, enveloped, error_text, follower
+from tests.http.gateway.linearizable import LINEARIZABLE, NEW, before_each_answer, set_uncovered
 from tests.http.gateway.rig import (
     ACCOUNT,
     NAMESPACE,
@@ -20,13 +22,6 @@ from tests.http.gateway.rig import (
     request,
     rig,
     version_of,
-)
-from tests.http.gateway.test_binding import ask, binding, enveloped, error_text, follower
-from tests.http.gateway.test_linearizable_reads import (
-    LINEARIZABLE,
-    NEW,
-    before_each_answer,
-    set_uncovered,
 )
 
 Headers = Mapping[str, str]

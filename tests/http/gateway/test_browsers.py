@@ -6,10 +6,9 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvp2p.core.data.edges import SIGNING_KEY, Enrolment, SigningRow
+from kvp2p.core.data.edges import SIGNING_KEY, Enrolment
 from kvp2p.core.data.operations import Delete, Put
-from kvp2p.core.data.system_rows import Permission, encode_value
-from kvp2p.core.edges.signatures import next_signing_row
+from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.errors import ConfigError
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import LIST_ROWS_SCANNED_MAX
@@ -17,9 +16,8 @@ from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc.messages import ReadinessReport
 from kvp2p.runtime.secret_hiding import hide_secrets
 from tests.http.gateway.event_streams import watching
-from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, request, rig
-from tests.http.gateway.test_https import renew
-from tests.net.tls.connections import KEY
+from tests.http.gateway.rig import NAMESPACE, READER, WRITER, request, rig
+from tests.http.gateway.tokens import set_signing_key, url_token
 from tests.waiting import until
 
 APP = "https://app.example"
@@ -65,21 +63,6 @@ async def test_port_without_tokens_allows_no_origin(short_tmp_path: Path) -> Non
 def test_origin_that_no_browser_sends_is_rejected(origin: str) -> None:
     with pytest.raises(ConfigError, match="invalid origin"):
         HttpSettings(cors_origins=(origin,))
-
-
-def set_signing_key(r: Rig, salt: bytes = bytes(32)) -> SigningRow:
-    with r.writer.store.read() as txn:
-        credentials, cluster = txn.credentials, txn.identity.cluster
-    if credentials is None:
-        renew(r)
-    row = next_signing_row(cluster, credentials.cluster_key if credentials else KEY, salt, None)
-    r.writer.write(Put(SYSTEM_NAMESPACE, SIGNING_KEY, encode_value(row)))
-    return row
-
-
-async def url_token(r: Rig, query: str = "&prefix=f/", parent: str = ADMIN) -> str:
-    set_signing_key(r)
-    return str((await r.ask("POST", f"/v1/words?url_token{query}", token=parent)).json["token"])
 
 
 async def test_url_token_may_only_read_the_keys_with_its_prefix(short_tmp_path: Path) -> None:

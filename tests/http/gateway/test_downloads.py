@@ -20,30 +20,19 @@ from kvp2p.core.state.store_port import PendingRow
 from kvp2p.http.gateway.response.downloads import StoredDownload
 from kvp2p.runtime.cache.value_stream import streams_max
 from kvp2p.runtime.config import GATEWAYS_MAX, HttpSettings
+from tests.http.gateway.large_values import GET, MIB, head_of
 from tests.http.gateway.rig import (
     NAMESPACE,
     READER,
     WRITER,
     Rig,
-    Wire,
     hex_version,
     request,
     rig,
     version_of,
 )
-from tests.store.reads.test_large_value_reader import flip_bit_of_chunk
+from tests.store.reads.damaged_chunks import flip_bit_of_chunk
 from tests.waiting import until
-
-MIB = 1 << 20
-GET = request("GET", "/v1/words/k")
-
-
-async def head_of(wire: Wire) -> dict[str, str]:
-    """Read only the head of a response, and return its headers."""
-    while b"\r\n\r\n" not in wire._buffer:
-        await wire._more(1_024)
-    head = wire._buffer.partition(b"\r\n\r\n")[0].decode("ascii")
-    return dict(line.split(": ", 1) for line in head.lower().split("\r\n")[1:])
 
 
 def download_count(r: Rig) -> int:

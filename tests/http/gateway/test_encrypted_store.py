@@ -4,7 +4,7 @@ from pathlib import Path
 
 from kvp2p.store.tables.layout import ROWS
 from tests.http.gateway.rig import request, rig
-from tests.store.encryption.test_encryption import change_file, encrypt_all, make_master, stored
+from tests.store.encryption.encrypted_stores import change_file, encrypt_all, make_master, stored
 
 
 async def test_gateway_answers_the_same_before_and_after_the_encryption(

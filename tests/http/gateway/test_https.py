@@ -2,7 +2,6 @@
 
 import socket
 import ssl
-import time
 from pathlib import Path
 from typing import NoReturn
 
@@ -10,33 +9,18 @@ import pytest
 import trio
 
 from kvp2p.client import Found, Unavailable
-from kvp2p.core.data.admission import Credentials
 from kvp2p.core.errors import ConfigError
-from kvp2p.core.ids import NodeId
 from kvp2p.http import port_certificate
 from kvp2p.http.gateway import server
 from kvp2p.http.port_certificate import PortCertificate
-from kvp2p.net.tls.authority import Issued, create_private_key, issue
+from kvp2p.net.tls.authority import create_private_key
 from kvp2p.runtime.config import HttpSettings
 from scripts.programs.outcome_client import Acked, ClientConfig, open_client
 from scripts.programs.pipelining import PipelineConfig
-from tests.http.gateway.rig import READER, TITLE, WRITER, Rig, request, rig
-from tests.net.tls.connections import AUTHORITY, KEY, PRIVATE_KEY
+from tests.http.gateway.certificates import client_settings, issued, renew
+from tests.http.gateway.rig import READER, TITLE, WRITER, request, rig
+from tests.net.tls.connections import AUTHORITY, PRIVATE_KEY
 from tests.waiting import until
-
-NAMES = ["127.0.0.1", "localhost"]
-
-
-def issued(private_key: str = PRIVATE_KEY) -> Issued:
-    return issue(AUTHORITY, KEY, NodeId(b"1" * 16), private_key, NAMES, time.time())
-
-
-def renew(r: Rig) -> None:
-    """Store a new certificate, as the node process does, and let the gateway notice it."""
-    new = issued()
-    with r.writer.store.write() as txn:
-        txn.set_credentials(Credentials(KEY, PRIVATE_KEY, new.chain, new.expires_at))
-    r.gateway._certificate.refresh()
 
 
 @pytest.fixture
@@ -48,12 +32,6 @@ def ca_file(tmp_path: Path) -> str:
 
 def config(ca_file: str | None) -> ClientConfig:
     return ClientConfig(connection=PipelineConfig(ca_file=ca_file))
-
-
-def client_settings() -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    context.load_verify_locations(cadata=AUTHORITY.trusted)
-    return context
 
 
 async def test_values_of_all_sizes_travel_encrypted(short_tmp_path: Path, ca_file: str) -> None:

@@ -14,8 +14,8 @@ from kvp2p.http import uploads
 from kvp2p.http.uploads import LargeWriteQueue, Upload, active_bytes_max
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
+from tests.http.gateway.large_values import MIB, no_upload_is_left, submitted, upload_of
 from tests.http.gateway.rig import ADMIN, WRITER, Reply, Rig, Wire, request, rig
-from tests.http.gateway.test_uploads import MIB, no_upload_is_left, submitted, upload_of
 from tests.waiting import until
 
 KEYS = ("first", "second", "third")

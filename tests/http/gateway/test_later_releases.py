@@ -17,10 +17,10 @@ from kvp2p.net.joining import parse_join_token
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.store.reads.listing import page_of
 from kvp2p.store.reads.replica import Replica
+from tests.http.gateway.binding import binding
 from tests.http.gateway.event_streams import watching
 from tests.http.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Writer, request, rig
-from tests.http.gateway.test_binding import binding
-from tests.http.gateway.test_browsers import url_token
+from tests.http.gateway.tokens import url_token
 
 TOKEN_ROW, NAMESPACE_ROW = token_key(hash_token(ADMIN)), namespace_key(NAMESPACE)
 REST = f"/client/v4/accounts/{ACCOUNT.hex()}/storage/kv/namespaces/{NAMESPACE.hex()}"

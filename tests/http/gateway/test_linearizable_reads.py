@@ -2,7 +2,6 @@
 
 import os
 import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -11,47 +10,22 @@ import pytest
 from kvp2p.core.data.operations import (
     CreateNamespace,
     DeleteNamespace,
-    Ending,
-    Outcome,
     Put,
     refused,
 )
-from kvp2p.core.ids import VERSION_ZERO, NamespaceId
+from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.state.store_port import PendingRow
 from kvp2p.runtime.config import HttpSettings
-from kvp2p.runtime.ipc.messages import SubmitWrite
+from tests.http.gateway.linearizable import LINEARIZABLE, NEW, before_each_answer, set_uncovered
 from tests.http.gateway.rig import (
     ACCOUNT,
     NAMESPACE,
     READER,
-    Rig,
-    hex_version,
     request,
     rig,
     version_of,
 )
 from tests.waiting import until
-
-LINEARIZABLE = {"KV-Consistency": "linearizable"}
-NEW = NamespaceId(b"w" * 16)
-
-
-def before_each_answer(r: Rig, *steps: Callable[[], object]) -> None:
-    """Let the node take the next step before it answers a ReadIndex."""
-    left = list(steps)
-
-    def answer(message: SubmitWrite) -> Outcome:
-        assert message.operations == ()
-        if left:
-            left.pop(0)()
-        return Outcome(Ending.ACKED)
-
-    r.node.answer = answer
-
-
-def set_uncovered(r: Rig, *, is_uncovered: bool) -> None:
-    with r.writer.store.write() as txn:
-        txn.set_uncovered(version_of(hex_version(1 << 60)) if is_uncovered else VERSION_ZERO)
 
 
 @pytest.mark.parametrize("target", ["/v1/new/k", "/v1/new", "/v1/new/k?history", "/v1"])

@@ -61,7 +61,7 @@ from tests.http.gateway.rig import (
     request,
     rig,
 )
-from tests.http.gateway.test_browsers import set_signing_key
+from tests.http.gateway.tokens import set_signing_key
 from tests.tiers import sample
 
 pytestmark = pytest.mark.usefixtures("no_slow_requests")

@@ -26,9 +26,9 @@ from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
 from kvp2p.schema import json_text
 from tests.http.api.cloudflare_rest.rig import serving_rest
+from tests.http.gateway.binding import binding, reply_in_chunks
 from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, Wire, request, rig
-from tests.http.gateway.test_binding import binding, reply_in_chunks
-from tests.http.gateway.test_browsers import set_signing_key
+from tests.http.gateway.tokens import set_signing_key
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -29,11 +29,11 @@ from kvp2p.runtime.tokens.fair_shares import Holder
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads import cached_values
 from kvp2p.store.reads.large_values import ChunkReader
+from tests.http.gateway.certificates import client_settings, renew
+from tests.http.gateway.large_values import GET, MIB, head_of
 from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, Reply, Rig, Wire, request, rig
-from tests.http.gateway.test_downloads import GET, MIB, head_of
-from tests.http.gateway.test_https import client_settings, renew
-from tests.runtime.cache.test_value_cache import Node
-from tests.store.encryption.test_encryption import encrypt_all, make_master
+from tests.runtime.cache.cache_node import Node
+from tests.store.encryption.encrypted_stores import encrypt_all, make_master
 from tests.waiting import until
 
 VALUE = os.urandom(4 * MIB + 5)

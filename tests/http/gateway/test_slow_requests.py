@@ -10,9 +10,9 @@ import pytest
 from kvp2p.core.edges import signatures
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.router import Router
-from tests.http.flags.test_ofrep import ALL, BROWSER, flags_rig
+from tests.http.flags.rig import ALL, BROWSER, flags_rig
 from tests.http.gateway.rig import READER, WRITER, request, rig
-from tests.http.gateway.test_browsers import url_token
+from tests.http.gateway.tokens import url_token
 from tests.waiting import until
 
 SLOW = {"X-Slow": "yes"}

@@ -19,8 +19,8 @@ from kvp2p.runtime.tokens.token_limits import (
     is_allowed,
     parse_addresses,
 )
+from tests.http.gateway.binding import reply_in_chunks
 from tests.http.gateway.rig import ADMIN, Rig, Writer, request, rig
-from tests.http.gateway.test_binding import reply_in_chunks
 from tests.http.gateway.tokens import limited_token
 
 SECOND = 1_000_000_000

@@ -10,7 +10,6 @@ import trio
 
 from kvp2p.core.data.operations import Acknowledge, Ending, Outcome, Put, refused, unknown
 from kvp2p.core.data.system_rows import Permission
-from kvp2p.core.ids import Stamp
 from kvp2p.core.limits import (
     CHUNK_BYTES,
     HTTP_BODY_BYTES_HELD_MAX,
@@ -21,54 +20,22 @@ from kvp2p.http import uploads
 from kvp2p.http.gateway import server
 from kvp2p.http.gateway.connection.connection import Connection
 from kvp2p.http.gateway.request.body import HTTP_DISCARDED_BODY_BYTES_MAX
-from kvp2p.http.uploads import BUFFER_BYTES, HTTP_UPLOAD_BYTES_HELD_MAX, BodyMemory, Upload
+from kvp2p.http.uploads import BUFFER_BYTES, HTTP_UPLOAD_BYTES_HELD_MAX, BodyMemory
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.ipc.messages import LocalOutcome, encode_local
+from tests.http.gateway.large_values import MIB, no_upload_is_left, submitted, upload_of
 from tests.http.gateway.rig import NAMESPACE, READER, WRITER, Reply, Rig, request, rig
-from tests.http.gateway.test_writes import OUTCOMES, chunked_put
+from tests.http.gateway.sample_writes import OUTCOMES, chunked_put
 from tests.waiting import until
 
-MIB = 1 << 20
 GET = request("GET", "/v1/words/k")
 ACKED = Outcome(Ending.ACKED)
 END_OF_CHUNKS = b"0\r\n\r\n"
 IMPATIENT = HttpSettings(head_timeout_ms=800, body_timeout_ms=800, idle_timeout_ms=2_000)
 
 
-async def no_upload_is_left(r: Rig, chunks: int = 0) -> None:
-    """Wait until all uploads have ended and the store has this many chunks without its history."""
-    with r.writer.store.write() as txn:
-        txn.trim_history(Stamp(1 << 62))
-    await until(lambda: not r.node.uploads and len(r.writer.chunks()) == chunks)
-    assert (r.gateway.context.body_memory.held_bytes, r.gateway.context.body_memory.buffers) == (
-        0,
-        0,
-    )
-
-
 def chunk_count(value: bytes) -> int:
     return -(-len(value) // CHUNK_BYTES)
-
-
-def submitted(r: Rig) -> list[Put]:
-    return [
-        operation
-        for write in r.node.submitted
-        for operation in write.operations
-        if isinstance(operation, Put)
-    ]
-
-
-def upload_of(r: Rig, key: bytes) -> Upload:
-    """Return the active upload of a key."""
-    (upload,) = [
-        exchange.upload
-        for connection in r.gateway._connections
-        if (exchange := connection.pipeline._uploading) is not None
-        and isinstance(exchange.upload, Upload)
-        and exchange.key == key
-    ]
-    return upload
 
 
 SIZES = [

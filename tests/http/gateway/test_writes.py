@@ -17,7 +17,6 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     refused,
-    unknown,
 )
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.core.ids import Version
@@ -38,6 +37,7 @@ from tests.http.gateway.rig import (
     rig,
     version_of,
 )
+from tests.http.gateway.sample_writes import OUTCOMES, chunked_put
 from tests.waiting import until
 
 
@@ -183,16 +183,6 @@ async def test_bad_metadata_is_rejected(
         assert not r.node.submitted
 
 
-def chunked(value: bytes, chunk_bytes: int) -> bytes:
-    parts = [value[at : at + chunk_bytes] for at in range(0, len(value), chunk_bytes)]
-    return b"".join(b"%x\r\n%b\r\n" % (len(part), part) for part in parts) + b"0\r\n\r\n"
-
-
-def chunked_put(value: bytes, chunk_bytes: int) -> bytes:
-    head = request("PUT", "/v1/words/k", headers={"Transfer-Encoding": "chunked"})
-    return head + chunked(value, chunk_bytes)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 1000, 3_000_000])
 async def test_value_in_http_chunks_is_stored(short_tmp_path: Path, chunk_bytes: int) -> None:
@@ -249,18 +239,6 @@ async def test_continue_is_sent_after_earlier_responses(short_tmp_path: Path) ->
         assert (await wire.reply()).status == 100
         await wire.send(b"2")
         assert (await wire.reply()).status == 200
-
-
-OUTCOMES = [
-    (refused("no_leader", "no leader can be reached"), 503, "no_leader", True, "no"),
-    (refused("overloaded", "too much"), 429, "overloaded", True, "no"),
-    (refused("deadline_passed", "late"), 503, "deadline_passed", True, "no"),
-    (refused("disk_full", "no room"), 507, "disk_full", True, "no"),
-    (refused("namespace_not_found", "deleted"), 404, "namespace_not_found", False, "no"),
-    (refused("bad_request", "odd"), 400, "bad_request", False, "no"),
-    (refused("from_the_future", "new word"), 503, "unavailable", True, "no"),
-    (unknown("the leader fell silent"), 504, "outcome_unknown", False, "unknown"),
-]
 
 
 @pytest.mark.parametrize(("outcome", "status", "code", "retryable", "applied"), OUTCOMES)

@@ -11,7 +11,7 @@ from kvp2p.core.edges.events import Dial
 from kvp2p.core.errors import LinkClosed
 from kvp2p.net.edges.claimed_addresses import ClaimedAddresses
 from kvp2p.net.edges.tunnels import open_way
-from tests.net.edges.test_links import ends
+from tests.net.edges.link_ends import ends
 
 
 def edge_at(host: str, *, is_claimed: bool = True) -> ClaimedAddresses:

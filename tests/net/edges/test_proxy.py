@@ -15,7 +15,7 @@ from kvp2p.net.edges import tunnels
 from kvp2p.net.edges.proxy import Proxy, proxy_for
 from kvp2p.net.edges.tunnels import open_way
 from kvp2p.testing.ports import choose_ports
-from tests.net.edges.test_links import ends
+from tests.net.edges.link_ends import ends
 from tests.system.edges.http_proxy import CREDENTIALS, serve
 
 

@@ -23,7 +23,7 @@ from kvp2p.core.ids import VERSION_ZERO, Stamp, with_stamp
 from kvp2p.core.limits import TAIL_BYTES_MAX
 from kvp2p.core.member.writes.write_queue import GROUP_BYTES_MAX
 from kvp2p.net.members.link import Link
-from tests.net.members.test_link import NAMESPACE, in_ms, links
+from tests.net.members.link_pairs import NAMESPACE, in_ms, links
 from tests.net.pipes import Consumer
 
 STAGE = StageChunks(1, (ChunkId(bytes(32)),))

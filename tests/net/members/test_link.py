@@ -12,7 +12,7 @@ from msgspec import structs
 from kvp2p.core.data.messages import Forward, Lane, Message, Pull, ReleaseChunks, Roster
 from kvp2p.core.data.operations import Acknowledge, DeleteNamespace, Put
 from kvp2p.core.errors import LinkClosed, LocalProtocolError
-from kvp2p.core.ids import VERSION_ZERO, NamespaceId, NodeId
+from kvp2p.core.ids import VERSION_ZERO
 from kvp2p.core.wire.mesh_codec import encode_message, pack, unpack_link
 from kvp2p.core.wire.mesh_format import Credit, Ping, Pong
 from kvp2p.net.members.flow_control import (
@@ -24,36 +24,17 @@ from kvp2p.net.members.flow_control import (
 from kvp2p.net.members.link import LINK_PROGRESS_BYTES_MIN, SEND_WAITS_ABOVE_BYTES, Encoder, Link
 from kvp2p.net.members.mesh_settings import MeshSettings
 from kvp2p.net.websocket_transport import CODE_NORMAL, CODE_PROTOCOL_ERROR
+from tests.net.members.link_pairs import NAMESPACE, PEER, SLOW_PINGS, in_ms, links
 from tests.net.pipes import Consumer, MemoryPipe, pipe_pair
 
 pytestmark = pytest.mark.usefixtures("fast_line")
 
-PEER = NodeId(b"p" * 16)
-NAMESPACE = NamespaceId(b"n" * 16)
 CONTROL = Pull(VERSION_ZERO, 1)
 SETTINGS = MeshSettings()
-SLOW_PINGS = MeshSettings(ping_interval_ms=1_000_000, link_timeout_ms=2_000_000)
-
-
-def in_ms(milliseconds: int) -> int:
-    return time.monotonic_ns() + milliseconds * 1_000_000
 
 
 def big(number: int, deadline_ns: int | None = None) -> Forward:
     return Forward(number, 1, deadline_ns or in_ms(60_000), (Put(NAMESPACE, b"k", bytes(190_000)),))
-
-
-@asynccontextmanager
-async def links(
-    settings: MeshSettings = SLOW_PINGS,
-) -> AsyncIterator[tuple[Link, Link, MemoryPipe, MemoryPipe]]:
-    mine, theirs = pipe_pair()
-    a, b = Link(PEER, mine, settings), Link(PEER, theirs, settings)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(a.run)
-        nursery.start_soon(b.run)
-        yield a, b, mine, theirs
-        nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

@@ -8,10 +8,8 @@ import math
 import socket
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -21,7 +19,7 @@ from msgspec.structs import replace
 from kvp2p.core import limits
 from kvp2p.core.data.operations import Ending, Outcome, Put, refused
 from kvp2p.core.errors import NodeUnavailable
-from kvp2p.core.ids import NamespaceId, NodeId, Version
+from kvp2p.core.ids import NodeId
 from kvp2p.runtime.ipc import node_client
 from kvp2p.runtime.ipc.messages import (
     AwaitVersion,
@@ -39,57 +37,17 @@ from kvp2p.runtime.ipc.messages import (
     encode_local,
 )
 from kvp2p.runtime.ipc.node_client import LOCAL_QUEUE_BYTES_MAX, NodeClient
+from tests.runtime.ipc.fake_node import (
+    ACKED,
+    VERSION,
+    FakeNode,
+    a_put,
+    connected,
+    running_client,
+    stay_silent,
+    stop_clock_while,
+)
 from tests.waiting import until
-
-NAMESPACE = NamespaceId(b"n" * 16)
-VERSION = Version(b"\x01" * 20)
-ACKED = Outcome(Ending.ACKED, version=VERSION)
-
-Answer = Callable[[LocalMessage], LocalMessage | None]
-
-
-class FakeNode:
-    """A fake node process. It records messages, and `answer` returns its answers.
-
-    It can end and start again.
-    """
-
-    def __init__(self, path: Path, answer: Answer) -> None:
-        self.path = path
-        self.answer = answer
-        self.received: list[LocalMessage] = []
-        self.streams: list[trio.abc.Stream] = []
-
-    @asynccontextmanager
-    async def serving(self) -> AsyncIterator[None]:
-        listener = trio.socket.socket(trio.socket.AF_UNIX)
-        await listener.bind(str(self.path))
-        listener.listen()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(trio.serve_listeners, self._serve, [trio.SocketListener(listener)])
-            try:
-                yield
-            finally:
-                nursery.cancel_scope.cancel()
-                self.path.unlink()
-
-    async def _serve(self, stream: trio.abc.Stream) -> None:
-        decoder = LocalDecoder()
-        self.streams.append(stream)
-        async with stream:
-            await stream.send_all(encode_local([ReadinessReport(True, "")]))
-            try:
-                while data := await stream.receive_some(65_536):
-                    for message in decoder.feed(bytes(data)):
-                        self.received.append(message)
-                        answer = self.answer(message)
-                        if answer is not None:
-                            await stream.send_all(encode_local([answer]))
-            except trio.BrokenResourceError:
-                return
-
-    def of_type(self, kind: type[LocalMessage]) -> list[LocalMessage]:
-        return [message for message in self.received if isinstance(message, kind)]
 
 
 def acknowledge(message: LocalMessage) -> LocalMessage | None:
@@ -101,45 +59,6 @@ def acknowledge(message: LocalMessage) -> LocalMessage | None:
         case Query(number, what):
             return QueryAnswer(number, b'{"asked":"%s"}' % what.encode())
     return None
-
-
-def stay_silent(_: LocalMessage) -> None:
-    return None
-
-
-def a_put(key: bytes = b"k", value: bytes = b"v") -> tuple[Put, ...]:
-    return (Put(NAMESPACE, key, value),)
-
-
-@asynccontextmanager
-async def running_client(path: Path) -> AsyncIterator[NodeClient]:
-    client = NodeClient(str(path), "gateway")
-    async with trio.open_nursery() as nursery:
-        await nursery.start(client.run)
-        yield client
-        nursery.cancel_scope.cancel()
-
-
-@asynccontextmanager
-async def connected(node: FakeNode) -> AsyncIterator[NodeClient]:
-    """Yield a client that is connected to a node."""
-    async with node.serving(), running_client(node.path) as client:
-        await client.wait_connected()
-        yield client
-
-
-def stop_clock_while(monkeypatch: pytest.MonkeyPatch, is_unsent: Callable[[], bool]) -> None:
-    """Stop the client's clock, so that a short deadline cannot pass before its request is sent."""
-    now_ns = time.monotonic_ns()
-
-    def read() -> int:
-        nonlocal now_ns
-        if not is_unsent():
-            now_ns = time.monotonic_ns()
-        return now_ns
-
-    clock = SimpleNamespace(monotonic=time.monotonic, monotonic_ns=read)
-    monkeypatch.setattr(node_client, "time", clock)
 
 
 async def test_node_answers_writes_version_waits_and_queries(

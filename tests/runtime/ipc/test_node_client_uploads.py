@@ -24,7 +24,7 @@ from kvp2p.runtime.ipc.messages import (
 )
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.ipc.pending_requests import MS
-from tests.runtime.ipc.test_node_client import (
+from tests.runtime.ipc.fake_node import (
     ACKED,
     FakeNode,
     a_put,

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from kvp2p.schema.admin_documents import MemberReport
 from kvp2p.schema.status.members import Answer
 
 _POSITION = "00000001" + "22" * 8 + "00" * 8
@@ -48,3 +49,17 @@ def answered(
         for name in names
     ]
     return msgspec.convert(documents, list[Answer])
+
+
+def members(in_force: int, **newest: int) -> list[MemberReport]:
+    """Return the reports of members, of which each supports up to a cluster version."""
+    fields = {
+        name: {
+            "release": f"0.{version}.0",
+            "cluster_version": in_force,
+            "newest_cluster_version": version,
+        }
+        for name, version in newest.items()
+    }
+    names = "".join(newest)
+    return [*answered(names, voters=names, spare=1, leader="a", **fields)]

@@ -4,23 +4,9 @@ import pytest
 
 from kvp2p.schema.admin_documents import MemberReport
 from kvp2p.schema.status.releases import describe_releases, upgrade_state
-from tests.schema.status.statuses import answered
+from tests.schema.status.statuses import members
 
 GO_BACK = "Each member can still go back to the release before."
-
-
-def members(in_force: int, **newest: int) -> list[MemberReport]:
-    """Return the reports of members, of which each supports up to a cluster version."""
-    fields = {
-        name: {
-            "release": f"0.{version}.0",
-            "cluster_version": in_force,
-            "newest_cluster_version": version,
-        }
-        for name, version in newest.items()
-    }
-    names = "".join(newest)
-    return [*answered(names, voters=names, spare=1, leader="a", **fields)]
 
 
 def test_cluster_of_one_release_has_no_next_step() -> None:

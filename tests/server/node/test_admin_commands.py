@@ -15,7 +15,7 @@ from kvp2p.runtime.ipc.messages import (
 )
 from kvp2p.server.node.status import readiness, status_document
 from tests.server.node.fake_mesh import GatedStore, a_put, identity_of, in_ms, make_store
-from tests.server.node.test_ipc_server import NODE, metrics_of, serving
+from tests.server.node.local_node import NODE, metrics_of, serving
 
 
 @pytest.fixture

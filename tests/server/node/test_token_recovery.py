@@ -19,7 +19,7 @@ from kvp2p.server.node.status import audit_log_problem
 from kvp2p.server.node.token_recovery import TokenRecovery
 from tests.runtime.audit.logs import lines_of, opened
 from tests.server.node.fake_mesh import FakeLink, GatedStore, identity_of, make_store
-from tests.server.node.test_ipc_server import NODE, serving
+from tests.server.node.local_node import NODE, serving
 from tests.waiting import until, wait_until
 
 OTHER = NodeId(b"o" * 16)

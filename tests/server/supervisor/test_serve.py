@@ -17,7 +17,7 @@ from kvp2p.server.offline.data_directory import create_cluster, create_edge
 from kvp2p.server.supervisor.startup_checks import lock_directory
 from kvp2p.server.supervisor.supervisor import STARTS_MAX, _is_missing
 from kvp2p.store.file_locks import lock_data_file, try_lock_out_others
-from tests.cli.test_local_node import EDGE_TOKEN, JOINED_EDGE
+from tests.cli.sample_nodes import EDGE_TOKEN, JOINED_EDGE
 from tests.programs import SUPERVISOR, run_program, running_program
 from tests.system.cluster.rig import free_ports
 from tests.waiting import WAIT_S, wait_until

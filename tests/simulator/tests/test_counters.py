@@ -13,7 +13,7 @@ from msgspec import structs
 from kvp2p.core.data.operations import Ending, Outcome
 from kvp2p.core.limits import WRITE_DEADLINE_MS
 from kvp2p.core.member.events import Write
-from tests.core.state.test_increments import increment
+from tests.core.state.judging import increment
 from tests.simulator.planted_bugs import PLANTED_BUGS
 from tests.simulator.tests.simulated_cluster import NAMESPACE, SimulatedCluster
 from tests.simulator.world.host import Host

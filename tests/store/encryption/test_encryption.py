@@ -1,12 +1,11 @@
 """Encrypted stores: their contents, their files, damage, and the conversion in small steps."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from random import Random
 from threading import Barrier, BrokenBarrierError
 from typing import Any
 
@@ -30,11 +29,10 @@ from kvp2p.store.encryption.data_keys import (
     make_ring,
 )
 from kvp2p.store.encryption.encrypted_tables import CONTEXTS, LOG_MARK
-from kvp2p.store.encryption.master_key import MasterKey, read_master_key
+from kvp2p.store.encryption.master_key import MasterKey
 from kvp2p.store.encryption.whole_store import (
     DONE,
     FREE,
-    EncryptionProgress,
     advance,
     begin,
     encrypt_new_store,
@@ -58,8 +56,8 @@ from kvp2p.store.tables.layout import (
     TOTALS_BYTES,
 )
 from kvp2p.store.tables.meta import Field, decode_field
-from kvp2p.store.tables.records import CHECKSUMS_BYTES, with_checksums
 from tests.store.batches import IDENTITY, KEPT_DELTA, NAMESPACES, draw_batches
+from tests.store.encryption.encrypted_stores import change_file, encrypt_all, make_master, stored
 from tests.store.whole_check import check_store
 
 SPACE = NAMESPACES[0]
@@ -67,15 +65,6 @@ VERSION = Version(bytes(20))
 EXAMPLE = 5, 150  # a seed and a number of batches that leave several entries in each table
 SECRET = Field(b"secret_note", str.encode, bytes.decode, "")
 Contents = dict[str, list[tuple[bytes, bytes]]]
-
-
-def make_master(directory: Path, name: str = "master.key") -> MasterKey:
-    """Create a master key, and name it in the settings of a data directory."""
-    path = directory / name
-    path.touch(mode=0o600)
-    path.write_text(Random(name).randbytes(32).hex())
-    (directory / "kvp2p.toml").write_text(f'master_key = "file:{name}"\n')
-    return read_master_key(f"file:{name}", directory)
 
 
 @pytest.fixture
@@ -110,29 +99,6 @@ def contents(store: LmdbStore) -> Contents:
         if name not in own and not name.startswith(b"\xff")
     ]
     return tables
-
-
-def stored(store: LmdbStore, table: str) -> dict[bytes, bytes]:
-    """Return a table as it is in the file, but without the checksums."""
-    with store.environment.handle.begin(db=store.environment.tables[table]) as transaction:
-        return {key: value[:-CHECKSUMS_BYTES] for key, value in transaction.cursor()}
-
-
-def change_file(store: LmdbStore, table: str, key: bytes, value: bytes) -> None:
-    """Change a value in the file, and its checksums too, as an attacker would."""
-    with store.environment.handle.begin(write=True) as transaction:
-        transaction.put(key, with_checksums(table, key, value), db=store.environment.tables[table])
-
-
-def encrypt_all(
-    store: LmdbStore, master: MasterKey, on_step: Callable[[], object] = lambda: None
-) -> EncryptionProgress:
-    progress = begin(store, [master])
-    while progress.stage != DONE:
-        on_step()
-        progress = advance(store)
-    finish(store)
-    return progress
 
 
 @pytest.mark.long

@@ -11,7 +11,6 @@ from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.operations import CreateNamespace, Delete, Operation, Put
 from kvp2p.core.data.row import (
     ROW_VERSION,
-    ChunkId,
     ChunkList,
     Kind,
     chunk_id,
@@ -28,9 +27,9 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads import arriving_values
 from kvp2p.store.reads.large_values import ChunkReader, read_chunk
 from kvp2p.store.reads.replica import Replica
-from kvp2p.store.tables.layout import CHUNKS, CONTENT_MARK
 from tests.store import batches
 from tests.store.batches import row_without_chunks, write
+from tests.store.reads.damaged_chunks import flip_bit_of_chunk
 
 SPACE = NamespaceId(b"s" * 16)
 KEYS = (b"key", b"k" * 512)
@@ -71,14 +70,6 @@ class Follower:
                 writer, ChunkBatch(contents=tuple((chunks.ids[at], contents[at]) for at in indexes))
             )
         assert not result.chunks_refused
-
-
-def flip_bit_of_chunk(store: LmdbStore, chunk: ChunkId) -> None:
-    """Change a bit of a chunk's content, as a failing disk would."""
-    key = chunk + CONTENT_MARK
-    with store.environment.handle.begin(store.environment.tables[CHUNKS], write=True) as raw:
-        stored = raw.get(key, b"")
-        raw.put(key, bytes([stored[0] ^ 1]) + stored[1:])
 
 
 @pytest.fixture

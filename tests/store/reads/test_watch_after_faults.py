@@ -9,7 +9,7 @@ from kvp2p.core.state.batches import ForkBatch, SnapshotBatch
 from kvp2p.store.reads.watch import WATCH_WAIT_SECONDS, StopReason, Watch, encode_position
 from tests.simulator.world.memory_store import MemoryStore
 from tests.store.batches import apply, at
-from tests.store.reads.test_watch import NOW_S, SPACE, Client, Log, atomic, ready_client
+from tests.store.reads.watching import NOW_S, SPACE, Client, Log, atomic, ready_client
 
 
 def forked(store: MemoryStore, epoch: bytes = b"next") -> Log:

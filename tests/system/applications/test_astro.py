@@ -11,7 +11,7 @@ from playwright.sync_api import Page, expect
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.certificates import write_certificate
 from scripts.programs.screenshots.browser import WAIT_MS_MAX, button, chromium, link
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.pages import DOCS, code_blocks
 from tests.programs import is_listening, running_program
 from tests.system.applications.project import Project
 from tests.system.delivery.rig import Fleet

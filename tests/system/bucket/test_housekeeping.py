@@ -2,39 +2,26 @@
 
 import os
 import shutil
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import trio
 
 from kvp2p import Client
-from kvp2p.core.bucket.housekeeping_state import HousekeepingSettings
-from kvp2p.core.data.bucket_row import BucketProgress, BucketRow, bucket_put
+from kvp2p.core.data.bucket_row import BucketRow, bucket_put
 from kvp2p.core.data.row import Kind, decode_row
 from kvp2p.core.data.system_rows import namespace_key
 from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.limits import CHUNK_BYTES
-from kvp2p.core.state.system_state import bucket_of, bucket_progress_of
-from kvp2p.runtime.config import SOCKET_FILE
-from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.runtime.objects.bucket_values import BucketObjects
-from kvp2p.server.bucket.housekeeping import Housekeeping
-from kvp2p.server.bucket.writes import BucketWrites
 from kvp2p.store.reads.replica import Replica
+from tests.system.bucket.housekeeping import keep_in_haste, progress_in
 from tests.system.cluster.rig import kvp2p_at, let_lead, running_cluster
 from tests.system.edges.rig import edge_cluster
-from tests.waiting import until, wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
 VALUES = {"small": b"s", "inline": os.urandom(20_000), "chunks": os.urandom(2 * CHUNK_BYTES + 1)}
-
-
-def progress_in(directory: Path) -> BucketProgress:
-    with Replica(directory) as replica, replica.store.read() as txn:
-        return bucket_progress_of(txn, bucket_of(txn) or BucketRow(""))
 
 
 def files_in(folder: Path) -> dict[Path, bytes]:
@@ -79,21 +66,6 @@ def test_values_move_there_and_back_although_the_bucket_fails_and_the_leader_cha
             assert [(key.metadata, key.expires_at) for key in client.list("menu")] == [
                 (key.metadata, key.expires_at) for key in listed
             ]
-
-
-async def keep_in_haste(directory: Path, is_done: Callable[[], object]) -> None:
-    """Run housekeeping beside that of a node, with a grace period of only `keep_s`."""
-    settings = HousekeepingSettings(history_ms=0, upload_ms=0, sweep_ms_min=100)
-    node = NodeClient(str(directory / SOCKET_FILE), "bucket")
-    with Replica(directory) as replica:
-        objects = BucketObjects(replica.store)
-        async with trio.open_nursery() as nursery:
-            await nursery.start(node.run)
-            writes = BucketWrites(nursery, node, objects, time.time)
-            housekeeping = Housekeeping(replica.store, node, objects, writes, time.time)
-            nursery.start_soon(housekeeping.run, settings)
-            await until(is_done)
-            nursery.cancel_scope.cancel()
 
 
 def test_sweep_removes_replaced_objects_and_a_restored_copy_needs_only_its_own_folder(

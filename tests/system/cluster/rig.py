@@ -5,7 +5,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -239,3 +239,17 @@ async def until_acked(client: OutcomeClient, namespace: str, key: str, value: by
             if isinstance(outcome, Acked):
                 return outcome.version
             await trio.sleep(0.05)
+
+
+def document(cluster: Cluster, name: str, path: str) -> dict[str, Any]:
+    """Return the response of a node with its HTTP status as `code`, or {} without a response."""
+    with suppress(OSError):
+        answer = cluster.node(name).ask("GET", path)
+        return {**answer.document, "code": answer.status}
+    return {}
+
+
+def remarks(cluster: Cluster, name: str) -> str:
+    """Return the sentences that the console of a node shows."""
+    found = document(cluster, name, "/admin/v1/cluster").get("remarks", ())
+    return "\n".join(problem["text"] for problem in found)

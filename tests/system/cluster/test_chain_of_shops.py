@@ -13,10 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents.test_documents import DOCS, ROOT, code_blocks, running
-from tests.scripts.test_shop_example import zone_with_midnight_at
-from tests.system.cluster.test_changed_addresses import Machine
-from tests.system.cluster.test_shops_behind_nat import Company, build_network
+from tests.documents.pages import DOCS, ROOT, code_blocks, running
+from tests.scripts.time_zones import zone_with_midnight_at
+from tests.system.cluster.networks import Company, Machine, build_network
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.deadline_s(400)]
 TUTORIAL = DOCS / "tutorials/chain-of-shops.md"

@@ -4,108 +4,16 @@ The test needs `ip`, `unshare` and `nsenter`, but no privilege.
 """
 
 import json
-import subprocess
-import sys
-import time
-import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from kvp2p.runtime.config import edit_settings
-from tests.documents.test_documents import ROOT, code_blocks, shell_environment
-from tests.programs import KVP2P, SUPERVISOR, output_of, run_program
-from tests.waiting import wait_until
+from tests.documents.pages import ROOT, code_blocks
+from tests.programs import KVP2P
+from tests.system.cluster.networks import Machine
 
 pytestmark = pytest.mark.long
-# This program keeps a namespace alive. It reads requests, and prints the responses of the node.
-CLIENT = """import http.client, sys
-print(flush=True)
-for line in sys.stdin:
-    token, method, path, *body = line.split()
-    connection = http.client.HTTPConnection("127.0.0.1", 8787, timeout=10)
-    try:
-        connection.request(method, path, "".join(body), {"Authorization": "Bearer " + token})
-        print(connection.getresponse().read().decode().replace("\\n", ""), flush=True)
-    except (OSError, http.client.HTTPException):
-        print(flush=True)
-    connection.close()
-"""
-
-
-class Machine:
-    """A network namespace, which may run one node. It exists until `stack` is closed."""
-
-    def __init__(self, stack: ExitStack, directory: Path, *create: str) -> None:
-        self.directory = directory
-        self.environment = shell_environment()
-        self.environment["PATH"] += ":/usr/sbin:/sbin"
-        client = [*create, sys.executable, "-IS", "-c", CLIENT]
-        pipe = subprocess.PIPE
-        process = stack.enter_context(subprocess.Popen(client, stdin=pipe, stdout=pipe, text=True))
-        assert process.stdin is not None
-        assert process.stdout is not None
-        self._requests = process.stdin
-        self._responses = process.stdout
-        self.pid = process.pid
-        assert self._responses.readline(), "this machine does not allow network namespaces"
-        self.enter: tuple[str, ...]
-        self.enter = ("nsenter", f"--target={self.pid}", "-U", "-n", "--preserve-credentials")
-        self._node: subprocess.Popen[bytes] | None = None
-        stack.callback(self.stop)
-
-    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        return run_program([*self.enter, *command], env=self.environment)
-
-    def must_run(self, *command: str) -> str:
-        return output_of([*self.enter, *command], env=self.environment)
-
-    def ip(self, *commands: str) -> None:
-        for command in commands:
-            self.must_run("ip", *command.split())
-
-    def set_address(self, address: str) -> None:
-        self.ip("address flush dev eth0", f"address add {address}/24 dev eth0")
-
-    def set(self, line: str) -> None:
-        """Replace a setting in kvp2p.toml."""
-        name, value = line.split(" = ", 1)
-        edit_settings(self.directory / "kvp2p.toml", tomllib.loads(f'"{name}" = {value}'))
-
-    def start(self) -> None:
-        command = (*self.enter, *SUPERVISOR, str(self.directory))
-        self._node = subprocess.Popen(command, env=self.environment)
-
-    def stop(self) -> None:
-        node, self._node = self._node, None
-        if node is not None:
-            node.terminate()
-            assert node.wait(60) == 0
-
-    def ask(self, request: str) -> str:
-        """Send "METHOD PATH [BODY]" to 127.0.0.1. This is much cheaper than a command."""
-        print(self.environment["KVP2P_TOKEN"], request, file=self._requests, flush=True)
-        return str(self._responses.readline())
-
-    def wait_for(self, path: str, *texts: str) -> None:
-        """Wait until the node answers at 127.0.0.1, with all these texts."""
-
-        def has_texts() -> bool:
-            answer = self.ask(f"GET {path}")
-            if not (has_all := all(text in answer for text in texts)):
-                time.sleep(0.3)  # a request for the cluster costs three TLS handshakes
-            return has_all
-
-        wait_until(has_texts)
-
-    def wait_until_well(self, *addresses: str) -> None:
-        """Wait until all nodes have links, and answer at their addresses by HTTPS."""
-        urls = (f'"https://{address}:8787"' for address in addresses)
-        self.wait_for(
-            "/admin/v1/cluster", '"state":"well"', "All 3 members answer.", "any one", *urls
-        )
 
 
 @pytest.fixture

@@ -8,8 +8,7 @@ import pytest
 
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 from scripts.programs.cluster.cluster import Cluster
-from tests.system.cluster.rig import kvp2p_at, running_cluster
-from tests.system.cluster.test_reported_states import document, remarks
+from tests.system.cluster.rig import document, kvp2p_at, remarks, running_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

@@ -17,9 +17,9 @@ from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import choose_voters, exchange, kvp2p_at, running_cluster
 from tests.system.disks.nodes import cluster_with_things, damage_of, new_key
-from tests.system.disks.test_scrub_of_a_running_node import scrub
+from tests.system.disks.scrubs import scrub
+from tests.system.edges.queuing_shop import QueuingShop
 from tests.system.edges.rig import EdgeCluster, edge_cluster
-from tests.system.edges.test_outbox import QueuingShop
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

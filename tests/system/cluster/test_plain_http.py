@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.documents.test_documents import ROOT
+from tests.documents.pages import ROOT
 from tests.programs import output_of
 
 

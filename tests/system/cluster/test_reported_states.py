@@ -3,14 +3,13 @@
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import closing, suppress
-from typing import Any
+from contextlib import closing
 
 import pytest
 
 from scripts.programs.cluster.cluster import Cluster
 from tests.shared_cluster import SharedCluster
-from tests.system.cluster.rig import kvp2p_at, running_cluster
+from tests.system.cluster.rig import document, kvp2p_at, remarks, running_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -26,20 +25,6 @@ def shared() -> Iterator[SharedCluster[Cluster]]:
 @pytest.fixture
 def cluster(shared: SharedCluster[Cluster]) -> Cluster:
     return shared.get()
-
-
-def document(cluster: Cluster, name: str, path: str) -> dict[str, Any]:
-    """Return the response of a node with its HTTP status as `code`, or {} without a response."""
-    with suppress(OSError):
-        answer = cluster.node(name).ask("GET", path)
-        return {**answer.document, "code": answer.status}
-    return {}
-
-
-def remarks(cluster: Cluster, name: str) -> str:
-    """Return the sentences that the console of a node shows."""
-    found = document(cluster, name, "/admin/v1/cluster").get("remarks", ())
-    return "\n".join(problem["text"] for problem in found)
 
 
 def test_revoked_token_is_no_deleted_key_and_the_leader_has_no_skew(cluster: Cluster) -> None:

@@ -13,68 +13,27 @@ import json
 import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
-from tests.documents.test_documents import ROOT, code_blocks
-from tests.system.cluster.test_changed_addresses import Machine
+from tests.documents.pages import ROOT, code_blocks
+from tests.system.cluster.networks import (
+    INTERNET,
+    LAN,
+    Company,
+    Machine,
+    build_network,
+)
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(300)]
 GUIDE = ROOT / "kvp2p/docs/guides/run/edges.md"
-INTERNET, LAN = "198.51.100", "192.168.1"  # all branches have the same private addresses
-# `random` gives each connection another port, so no connection from outside can use a mapping.
-ROUTER_RULES = """table ip router {
-    chain translate { type nat hook postrouting priority 100; oifname eth0 masquerade random; }
-    chain pass { type filter hook forward priority 0; iifname eth0 ct state new drop; %s }
-}"""
 BRANCHES = {
     "berlin": (["till-1", "till-2"], f"iifname switch oifname eth0 ip saddr {LAN}.11 drop;"),
     "paris": (["till-3"], ""),
     "office": (["office"], f"ip daddr {{ {INTERNET}.1, {INTERNET}.2 }} drop;"),
 }
-
-
-class Company(NamedTuple):
-    machines: dict[str, Machine]
-    routers: dict[str, Machine]
-    internet: Machine
-
-
-def plug(machine: Machine, switch: Machine, address: str) -> None:
-    switch.ip(
-        f"link add name port{machine.pid} type veth peer name eth0 netns {machine.pid}",
-        f"link set port{machine.pid} master switch up",
-    )
-    machine.ip("link set lo up", "link set eth0 up", f"address add {address}/24 dev eth0")
-
-
-def build_network(
-    stack: ExitStack, folder: Path, centres: list[str], branches: dict[str, tuple[list[str], str]]
-) -> Company:
-    """`branches` has the machines of each branch, and further rules for its router."""
-    internet = Machine(stack, folder, "unshare", "--map-root-user", "--net")
-    internet.ip("link add name switch type bridge", "link set switch up")
-
-    def new(name: str, switch: Machine, address: str) -> Machine:
-        machine = Machine(stack, folder / name, *internet.enter, "unshare", "--net")
-        plug(machine, switch, address)
-        return machine
-
-    machines = {name: new(name, internet, f"{INTERNET}.{n}") for n, name in enumerate(centres, 1)}
-    routers = {}
-    for number, (branch, (names, firewall)) in enumerate(branches.items(), 101):
-        router = routers[branch] = new(f"{branch}-router", internet, f"{INTERNET}.{number}")
-        router.ip("link add name switch type bridge", "link set switch up")
-        router.ip(f"address add {LAN}.1/24 dev switch")
-        router.must_run("sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
-        router.must_run("nft", ROUTER_RULES % firewall)
-        for host, name in enumerate(names, 10):
-            machines[name] = new(name, router, f"{LAN}.{host}")
-            machines[name].ip(f"route add default via {LAN}.1")
-    return Company(machines, routers, internet)
 
 
 def commands_of(heading: str) -> list[str]:

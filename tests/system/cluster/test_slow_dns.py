@@ -15,8 +15,8 @@ from typing import NamedTuple
 import pytest
 
 from tests.system.cluster import name_server
-from tests.system.cluster.test_changed_addresses import Machine
-from tests.system.edges.test_cut_off_shop import new_machine
+from tests.system.cluster.networks import Machine
+from tests.system.edges.machines import new_machine
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.deadline_s(400)]

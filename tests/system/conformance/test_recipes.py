@@ -7,7 +7,7 @@ They use HTTPS. The tests of bindings and SDKs in this folder use plain HTTP.
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import product
 from pathlib import Path
@@ -20,18 +20,23 @@ from kvp2p.store.reads.cached_values import CACHE_DIRECTORY
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.bucket import disk_bytes
 from scripts.programs.cluster.cluster import Cluster
-from scripts.programs.third_party.installing import NPM, installed, with_node, workerd_program
-from tests.documents.test_documents import ROOT, code_blocks, run_shell, shell_environment
+from scripts.programs.third_party.installing import NPM, installed, workerd_program
+from tests.documents.pages import ROOT, code_blocks, run_shell, shell_environment
 from tests.system.cluster.rig import running_cluster
-from tests.system.conformance.conftest import NAMESPACES
+from tests.system.conformance.recipes import (
+    EXAMPLES,
+    SETTINGS,
+    environment,
+    example,
+    https_url,
+    running_worker,
+)
 from tests.system.conformance.running import COMPATIBILITY_DATE, running, wrangler_variables
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
 DOCUMENT: Final = ROOT / "kvp2p/docs/guides/use/cloudflare.md"
-EXAMPLES: Final = (ROOT / "scripts/examples/README.md").read_text(encoding="utf-8")
-SETTINGS: Final = NAMESPACES["recipes"].hex()
 
 
 def recipe(title: str, language: str = "sh") -> str:
@@ -40,38 +45,6 @@ def recipe(title: str, language: str = "sh") -> str:
     section, _, _ = section.partition("\n## ")
     blocks = section.split(f"```{language}\n")[1:]
     return "\n".join(block.partition("```")[0] for block in blocks)
-
-
-def environment(cluster: Cluster, node: str = "n2") -> dict[str, str]:
-    """Return the environment variables of a user who follows the documents."""
-    state = cluster.state
-    ca_file = state.node(node).ca_file
-    return {
-        **with_node(shell_environment()),
-        "KVP2P_URL": https_url(cluster, node),
-        **dict.fromkeys(("KVP2P_TOKEN", "CLOUDFLARE_API_TOKEN"), state.token),
-        "CLOUDFLARE_ACCOUNT_ID": state.account_id,
-        "NAMESPACE_ID": SETTINGS,
-        **dict.fromkeys(("KVP2P_CA_FILE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"), ca_file),
-    }
-
-
-def https_url(cluster: Cluster, node: str = "n2") -> str:
-    return f"https://127.0.0.1:{cluster.node(node).data_port}"
-
-
-@contextmanager
-def running_worker(
-    command: str, variables: Mapping[str, str], folder: Path
-) -> Iterator[httpx.Client]:
-    """Run a Worker with a documented `kvp2p dev` command, and return an HTTP client for it."""
-    (port,) = choose_ports(1)
-    words = [*shlex.split(command, comments=True), "--port", str(port)]
-    with (
-        running(words, port, cwd=folder, env=dict(variables)) as url,
-        httpx.Client(base_url=url) as client,
-    ):
-        yield client
 
 
 def wait_for_text(client: httpx.Client, path: str, expected: str) -> None:
@@ -304,13 +277,6 @@ def test_way_back_to_cloudflare_keeps_values_metadata_and_expiry(
 
 
 # --- the examples
-
-
-def example(name: str) -> tuple[list[str], str]:
-    """Return the commands that store the data of an example, and the command that runs it."""
-    (row,) = re.findall(rf"^\| `{name}` \|(.*)\|$", EXAMPLES, re.MULTILINE)
-    *_, data, run = row.split("|")
-    return re.findall(r"`([^`]+)`", data), re.findall(r"`([^`]+)`", run)[0]
 
 
 @contextmanager

@@ -24,11 +24,11 @@ from scripts.programs.cluster.bucket import set_storage
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.process_usage import anonymous_mb
 from scripts.programs.third_party.installing import NPM, installed, workerd_program
-from tests.documents.test_documents import ROOT
+from tests.documents.pages import ROOT
 from tests.programs import output_of
 from tests.system.cluster.rig import running_cluster
-from tests.system.conformance.test_recipes import environment, example, running_worker
-from tests.system.disks.test_readers_in_containers import OWN_PIDS
+from tests.system.conformance.recipes import environment, example, running_worker
+from tests.system.disks.nodes import OWN_PIDS
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.parametrize("storage", ["local", "bucket"])]

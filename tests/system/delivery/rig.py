@@ -158,3 +158,8 @@ class Fleet:
         directory = source if isinstance(source, Path) else self.source(source)
         named = [f"--stage={stage}" for stage in stages]
         return ["rollout", directory, *named, "--reports", self.health, "--bake", 0]
+
+
+def checkout(folder: Path) -> Path:
+    subprocess.run(["git", "init", "--quiet", folder], check=True)
+    return folder

@@ -11,14 +11,9 @@ import pytest
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, patterns_of, read_directory
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.failures import Failure
-from tests.system.delivery.rig import Files, Fleet, write_files
+from tests.system.delivery.rig import Files, Fleet, checkout, write_files
 
 FILES = {".gitignore": b".env\n", "config/app.conf": b"new", "config/.env": b"PASSWORD=hunter2"}
-
-
-def checkout(folder: Path) -> Path:
-    subprocess.run(["git", "init", "--quiet", folder], check=True)
-    return folder
 
 
 def keys_of(directory: Path, exclude: Sequence[str] = (), include: Sequence[str] = ()) -> list[str]:

@@ -12,8 +12,7 @@ from kvp2p.tools.bulk.formats import directory as directory_format
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, read_directory
 from kvp2p.tools.bulk.spool import open_spool
 from kvp2p.tools.failures import Failure
-from tests.system.delivery.rig import Files, Fleet, write_files
-from tests.system.delivery.test_ignored_files import checkout
+from tests.system.delivery.rig import Files, Fleet, checkout, write_files
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 

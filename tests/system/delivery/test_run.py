@@ -6,8 +6,7 @@ import sys
 import pytest
 
 from kvp2p.client import KeyPut
-from tests.client.rig import NOWHERE
-from tests.client.test_swaps_and_recoveries import rename
+from tests.client.rig import NOWHERE, rename
 from tests.system.delivery.rig import Fleet
 from tests.system.edges.rig import EdgeCluster
 

@@ -16,6 +16,7 @@ from tests.store.whole_check import check_store
 from tests.system.cluster.rig import running_cluster
 
 RESERVE_BYTES = 32 * 1024 * 1024  # disk space that puts cannot use
+OWN_PIDS = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
 
 
 @contextmanager

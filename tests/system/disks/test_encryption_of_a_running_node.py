@@ -13,7 +13,7 @@ from kvp2p.tools.failures import UNFINISHED
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import kvp2p_at
 from tests.system.disks.nodes import cluster_with_things, get, new_key, put
-from tests.system.disks.test_scrub_of_a_running_node import KEYS, Writer, scrub
+from tests.system.disks.scrubs import KEYS, Writer, scrub
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

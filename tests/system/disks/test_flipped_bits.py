@@ -13,7 +13,7 @@ from scripts.programs.cluster.bit_flips import Flip, flip_bit
 from scripts.programs.cluster.bucket import set_storage
 from scripts.programs.cluster.node import Node
 from tests.system.disks.nodes import cluster_with_things, damage_of, get, put
-from tests.system.disks.test_scrub_of_a_running_node import scrub
+from tests.system.disks.scrubs import scrub
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

@@ -23,10 +23,11 @@ from kvp2p.server.offline.data_directory import create_cluster
 from kvp2p.store.lmdb_store import LmdbStore
 from scripts.programs import ROOT
 from scripts.programs.cluster.node import Node
-from tests.documents.test_documents import code_blocks, is_ready
+from tests.documents.pages import code_blocks, is_ready
 from tests.programs import KVP2P, output_of, run_program, running_program
 from tests.store.batches import write
 from tests.system.cluster.rig import free_ports
+from tests.system.disks.nodes import OWN_PIDS
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import WAIT_S, wait_until
 
@@ -34,7 +35,6 @@ pytestmark = pytest.mark.long
 
 THINGS = NamespaceId(b"t" * 16)
 KEYS = [b"%d" % number for number in range(200)]
-OWN_PIDS = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
 # Waits inside a transaction. Then it prints the first byte of its values, and that of a new read.
 READER = f"""
 import os, sys

@@ -4,7 +4,7 @@ import pytest
 
 from scripts.programs.cluster.node import Node
 from tests.system.disks.nodes import cluster_with_things, damage_of, get, overwrite, put
-from tests.system.disks.test_scrub_of_a_running_node import scrub
+from tests.system.disks.scrubs import scrub
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

@@ -19,10 +19,10 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.reads.replica import Replica
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
-from tests.documents.test_documents import run_shell, serving, shell_environment
+from tests.documents.pages import run_shell, serving, shell_environment
 from tests.programs import run_program
 from tests.store.batches import IDENTITY, NAMESPACES, write
-from tests.store.test_lmdb_store import READER, line_of, start_process
+from tests.store.other_processes import READER, line_of, start_process
 from tests.system.cluster.rig import free_ports
 from tests.system.edges.rig import empty_cluster
 from tests.waiting import wait_until

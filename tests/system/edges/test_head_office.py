@@ -9,8 +9,8 @@ import pytest
 
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import kvp2p_at
+from tests.system.edges.queuing_shop import QueuingShop
 from tests.system.edges.rig import EdgeCluster, edge_cluster
-from tests.system.edges.test_outbox import QueuingShop
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

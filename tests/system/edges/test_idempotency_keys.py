@@ -9,8 +9,8 @@ import pytest
 
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, ATOMIC_OPERATIONS_MAX, IDEMPOTENCY_KEY_BYTES_MAX
 from tests.system.cluster.rig import exchange
+from tests.system.edges.queuing_shop import QueuingShop, logged
 from tests.system.edges.rig import edge_cluster
-from tests.system.edges.test_outbox import QueuingShop, logged
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow

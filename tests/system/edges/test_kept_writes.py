@@ -11,8 +11,8 @@ from kvp2p.core.limits import ATOMIC_BYTES_MAX, IDEMPOTENCY_QUEUED_S
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.cluster.node import Node
 from tests.system.cluster.rig import kvp2p_at
+from tests.system.edges.queuing_shop import ASYNC, RIGHTS, QueuingShop
 from tests.system.edges.rig import edge_cluster
-from tests.system.edges.test_outbox import ASYNC, RIGHTS, QueuingShop
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

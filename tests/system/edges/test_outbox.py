@@ -6,7 +6,7 @@ import shutil
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
@@ -20,41 +20,12 @@ from scripts.programs.cluster.node import Node
 from scripts.programs.jwt_signer import JwtSigner
 from tests.system.cluster.rig import exchange, kvp2p_at
 from tests.system.disks.nodes import new_key
-from tests.system.edges.rig import EdgeCluster, edge_cluster
+from tests.system.edges.queuing_shop import ASYNC, RIGHTS, QueuingShop, logged
+from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
-ASYNC: dict[str, Any] = {"Prefer": "respond-async"}
-RIGHTS = {"read": ["secrets"], "queue": ["menu*", "sales"], "write_only": ["sales"]}
 LIMIT = 500_000
-
-
-class QueuingShop(NamedTuple):
-    cluster: EdgeCluster
-    till: Node
-
-    def queue(self, method: str, path: str, body: object = None, **headers: Any) -> str:
-        """Queue a write, and return the address of its state."""
-        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        answer = self.till.ask(method, path, data, **ASYNC, **headers)
-        assert answer.status == 202, answer.body
-        assert answer.document["edge"] == self.till.name
-        return f"/outbox/{answer.document['id']}"
-
-    def increment(self, key: str) -> str:
-        return self.queue("POST", "/v1/menu", [{"op": "increment", "key": key}])
-
-    def settled(self, address: str) -> Any:
-        wait_until(lambda: self.till.ask("GET", address).document["state"] != "waiting")
-        return self.till.ask("GET", address).document
-
-    def value(self, path: str) -> bytes:
-        return self.cluster.member.ask("GET", f"/v1/{path}").body
-
-    def with_token(self, *permissions: str, **fields: Any) -> QueuingShop:
-        till = self.till.with_token(self.cluster.member.new_token(*permissions, **fields))
-        wait_until(lambda: till.ask("GET", "/outbox").status != 401)
-        return QueuingShop(self.cluster, till)
 
 
 @pytest.fixture(scope="module")
@@ -65,11 +36,6 @@ def shop() -> Iterator[QueuingShop]:
         cluster.admin.admin("PUT", "/sites/till", RIGHTS)
         settings = {"store.outbox_bytes_max": LIMIT, **audit}
         yield QueuingShop(cluster, cluster.join_edge("till", settings))
-
-
-def logged(node: Node, key: str = "audited-") -> list[Any]:
-    lines = (node.directory / "audit.log").read_text().splitlines()
-    return [json.loads(line) for line in lines if f'"key":"{key}' in line]
 
 
 def code_of(node: Node, method: str, path: str, body: bytes | None = None, **more: Any) -> str:

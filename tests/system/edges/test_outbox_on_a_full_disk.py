@@ -19,8 +19,8 @@ from kvp2p.core.limits import STORE_RESERVE_BYTES
 from kvp2p.store.reads.replica import Replica
 from kvp2p.testing import node_processes
 from scripts.programs.cluster.node import Node
+from tests.system.edges.queuing_shop import ASYNC, QueuingShop
 from tests.system.edges.rig import EdgeCluster, edge_cluster
-from tests.system.edges.test_outbox import ASYNC, QueuingShop
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

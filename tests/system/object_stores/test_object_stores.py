@@ -25,7 +25,7 @@ from kvp2p.store.reads.replica import Replica
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.cluster.node import Node
 from tests.cli.conftest import Result, run_command
-from tests.system.bucket.test_housekeeping import keep_in_haste, progress_in
+from tests.system.bucket.housekeeping import keep_in_haste, progress_in
 from tests.system.cluster.rig import running_cluster
 from tests.system.object_stores import servers
 from tests.system.object_stores.servers import Store

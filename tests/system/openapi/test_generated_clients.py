@@ -21,7 +21,7 @@ from kvp2p.schema.routes.table import described_routes
 from scripts.programs.cluster.node import Node
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed
 from tests.system.edges.rig import EdgeCluster, edge_cluster, rejected_write
-from tests.system.openapi.test_schemathesis import NEVER_SERVED, real_things
+from tests.system.openapi.real_things import NEVER_SERVED, real_things
 from tests.tiers import sample
 
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.certificates import write_certificate
-from tests.documents.test_documents import ROOT, code_blocks
+from tests.documents.pages import ROOT, code_blocks
 from tests.programs import is_listening, running_program
 
 DOCUMENT: Final = ROOT / "kvp2p/docs/guides/run/proxies.md"

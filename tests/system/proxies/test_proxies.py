@@ -35,7 +35,7 @@ from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.pipelining import PipelineConfig, PipelinedConnection, PipelinedRequest
 from scripts.programs.screenshots.browser import button, chromium, link, sign_in
 from scripts.programs.third_party.installing import NPM, installed, node_folder, workerd_program
-from tests.documents.test_documents import ROOT, code_blocks
+from tests.documents.pages import ROOT, code_blocks
 from tests.programs import KVP2P, output_of
 from tests.runtime.audit.logs import lines_of
 from tests.system.cluster.rig import kvp2p_at, let_lead, running_cluster

@@ -15,7 +15,7 @@ import pytest
 from kvp2p.testing import LocalCluster
 from scripts.programs.jwt_signer import JwtSigner
 from scripts.programs.third_party.installing import ACTIONLINT, installed
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.pages import DOCS, code_blocks
 from tests.programs import output_of
 from tests.system.sign_in.shell import Shell
 

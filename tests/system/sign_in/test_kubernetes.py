@@ -17,7 +17,7 @@ from kvp2p.testing import LocalCluster
 from kvp2p.testing.ports import choose_ports
 from scripts.programs.certificates import write_certificate
 from scripts.programs.third_party.installing import KUBERNETES, installed
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.pages import DOCS, code_blocks
 from tests.http.api.sign_in.rig import outcome_of
 from tests.programs import is_listening, running_program
 from tests.system.sign_in.shell import Shell

@@ -16,7 +16,7 @@ import pytest
 from kvp2p.testing.ports import choose_ports
 from kvp2p.tools.failures import UNDONE
 from scripts.programs.cluster.cluster import Cluster
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.pages import DOCS, code_blocks
 from tests.programs import is_listening
 from tests.system.workers.rig import Machine, Site, broken_release, path_of, release
 from tests.tiers import sample

@@ -10,8 +10,7 @@ from kvp2p.testing.ports import choose_ports
 from kvp2p.tools.failures import REFUSED, USAGE
 from scripts.programs.third_party.installing import NPM, installed, with_node
 from tests.system.conformance.running import wrangler_variables
-from tests.system.delivery.rig import files_in, write_files
-from tests.system.delivery.test_ignored_files import checkout
+from tests.system.delivery.rig import checkout, files_in, write_files
 from tests.system.workers.rig import Machine, Site
 from tests.waiting import wait_until
 

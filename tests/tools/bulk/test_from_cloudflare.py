@@ -23,7 +23,7 @@ from kvp2p.tools.bulk.writes import Tally, write_all
 from kvp2p.tools.reserved_keys import CLOUDFLARE_PREFIX, IMPORT_PREFIX, is_reserved
 from scripts.programs.cluster.cluster import Cluster
 from tests.cli.conftest import Result
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.pages import DOCS, code_blocks
 from tests.system.cluster.rig import running_cluster
 from tests.tools.bulk.cloudflare_stand_in import (
     CALLS_MAX,

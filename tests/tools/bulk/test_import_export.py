@@ -15,15 +15,10 @@ from kvp2p import Client
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.tools.bulk import writes as bulk_writes
 from tests.cli.conftest import CLOCK, version_of
+from tests.tools.bulk.input_files import bulk_file
 
 Run = Callable[..., Any]
 Node = Any
-
-
-def bulk_file(directory: Path, entries: Any) -> str:
-    path = directory / "bulk.json"
-    path.write_text(json.dumps(entries), encoding="utf-8")
-    return str(path)
 
 
 @pytest.mark.slow

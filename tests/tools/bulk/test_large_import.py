@@ -21,7 +21,7 @@ from kvp2p.tools.bulk import spool
 from kvp2p.tools.bulk.formats import large_json
 from kvp2p.tools.bulk.import_mark import mark_hash
 from kvp2p.tools.bulk.spool import sorted_on_disk
-from tests.tools.bulk.test_import_export import bulk_file
+from tests.tools.bulk.input_files import bulk_file
 
 Run = Callable[..., Any]
 Node = Any

@@ -5,81 +5,27 @@ from msgspec import structs
 
 from kvp2p.core.data.edges import edge_rewind, sessions_removal
 from kvp2p.core.data.epoch import Epoch
-from kvp2p.core.data.operations import Delete, Outcome, Put
-from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxReport, OutboxTotals, WriteId
+from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, OutboxReport, OutboxTotals
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.edges.events import DropWrite, Progress, QueueWrite
+from kvp2p.core.edges.events import Progress
 from kvp2p.core.edges.messages import EdgeMessage, OutboxRequest, OutboxResponse, Renewal
 from kvp2p.core.edges.outbox import store
 from kvp2p.core.edges.outbox.store import (
     APPLIED,
-    FAILED,
     WAITING,
-    find_entry,
-    find_run,
     rebuild_outbox,
 )
 from kvp2p.core.ids import FIRST_EPOCH, EpochId
 from kvp2p.core.limits import EDGE_WRITES_MAX, OUTBOX_SESSIONS_MAX
-from tests.core.edges.outbox.test_leader import SALE, doomed, session_id
-from tests.core.edges.world import ACCOUNT, MENU, SECRETS, EdgeNode, Node, World
+from tests.core.edges.outbox.leader_of_till import SALE, doomed, session_id
+from tests.core.edges.outbox.tills import LARGE, begin, drain, drop, new_till, queue, restart, state
+from tests.core.edges.world import ACCOUNT, SECRETS, EdgeNode, Node, World
 from tests.simulator.world.virtual_time import SECOND
-
-LARGE = Put(MENU, b"large", bytes(150_000), is_atomic=True)
-
-
-def new_till(world: World) -> EdgeNode:
-    world.set_site("till", Rights(read=("secrets",), queue=("menu",)))
-    till = world.add_edge("till")
-    world.run(3)
-    return till
 
 
 @pytest.fixture
 def till() -> EdgeNode:
     return new_till(World())
-
-
-def begin(
-    edge: EdgeNode, write: Put | Delete = SALE, replaces: WriteId | None = None, seconds: int = 5
-) -> int:
-    request = next(edge.world.numbers)
-    deadline_ns = edge.world.schedule.now_ns + seconds * SECOND
-    edge.handle(QueueWrite(request, OutboxEntry((write,), ACCOUNT, "ab"), deadline_ns, replaces))
-    return request
-
-
-def queue(edge: EdgeNode, write: Put | Delete = SALE, replaces: WriteId | None = None) -> WriteId:
-    outcome = edge.outcome(begin(edge, write, replaces))
-    assert not outcome.code, outcome
-    return WriteId(bytes.fromhex(outcome.message))
-
-
-def drop(edge: EdgeNode, write: WriteId) -> Outcome:
-    request = next(edge.world.numbers)
-    edge.handle(DropWrite(request, write))
-    return edge.outcome(request)
-
-
-def state(edge: EdgeNode, write: WriteId) -> str | None:
-    with edge.store.read() as txn:
-        entry = find_entry(txn, WAITING, write) or find_entry(txn, FAILED, write)
-        if entry is not None:
-            return entry.code or "waiting"
-        return "applied" if find_run(txn, write) else None
-
-
-def drain(edge: EdgeNode) -> bytes | None:
-    """Heal the network, and return the counter when no write waits."""
-    edge.world.cuts.clear()
-    edge.world.run_until(lambda: not edge.machine.outbox.stored.waiting, 90)
-    edge.world.run(5)
-    return edge.value(b"sold")
-
-
-def restart(edge: EdgeNode) -> None:
-    edge.stop()
-    edge.start()
 
 
 def test_no_number_of_offline_restarts_makes_a_write_unknown(till: EdgeNode) -> None:

@@ -11,9 +11,17 @@ from kvp2p.core.edges.outbox import unstored
 from kvp2p.core.edges.outbox.store import KEPT, free_kept
 from kvp2p.core.ids import EpochId
 from kvp2p.core.limits import OUTBOX_REFUSALS_MAX
-from tests.core.edges.outbox.test_edge import LARGE, begin, drain, new_till, queue, restart, state
-from tests.core.edges.outbox.test_kept_writes import restore
-from tests.core.edges.outbox.test_leader import SALE, doomed
+from tests.core.edges.outbox.leader_of_till import SALE, doomed
+from tests.core.edges.outbox.tills import (
+    LARGE,
+    begin,
+    drain,
+    new_till,
+    queue,
+    restart,
+    restore,
+    state,
+)
 from tests.core.edges.world import EdgeNode, World
 from tests.simulator.world.virtual_time import SECOND
 

@@ -57,7 +57,14 @@ from kvp2p.core.state.batches import JournalBatch
 from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.serving.snapshots import rows_of_snapshot
 from kvp2p.core.state.store_port import LostRange
-from tests.core.edges.outbox.test_leader import FAILED, KEY, SALE, LeaderOfTill, doomed, session_id
+from tests.core.edges.outbox.leader_of_till import (
+    FAILED,
+    KEY,
+    SALE,
+    LeaderOfTill,
+    doomed,
+    session_id,
+)
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS
 from tests.simulator.world.virtual_time import SECOND
 

@@ -6,23 +6,18 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.cluster_version import cluster_version_put
-from kvp2p.core.data.edges import EdgeRow, edge_key, edge_put, sessions_removal
+from kvp2p.core.data.edges import EdgeRow, edge_put
 from kvp2p.core.data.operations import (
     CreateNamespace,
-    Delete,
-    Ending,
     IdempotencyKey,
     Put,
     RenameNamespace,
-    check_write,
 )
-from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, WriteId, write_id
+from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, write_id
 from kvp2p.core.data.sites import Rights
-from kvp2p.core.edges.outbox.importing import KNOWN_BY_TITLE, ExportedEdge, Objections, OutboxImport
-from kvp2p.core.edges.publisher.directory import Directory
+from kvp2p.core.edges.outbox.importing import KNOWN_BY_TITLE
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
-    SYSTEM_NAMESPACE,
     AccountId,
     EpochId,
     NamespaceId,
@@ -30,50 +25,12 @@ from kvp2p.core.ids import (
     make_version,
 )
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX, OUTBOX_REMOVED_S, OUTBOX_SESSIONS_MAX
-from tests.core.edges.outbox.test_leader import KEY, SALE, LeaderOfTill, doomed, session_id
-from tests.core.edges.world import ACCOUNT, MENU, SECRETS
+from tests.core.edges.outbox.exports import Export, Office, entry, export
+from tests.core.edges.outbox.leader_of_till import KEY, SALE, doomed, session_id
+from tests.core.edges.world import MENU, SECRETS
 
 LOST = make_version(1, first_stamp_at(1), EpochId(b"lost"))
 NO_ORIGIN: dict[str, Any] = {"public_key": b"", "contact_ms": 0, "store_format": 0}
-Export = dict[WriteId, OutboxEntry]
-
-
-def entry(write: Put | Delete = SALE, **fields: Any) -> OutboxEntry:
-    return OutboxEntry((write,), ACCOUNT, "", **fields)
-
-
-def export(*entries: OutboxEntry, first: int = 1, session: int = 1) -> Export:
-    return {
-        write_id(session_id(session), number): queued
-        for number, queued in enumerate(entries, first)
-    }
-
-
-class Office(LeaderOfTill):
-    def begin(self, entries: Export, **edge: Any) -> OutboxImport:
-        till = ExportedEdge("till", KEY, contact_ms=self.now().wall_ms, store_format=3)
-        return OutboxImport(till._replace(**edge), entries, Directory())
-
-    def check(self, work: OutboxImport, **more: Any) -> Objections:
-        with self.store.read() as txn:
-            return work.check(txn, self.now().wall_ms, **more)
-
-    def finish(self, work: OutboxImport) -> list[str]:
-        self.check(work)
-        while batch := work.next_batch():
-            check_write(batch)
-            assert self.judge(*batch).ending is Ending.ACKED
-            with self.store.read() as txn:
-                assert work.settle(txn)
-        return [end.result for end in work.results.values()]
-
-    def run_import(self, entries: Export, **edge: Any) -> list[str]:
-        return self.finish(self.begin(entries, **edge))
-
-    def remove_till(self) -> None:
-        self.write(
-            Delete(SYSTEM_NAMESPACE, edge_key("till"), is_atomic=True), sessions_removal("till")
-        )
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ from msgspec import structs
 
 from kvp2p.core.data.cluster_version import cluster_version_put
 from kvp2p.core.data.edges import edge_rewind
-from kvp2p.core.data.epoch import Epoch
 from kvp2p.core.data.operations import DeleteNamespace, IdempotencyKey, Put
 from kvp2p.core.data.outbox import UNKNOWN_CODE, OutboxEntry, WriteId
 from kvp2p.core.edges.events import QueueWrite
@@ -13,13 +12,11 @@ from kvp2p.core.edges.messages import OutboxRequest, OutboxResponse, Push
 from kvp2p.core.edges.outbox.store import KEPT, find_run, rebuild_outbox
 from kvp2p.core.ids import FIRST_EPOCH, EpochId
 from kvp2p.core.limits import IDEMPOTENCY_QUEUED_S, OUTBOX_KEEP_S
-from tests.core.edges.outbox.test_edge import drain, new_till, queue, restart, state
-from tests.core.edges.outbox.test_leader import FAILED, SALE, doomed, session_id
+from tests.core.edges.outbox.leader_of_till import FAILED, SALE, doomed, session_id
+from tests.core.edges.outbox.tills import NEXT, drain, new_till, queue, restart, restore, state
 from tests.core.edges.world import ACCOUNT, MENU, EdgeNode, World
-from tests.simulator.world.memory_store import MemoryStore
 from tests.simulator.world.virtual_time import SECOND
 
-NEXT = EpochId(b"next")
 RECEIPT = IdempotencyKey(b"receipt")
 
 
@@ -42,13 +39,6 @@ def queue_receipt(edge: EdgeNode) -> WriteId | str:
     edge.handle(QueueWrite(request, structs.replace(entry, idempotency_key=RECEIPT), deadline_ns))
     outcome = edge.outcome(request)
     return outcome.code or WriteId(bytes.fromhex(outcome.message))
-
-
-def restore(world: World, backup: MemoryStore) -> None:
-    world.store = world.member.store = backup
-    with backup.write() as txn:
-        txn.set_epoch(Epoch(NEXT, (txn.position,)))
-    world.put(b"first of the epoch")
 
 
 def stay_away(edge: EdgeNode, seconds: int) -> None:

@@ -1,15 +1,12 @@
 """The leader judges each queued write once, and its row says what became of the write."""
 
-from typing import Any
-
 import pytest
 from msgspec import structs
 
 from kvp2p.core import limits
-from kvp2p.core.data.edges import EdgeRow, edge_put, sessions_key
+from kvp2p.core.data.edges import sessions_key
 from kvp2p.core.data.operations import (
     OPERATION_OVERHEAD_BYTES,
-    Condition,
     Delete,
     DeleteNamespace,
     Operation,
@@ -17,12 +14,11 @@ from kvp2p.core.data.operations import (
     Outcome,
     Put,
     check_write,
-    encode_amount,
     refused,
 )
 from kvp2p.core.data.outbox import UNKNOWN_CODE
 from kvp2p.core.data.outbox_sessions import OpenSession, SessionProgress, SessionsRow, sessions_in
-from kvp2p.core.data.row import row_body, row_expires_at, row_version
+from kvp2p.core.data.row import row_expires_at
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import StoredNamespace, encode_namespace, encode_value
 from kvp2p.core.edges.outbox.publisher import receipt_for
@@ -30,48 +26,16 @@ from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import SYSTEM_NAMESPACE, VERSION_ZERO
 from kvp2p.core.limits import OUTBOX_REFUSALS_MAX, OUTBOX_SESSIONS_MAX
 from kvp2p.core.state.batches import JournalBatch
-from kvp2p.core.state.judge import Judgement, WriteGroup, judge
-from tests.core.edges.world import ACCOUNT, MENU, SECRETS, World
-
-KEY = b"k" * 32
-SALE = Put(MENU, b"sold", encode_amount(1), is_atomic=True, is_increment=True)
-FAILED = "precondition_failed"
-
-
-def doomed(number: int = 0) -> Delete:
-    """Return a write whose condition fails. Each number gives another message."""
-    return Delete(MENU, b"missing %d" % number, Condition.PRESENT, is_atomic=True)
-
-
-def session_id(number: int) -> bytes:
-    return number.to_bytes(16, "big")
-
-
-def batch(first: int, *writes: Put | Delete, session: int = 1) -> tuple[Operation, ...]:
-    return OutboxHead("till", KEY, session_id(session), first, (1,) * len(writes)), *writes
-
-
-class LeaderOfTill(World):
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self.set_site("shop", Rights(write=("secrets",), queue=("menu",)))
-        self.write(edge_put("till", EdgeRow(KEY, "shop"), None))
-
-    def send(self, first: int, *writes: Put | Delete, session: int = 1) -> list[str]:
-        """Return the code of each write that is settled, or "" if it was applied."""
-        self.write(*batch(first, *writes, session=session))
-        row = self.system_row(sessions_key("till")) or b""
-        receipt = sessions_in(row, KEY).receipt(session_id(session), row_version(row))
-        settled = filter(receipt.settles, range(first, first + len(writes)))
-        return [(receipt.failure_of(number) or ("",))[0] for number in settled]
-
-    def sold(self) -> int:
-        with self.store.read() as txn:
-            return int(row_body(txn.row(MENU, b"sold") or b"") or 0)
-
-    def judge_group(self, *writes: tuple[Operation, ...], **options: Any) -> Judgement:
-        with self.store.read() as txn:
-            return judge(txn, WriteGroup(1, txn.tail, writes, self.now().wall_ms, **options))
+from tests.core.edges.outbox.leader_of_till import (
+    FAILED,
+    KEY,
+    SALE,
+    LeaderOfTill,
+    batch,
+    doomed,
+    session_id,
+)
+from tests.core.edges.world import ACCOUNT, MENU, SECRETS
 
 
 @pytest.fixture

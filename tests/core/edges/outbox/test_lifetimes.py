@@ -12,9 +12,9 @@ from kvp2p.core.edges.messages import OutboxResponse
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import FIRST_EPOCH, EpochId, first_stamp_at, make_version
 from kvp2p.core.limits import LEADER_SKEW_MS_MAX
-from tests.core.edges.outbox.test_edge import drain, new_till, queue
-from tests.core.edges.outbox.test_importing import Office, entry, export
-from tests.core.edges.outbox.test_leader import KEY, SALE, session_id
+from tests.core.edges.outbox.exports import Office, entry, export
+from tests.core.edges.outbox.leader_of_till import KEY, SALE, session_id
+from tests.core.edges.outbox.tills import drain, new_till, queue
 from tests.core.edges.world import MENU, EdgeNode, World
 from tests.simulator.world.memory_store import MemoryStore
 

@@ -4,8 +4,8 @@ from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import StoredNamespace, encode_namespace
 from kvp2p.core.edges.messages import OUTBOX_REASON_CHARS_MAX, EdgeReport, OutboxReason, PassReport
 from kvp2p.core.ids import SYSTEM_NAMESPACE
-from tests.core.edges.outbox.test_edge import drop, new_till, queue, restart
-from tests.core.edges.outbox.test_leader import doomed
+from tests.core.edges.outbox.leader_of_till import doomed
+from tests.core.edges.outbox.tills import drop, new_till, queue, restart
 from tests.core.edges.world import ACCOUNT, MENU, World
 
 

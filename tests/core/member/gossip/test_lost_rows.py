@@ -23,7 +23,7 @@ from tests.core.harness import (
     value_at,
 )
 from tests.core.lost_rows import lose_row
-from tests.core.member.gossip.test_repair import LARGE, REPAIR_MS, assert_repaired, filled
+from tests.core.member.gossip.repairs import LARGE, REPAIR_MS, assert_repaired, filled
 
 PATIENCE_MS = 4 * (SETTINGS.snapshot_timeout_ms + REPAIR_MS)
 

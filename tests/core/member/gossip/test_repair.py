@@ -22,7 +22,6 @@ from kvp2p.core.member.gossip.state_hashes import STATE_HASHES_MAX
 from kvp2p.core.state import key_range_hashes, repair_rows
 from kvp2p.core.state.batches import HashBatch, RecountBatch, RepairBatch
 from kvp2p.core.state.store_port import NamespaceTotals, Usage
-from kvp2p.store.checks.consistency import StoreCheck
 from kvp2p.store.checks.salvage import rebuild
 from kvp2p.store.tables import layout
 from tests.core.harness import (
@@ -43,9 +42,8 @@ from tests.core.harness import (
     value_row,
     version,
 )
+from tests.core.member.gossip.repairs import LARGE, REPAIR_MS, assert_repaired, filled, scrub
 
-LARGE = bytes(range(250))
-REPAIR_MS = 12 * ROUND_MS
 Change = Callable[[bytes], bytes | None]
 KEYS = (b"plain", b"deleted", b"expiring", b"large")
 
@@ -72,24 +70,6 @@ CHANGES: dict[str, Change] = {
 }
 
 
-def filled(names: str = "abc") -> list[Node]:
-    """Start linked nodes that have a row of each kind. The first one leads."""
-    nodes = Cluster().add_voters(
-        names if len(names) > 2 else names[0], names[1:] * (len(names) == 2)
-    )
-    a = nodes[0]
-    a.make_space()
-    a.commit(*(put(b"key%d" % number, namespace=SPACE) for number in range(8)))
-    a.commit(put(b"plain", namespace=SPACE), put(b"deleted", namespace=SPACE))
-    a.commit(Delete(SPACE, b"deleted"))
-    a.commit(Put(SPACE, b"expiring", b"value", expires_in=86_400))
-    upload = a.write_large(b"large", LARGE)
-    a.cluster.pass_ms(SETTINGS.digest_idle_ms)
-    a.end_upload(upload)
-    a.cluster.pass_ms(SETTINGS.digest_idle_ms)
-    return nodes
-
-
 def damage(node: Node, key: bytes, change: Change, namespace: NamespaceId = SPACE) -> None:
     """Change a row as a disk would: indexes and totals stay as they are."""
     with node.store.write() as txn:
@@ -109,23 +89,6 @@ def diverge(node: Node, key: bytes, change: Change) -> None:
         batch = rest if isinstance(rest, RecountBatch) else None
     node.cluster.crash(node)
     node.cluster.restart(node)
-
-
-def scrub(node: Node) -> list[str]:
-    with node.store.read() as txn:
-        return [damage.what for damage in StoreCheck().go_on(txn).damage]
-
-
-def assert_repaired(*nodes: Node) -> None:
-    """Assert that these nodes have repaired their stores, and that no other store has changed."""
-    cluster = nodes[0].cluster
-    cluster.assert_equal()
-    for node in cluster.nodes.values():
-        assert scrub(node) == []
-        assert ("repaired" in node.notices) == (node in nodes)
-        assert node in nodes or node.machine.repair.replaced_rows == 0
-        assert node.machine.repair.state is RepairState.NONE
-        assert not node.machine.readiness.is_diverged
 
 
 def salvage(node: Node) -> None:

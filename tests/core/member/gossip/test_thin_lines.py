@@ -34,7 +34,7 @@ from tests.core.harness import (
     version,
 )
 from tests.core.logs import store_with_space
-from tests.core.wire.test_saved_messages import FORMATS, saved
+from tests.core.wire.saved_formats import FORMATS, saved
 
 LONG_MS = 10 * SETTINGS.snapshot_timeout_ms
 

@@ -29,6 +29,7 @@ from tests.waiting import until
 NAMESPACE = NamespaceId(b"\x07" * 16)
 MISSING = "0f2ac74b498b48028cb68387c421e279"  # no namespace has this id
 TITLE = "words"
+USER_TOKENS = "/client/v4/user/tokens"
 
 
 async def in_parts(*pieces: bytes) -> AsyncIterator[bytes]:
@@ -132,3 +133,12 @@ async def serving_rest(
                 )
             node.stop()
     store.close()
+
+
+def policy(group: str, *resources: str, **fields: Any) -> dict[str, Any]:
+    return {
+        "effect": "allow",
+        "permission_groups": [{"id": group}],
+        "resources": dict.fromkeys(resources, "*"),
+        **fields,
+    }

@@ -23,8 +23,8 @@ from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.ipc.messages import LocalOutcome, SubmitWrite
 from kvp2p.schema.error_statuses import unknown_outcome_text
 from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, in_parts, serving_rest
+from tests.http.gateway.large_values import receive_row
 from tests.http.gateway.rig import request
-from tests.http.gateway.test_arriving_values import receive_row
 from tests.waiting import until
 
 

@@ -17,19 +17,9 @@ from kvp2p.http.api.cloudflare_rest.tokens import (
     READ_GROUP,
     WRITE_GROUP,
 )
-from tests.http.api.cloudflare_rest.rig import NAMESPACE, Rest, serving_rest
+from tests.http.api.cloudflare_rest.rig import NAMESPACE, USER_TOKENS, Rest, policy, serving_rest
 
-USER_TOKENS = "/client/v4/user/tokens"
 OTHER = NamespaceId(b"\x08" * 16)
-
-
-def policy(group: str, *resources: str, **fields: Any) -> dict[str, Any]:
-    return {
-        "effect": "allow",
-        "permission_groups": [{"id": group}],
-        "resources": dict.fromkeys(resources, "*"),
-        **fields,
-    }
 
 
 async def bearer(rest: Rest, *policies: dict[str, Any], **fields: Any) -> dict[str, str]:

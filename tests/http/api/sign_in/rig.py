@@ -14,8 +14,13 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 import httpx
+from msgspec import structs
 
 from kvp2p.client.tokens.sign_in import jwt_form
+from kvp2p.core.data.operations import Put
+from kvp2p.core.data.system_rows import encode_token, hash_token, token_key
+from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.runtime.tokens import token_index
 from scripts.programs.certificates import write_certificate
 from scripts.programs.jwt_signer import JwtSigner
 from tests.http.api.cloudflare_rest.rig import TITLE, Rest, serving_rest
@@ -26,6 +31,7 @@ DISCOVERY = "/.well-known/openid-configuration"
 
 
 _SIGNERS: defaultdict[int, JwtSigner] = defaultdict(JwtSigner)
+STAFF = {"claims": {"team": "shop"}}
 
 
 def signer(number: int = 0) -> JwtSigner:
@@ -202,3 +208,19 @@ def running_issuer(directory: Path) -> Iterator[Issuer]:
         finally:
             issuer.has_ended.set()
             server.shutdown()
+
+
+def jwt_of(sub, **claims):
+    return signer().sign(AUDIENCE, sub=sub, team="shop", **claims)
+
+
+def copies_of(member, token, texts):
+    """Return the writes of further tokens like this one, as another member would issue them."""
+    with member.rest.replica.view() as view:
+        head = token_index.token_index(view.transaction).heads[token_key(hash_token(token))]
+        whole = token_index.whole_token(view.transaction, head)
+    copies = (
+        structs.replace(whole, token_hash=digest, token_id=digest.hex()[:16])
+        for digest in map(hash_token, texts)
+    )
+    return [Put(SYSTEM_NAMESPACE, *encode_token(copy)) for copy in copies]

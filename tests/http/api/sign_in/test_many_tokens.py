@@ -19,8 +19,17 @@ from kvp2p.http.api.sign_in import exchange
 from kvp2p.runtime.ipc.messages import LocalOutcome
 from kvp2p.runtime.tokens import inheritance, signed_in
 from kvp2p.schema.status.trust import remarks_about_rules
-from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
-from tests.http.api.sign_in.test_sign_out import STAFF, copies_of, jwt_of
+from tests.http.api.sign_in.rig import (
+    AUDIENCE,
+    STAFF,
+    TRUST,
+    bearer,
+    code_of,
+    copies_of,
+    jwt_of,
+    running_member,
+    signer,
+)
 from tests.waiting import until
 
 TOKENS = "/admin/v1/tokens"

@@ -12,7 +12,7 @@ from msgspec import structs
 from kvp2p.core.data.system_rows import Permission
 from kvp2p.http.api.admin import revocation
 from kvp2p.runtime.tokens.token_check import _no_right
-from tests.core.data.test_system_rows import token as example_token
+from tests.core.data.samples import token as example_token
 from tests.http.api.sign_in.rig import AUDIENCE, TRUST, bearer, code_of, running_member, signer
 
 ADMIN: dict[str, Any] = {"permissions": ["admin"], "namespaces": None}

@@ -3,41 +3,29 @@
 from unittest.mock import patch
 
 import pytest
-from msgspec import structs
 
-from kvp2p.core.data.operations import Put, refused
-from kvp2p.core.data.system_rows import encode_token, hash_token, token_key
-from kvp2p.core.ids import SYSTEM_NAMESPACE
+from kvp2p.core.data.operations import refused
+from kvp2p.core.data.system_rows import hash_token
 from kvp2p.http.api.admin import revocation
 from kvp2p.runtime.audit.settings import EXCHANGES_FILE
 from kvp2p.runtime.tokens import token_index
-from tests.http.api.sign_in.rig import AUDIENCE, bearer, code_of, running_member, signer
+from tests.http.api.sign_in.rig import (
+    STAFF,
+    bearer,
+    code_of,
+    copies_of,
+    jwt_of,
+    running_member,
+)
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until
 
-STAFF = {"claims": {"team": "shop"}}
 ADMINS = STAFF | {"permissions": ["admin"], "namespaces": None}
-
-
-def jwt_of(sub, **claims):
-    return signer().sign(AUDIENCE, sub=sub, team="shop", **claims)
 
 
 async def sign_out(member, name, token=""):
     headers = bearer(token or member.rest.token)
     return await member.client.post("/admin/v1/sign-out", json={"name": name}, headers=headers)
-
-
-def copies_of(member, token, texts):
-    """Return the writes of further tokens like this one, as another member would issue them."""
-    with member.rest.replica.view() as view:
-        head = token_index.token_index(view.transaction).heads[token_key(hash_token(token))]
-        whole = token_index.whole_token(view.transaction, head)
-    copies = (
-        structs.replace(whole, token_hash=digest, token_id=digest.hex()[:16])
-        for digest in map(hash_token, texts)
-    )
-    return [Put(SYSTEM_NAMESPACE, *encode_token(copy)) for copy in copies]
 
 
 def miss(member, writes):

@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[4]
 PROGRAM = """
 import sys
 from tests.simulator.real_nodes.real_simulation import simulate
-from tests.simulator.tests.real_nodes.test_real_nodes import short_plan
+from tests.simulator.tests.real_nodes.plans import short_plan
 
 report = simulate(7, plan=short_plan({"reset": 1.0, "crash_replica": 1.0}))
 print(report.trace_digest, report.acked, "hypothesis" in sys.modules)

@@ -4,36 +4,15 @@ import pytest
 
 from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.ids import NamespaceId
-from kvp2p.core.member.settings import ReplicaSettings
-from tests.simulator.clients.workload import WorkloadPlan
 from tests.simulator.faults.all_faults import SCENARIOS
-from tests.simulator.faults.nemesis import FaultPlan
 from tests.simulator.real_nodes.planted_driver_bugs import PLANTED_DRIVER_BUGS
 from tests.simulator.real_nodes.real_host import RealHost
 from tests.simulator.real_nodes.real_simulation import draw_real_plan, prepared, simulate
-from tests.simulator.run_plan import RunPlan, draw_plan
+from tests.simulator.run_plan import draw_plan
 from tests.simulator.seeds import Seeds
-from tests.simulator.world.cluster import ClusterPlan
-from tests.simulator.world.network_links import NetworkProfile
+from tests.simulator.tests.real_nodes.plans import short_plan
 
 FOUND_WITHIN = 30  # the test tries up to this many seeds for each planted bug
-
-
-def short_plan(faults: dict[str, float], nodes: int = 3, voters: int = 1) -> RunPlan:
-    """Return a plan with 3 s of busy clients.
-
-    `faults` maps each kind of fault to the seconds between two faults of this kind.
-    """
-    network = NetworkProfile(delay_ms=5.0, jitter_ms=1.0, timeout_ms=2_000.0, queue_messages_max=2)
-    settings = ReplicaSettings(purge_after_ms=14_400_000)
-    return RunPlan(
-        cluster=ClusterPlan(
-            nodes=nodes, voters=voters, sync_ms=20.0, network=network, settings=settings
-        ),
-        workload=WorkloadPlan(sessions=6, think_ms=20.0),
-        faults=tuple(FaultPlan(kind, every_s) for kind, every_s in faults.items()),
-        safety_s=3.0,
-    )
 
 
 @pytest.mark.long

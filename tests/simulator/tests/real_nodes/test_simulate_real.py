@@ -10,7 +10,7 @@ from tests.simulator.command.main import main
 from tests.simulator.real_nodes.real_host import RealHost
 from tests.simulator.real_nodes.real_simulation import simulate
 from tests.simulator.simulation import Report
-from tests.simulator.tests.real_nodes.test_real_nodes import short_plan
+from tests.simulator.tests.real_nodes.plans import short_plan
 
 
 @pytest.mark.exhaustive

@@ -17,7 +17,7 @@ from kvp2p.cli.main import program
 from kvp2p.http.api.sign_in import issuers
 from kvp2p.http.api.sign_in.issuer_requests import IssuerAnswer, ask_issuer
 from kvp2p.net.tls.contexts import verifying_context
-from tests.documents.test_documents import DOCS, code_blocks
+from tests.documents.pages import DOCS, code_blocks
 from tests.http.api.sign_in.rig import (
     DISCOVERY,
     Issuer,
