@@ -1,7 +1,10 @@
 """`kvp2p.Replica`: the reader of a node's file, with the calls and the results of `kvp2p.Client`.
 
-Decides: which part of `store/reads/replica.py` is public. That module also serves the gateways, so
-it has more methods, and returns raw bytes.
+A program on the machine of a node can read without HTTP, in a few microseconds, by mapping the
+node's file. `store/reads/replica.py` does that. But it also serves the gateways, so it has more
+methods, and returns raw bytes. This module is its public facade. It also opens the new file when
+the store is replaced, for example by a restore.
+
 Keeps true
 * No read begins in a file that was removed or replaced over `_CHECK_S` ago. Reads look at the clock
   for that, so there is no thread.

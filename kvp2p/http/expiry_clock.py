@@ -2,8 +2,8 @@
 
 Decides: what time it is by the leader's clock. The node process sends estimates of this clock.
 Until the first one arrives, this module uses the clock offset in the store.
-Keeps true: [I7] no row is hidden too early. After the first estimate the clock does not go back,
-so an expired row stays hidden. The exception is a correction of the cluster's clock: edges run on
+Keeps true: no row is hidden too early [I7]. After the first estimate the clock does not go back, so
+an expired row stays hidden. The exception is a correction of the cluster's clock: edges run on
 while the members restart.
 In and out: the node sends by how much the leader's clock is ahead of CLOCK_MONOTONIC
 (`Readiness.clock_ahead_ms`). CLOCK_MONOTONIC is the same in both processes. While the node is down,

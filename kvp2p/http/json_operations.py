@@ -43,7 +43,7 @@ def atomic_operations(namespace: NamespaceId, items: Iterable[object]) -> tuple[
     """Return the operations of an atomic write, from the items of its JSON list.
 
     Each operation has the limits and errors of a single write; the RequestError names the invalid
-    one. [I9] The write fits into one log entry, so every node applies it in one transaction.
+    one. The write fits into one log entry, so every node applies it in one transaction [I9].
     """
     operations: dict[bytes, Put | Delete] = {}
     for index, item in enumerate(items):

@@ -2,8 +2,8 @@
 
 Decides: which writes are too old. Their clients have waited so long that they may have given up,
 and written the same keys through another node.
-Keeps true: [I10] a write is not started if this process was paused for more than PAUSE_SECONDS_MIN
-after the write had arrived.
+Keeps true: a write is not started if this process was paused for more than PAUSE_SECONDS_MIN after
+the write had arrived [I10].
 
 A process pauses when it is stopped (SIGSTOP, a debugger, a frozen container), when its machine
 sleeps, or when it gets no processor time. Meanwhile the kernel keeps what clients send, on new

@@ -7,8 +7,8 @@ buffers of a process, and limits how many values may arrive at the same time. Wh
 chunks, the write waits in the `LargeWriteQueue`, so that the leader can pull them in time.
 
 Keeps true:
-* I9. An upload holds the chunk that is arriving, and up to UPLOAD_CHUNKS_UNANSWERED_MAX chunks that
-  the node has not stored yet. Each of them uses a chunk buffer of `BodyMemory`.
+* An upload holds the chunk that is arriving, and up to UPLOAD_CHUNKS_UNANSWERED_MAX chunks that the
+  node has not stored yet [I9]. Each of them uses a chunk buffer of `BodyMemory`.
 * Nothing is sent to the node before `begin`: the caller checks the request first.
 * The node keeps the chunks until `close`. So every upload must be closed.
 In and out: `feed` and `finish` bring the body. The owner calls `advance` after them, and after
@@ -384,7 +384,7 @@ class LargeWriteQueue:
     the values go in the order of their arrival, and the tokens alternate: when a value has
     started, the other values of its token go to the end.
 
-    [I9, I10] The leader must pull the chunks of each write before the deadline of the write. It
+    The leader must pull the chunks of each write before the deadline of the write [I9, I10]. It
     pulls the chunks of one node in the order of the writes, so each write waits for all earlier
     ones. That is why a write starts only if the total size of all values being written, including
     its own, stays within a limit. A value of 25 MiB must be written within 30 s, and its limit is

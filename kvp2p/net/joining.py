@@ -1,5 +1,10 @@
 """Joining: how a new machine becomes a member or an edge, with the text of a join token.
 
+At first, the machine and the cluster have no reason to trust each other. The join token, which an
+operator copies to the machine, gives one to each side. It has the fingerprint of the cluster's
+certificate authority, by which the machine recognises a real member (certificate pinning). And it
+has a secret, for which the cluster admits the machine. `join_messages.py` defines the messages:
+
     new machine                                        member
     TLS, still without certificates         <--->
     ask: the versions of its release         --->
@@ -12,7 +17,6 @@
                                             <---       welcome: cluster, account, enrolment
                                                        or a question: the old edge may have writes
 
-Decides: the text of a join token, and the order of these messages (`join_messages.py`).
 Keeps true:
 * No attacker on the network can pose as the cluster. The new machine sends the secret only after it
   has checked the fingerprint in the token.

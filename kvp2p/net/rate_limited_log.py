@@ -1,8 +1,8 @@
 """Limits how often a warning is logged that any program can cause by connecting to the mesh port.
 
-Keeps true: I9. Each kind of warning is logged at most once in NOTICE_SECONDS, so a thousand
-connections a second do not fill the disk. The next logged warning of this kind says how many
-warnings were left out before it.
+Keeps true: each kind of warning is logged at most once in NOTICE_SECONDS, so a thousand connections
+a second do not fill the disk [I9]. The next logged warning of this kind says how many warnings were
+left out before it.
 """
 
 from typing import Final

@@ -1,8 +1,8 @@
 """A websocket connection that carries payloads, built on trio-websocket.
 
 Decides: how a connection is upgraded, limited and closed.
-Keeps true: I9. A message over MESH_MESSAGE_BYTES_MAX ends the connection. Errors that a peer causes
-in the library end only this connection, never the listener or the node.
+Keeps true: a message over MESH_MESSAGE_BYTES_MAX ends the connection [I9]. Errors that a peer
+causes in the library end only this connection, never the listener or the node.
 In and out: payloads. Raises LinkClosed when the connection has ended, and RemoteProtocolError for
 an invalid payload.
 

@@ -1,4 +1,8 @@
-"""A process under the supervisor: it reports that it is ready and runs, and drains on SIGTERM.
+"""The child's side of supervision: what each process of a node does for its supervisor.
+
+The supervisor must know whether a child has started, and whether it hangs. So a child reports
+through a pipe that it is ready, and keeps up a heartbeat. On SIGTERM it *drains*: it finishes the
+work that it has begun, and ends. Its exit status says whether a restart can help.
 
 Keeps true: when the supervisor ends, even by SIGKILL, its children end within a second. Each child
 reads from a pipe whose writing end only the supervisor holds. So the child reads end of file when

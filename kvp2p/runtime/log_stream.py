@@ -2,7 +2,7 @@
 
 Decides: a thread writes the lines. While the output does not take them, they wait in memory.
 Keeps true:
-* I9. At most LOG_BUFFER_BYTES_MAX wait. Further lines are dropped and counted.
+* At most LOG_BUFFER_BYTES_MAX wait [I9]. Further lines are dropped and counted.
 * The thread exists only while lines wait, and holds no lock while it writes. So a process can fork.
 * A line is usually written before `flush` returns. So a crash rarely loses one.
 In and out: text in; one write(2) for each text out, so that lines of several processes do not mix.

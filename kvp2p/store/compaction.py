@@ -3,8 +3,8 @@
 Decides: the order of the steps, and that only the history may be left out.
 Keeps true
 * No other process has the store open meanwhile (`file_locks.py`). So the node must be stopped.
-* I4, I5: the new file has the same entries as the old one. It is synced before it is renamed. So
-  after a crash at any moment, the store is the complete old file or the complete new one.
+* The new file has the same entries as the old one. It is synced before it is renamed. So after a
+  crash at any moment, the store is the complete old file or the complete new one [I4, I5].
 * The lock file stays, and the data file keeps its owner and its permissions.
 In and out: a directory in, sizes out.
 

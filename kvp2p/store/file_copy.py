@@ -1,9 +1,10 @@
 """Copying a store while its node writes to it.
 
 LMDB makes the copy and leaves out free pages.
-Keeps true: I4, the copy has one committed state. For this, a read transaction stays open until the
-copy is finished. Until then LMDB cannot reuse free pages, so the store's file grows by everything
-that the node writes. The copy of an encrypted store is encrypted, too.
+Keeps true: the copy has one committed state, so its rows, log and position agree [I4]. For this, a
+read transaction stays open until the copy is finished. Until then LMDB cannot reuse free pages, so
+the store's file grows by everything that the node writes. The copy of an encrypted store is
+encrypted, too.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 Decides: the options of each LMDB environment, and which kvp2p error each LMDB error becomes.
 Keeps true
-* I5: LMDB syncs every commit completely. This was tested with files in states that a crash could
-  leave. With `metasync=False`, one of 309 such files had lost an acknowledged write. With
-  `sync=False`, some files crashed the interpreter.
+* LMDB syncs every commit completely, so that an acknowledged write survives a crash [I5]. This was
+  tested with files in states that a crash could leave. With `metasync=False`, one of 309 such files
+  had lost an acknowledged write. With `sync=False`, some files crashed the interpreter.
 * A process opens each file only once, as LMDB requires. All parts of the process share the open
   file. So the first part that opens it decides whether the kernel reads ahead.
 * Each read transaction has a slot in the lock file that the node uses. A process that cannot get

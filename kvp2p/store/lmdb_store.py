@@ -1,9 +1,14 @@
 """The store of a node in an LMDB file. One process writes the file, and many processes may read it.
 
-Decides: how transactions begin and end on LMDB.
+A write must survive a crash, and reads must not wait for the node that writes. LMDB gives both. It
+is a copy-on-write B+ tree in a memory-mapped file: a commit writes new pages, and each reader sees
+a snapshot in the old ones (multiversion concurrency control). This module begins and ends LMDB's
+transactions. `read_transaction.py` and `write_transaction.py` have the methods that work in them.
+
 Keeps true
-* I4: a write transaction is applied completely or not at all.
-* I5: `write` returns after LMDB has synced the file.
+* A write transaction is applied completely or not at all [I4].
+* `write` returns after LMDB has synced the file, because a voter may ack only what is on its
+  disk [I5].
 * Each transaction checks the format, because another release may upgrade the store meanwhile.
 * The values of an encrypted store are decrypted for all callers (`encryption/encrypted_tables.py`).
 In and out: the store port (`core/state/store_port.py`). LMDB errors become StoreFull,

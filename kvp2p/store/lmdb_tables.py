@@ -1,6 +1,6 @@
 """The tables of a store in one LMDB transaction. Each record is checked here before it is used.
 
-Keeps true: I12. A damaged record raises StoreCorrupt. It never counts as data, or as absent.
+Keeps true: a damaged record raises StoreCorrupt [I12]. It never counts as data, or as absent.
 1. A record that is returned matches its checksums (`tables/records.py`).
 2. A damaged key hides its own record. It is also out of order, so it can mislead the binary search
    for any other key of its page. In both cases the search ends right beside it. So when a search

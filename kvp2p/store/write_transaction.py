@@ -1,7 +1,11 @@
 """The write transaction of a store (`core/state/store_port.py`), for LMDB and for memory.
 
+Some questions must not need a scan of all rows: which rows have expired, which tombstones are old,
+and how large a namespace is. So the store has secondary indexes and running totals. This class
+writes them together with the rows.
+
 Keeps true
-* I4: rows, indexes, position and totals change in one transaction.
+* Rows, indexes, position and totals change in one transaction, so they agree after a crash [I4].
 * The expiry index has one entry for each row that expires, and the table of tombstones one for each
   tombstone. Each system row has a second copy.
 In and out: rows and indexes are written at once. The tail, changed values of the table `meta`

@@ -1,6 +1,10 @@
 """`LocalCluster`: real nodes on this machine, and the faults that a test can give them.
 
-Decides: the public names of `kvp2p.testing`, and how each fault ends. `control.py` does the work.
+A mock cannot show how a program behaves when a leader dies or the network splits. So a test starts
+real processes, and injects faults. Signals kill or pause a node, and a TCP proxy between the nodes
+cuts or slows their links (`fault_proxy.py`). This module has the public names of `kvp2p.testing`,
+and decides how each fault ends. `control.py` does the work.
+
 Keeps true: the object knows only the directory, and all else is in the state file. So `kvp2p local`
 controls a cluster from other processes.
 """

@@ -26,7 +26,7 @@ _TYPES: Final = {
 }
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; "
-    # Values are shown as images through data URLs. There, an SVG cannot run or load anything.
+    # Values appear as images through data URLs. There, an SVG cannot run or load anything.
     "img-src 'self' data:; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     # The browser rejects `innerHTML` and all other ways to turn a text into markup or code.

@@ -208,7 +208,7 @@ async def submit_write(
     *other_tokens: bytes,
     acknowledge: Acknowledge = Acknowledge.DEFAULT,
 ) -> Outcome:
-    """Send the write of a request, once [I10]. Raises RequestError if nothing was sent."""
+    """Send a request's write, without retries [I10]. Raises RequestError if nothing was sent."""
     tokens = tokens_of(request, *other_tokens)
     begin_write(request)
     return await node.submit(operations, WRITE_DEADLINE_MS, acknowledge, tokens)

@@ -2,8 +2,8 @@
 
 Decides: the JSON of an error. Codes and statuses are in `schema/error_statuses.py`, which the
 gateways use, too.
-Keeps true: I10. If a bug ends a request after its write was sent, the response says that the
-outcome is unknown.
+Keeps true: if a bug ends a request after its write was sent, the response says that the outcome is
+unknown [I10].
 """
 
 import json

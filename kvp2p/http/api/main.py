@@ -1,4 +1,8 @@
-"""The start of the api process.
+"""Starts the api process, which serves administration, metrics, the console and bulk requests.
+
+Large JSON requests would delay the reads of a gateway, so they have a process of their own. It has
+no port. The gateways act as its reverse proxy, and forward these requests to its unix socket.
+`server.py` runs the HTTP server, and `app.py` builds the application.
 
 Keeps true:
 * The socket listens before the HTTP libraries are imported. This import is the slowest part of a

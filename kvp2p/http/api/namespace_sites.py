@@ -4,8 +4,8 @@ Decides: the token must read the whole namespace. So a job needs no admin token,
 only write there learns nothing about other shops.
 Keeps true
 * The answer has no right of a site in any other namespace, and no pattern.
-* I9. The number of requests is limited, also for each token. Together they take at most half of the
-  time of this process.
+* The number of requests is limited, also for each token [I9]. Together they take at most half of
+  the time of this process.
 In and out: a request in, `NamespaceSites` out.
 """
 

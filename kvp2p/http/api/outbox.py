@@ -3,8 +3,8 @@
 Decides: who may see and change a write. That is the token that has queued it, and each token that
 may read and write its keys. An edge is not trusted, so no route needs an admin token.
 Keeps true: a write keeps its id when it is applied, so the pages of a list have it once.
-A retry leaves the failed writes and joins the waiting ones in one transaction [O1]. It is checked
-like a new write, and its title is looked up again.
+A retry leaves the failed writes and joins the waiting ones in one transaction, so a crash cannot
+lose the write [O1]. It is checked like a new write, and its title is looked up again.
 """
 
 import re

@@ -4,9 +4,9 @@ Decides: which requests are so old that their writes must not be sent. hypercorn
 its sockets, so this process cannot know how long the bytes of a request waited in the socket.
 Therefore a request counts as old if its last part arrived before the end of a pause, or within
 OLD_BYTES_UNIX_SECONDS after it.
-Keeps true: I10. The client of an old request may have given up, and written the same key through
-another node. The old write must not replace the newer write. Only the last part of a request
-counts, because a client that is still sending has not given up.
+Keeps true: an old write does not replace a newer one [I10]. The client of an old request may have
+given up, and written the same key through another node. Only the last part of a request counts,
+because a client that is still sending has not given up.
 In and out: the middleware records when the last part of a request arrived. Before each write,
 `may_be_old` compares this time with the last pause. It also counts the bytes of the body.
 """

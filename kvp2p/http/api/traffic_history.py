@@ -71,7 +71,7 @@ class Intervals:
     """Turns counters into intervals.
 
     `bounds_s` are the upper bounds of the buckets. One more bucket counts all slower requests.
-    I9. At most INTERVALS_MAX intervals are kept, in memory only. If the node process does not
+    At most INTERVALS_MAX intervals are kept, in memory only [I9]. If the node process does not
     answer, or its counters have started again, the interval is missing rather than wrong.
     """
 

@@ -5,7 +5,7 @@ Keeps true
 * The token must read or write in the namespace, also when the answer is sent.
 * A caller learns only the missing members and holders of this namespace. It gets a code as the
   reason, and none of the texts that a node has written.
-* I9. The number of waits is limited, also for each token. Together they take at most half of the
+* The number of waits is limited, also for each token [I9]. Together they take at most half of the
   time of this process.
 In and out: a request in, an `Arrival` out. `core/edges/arrival.py` is the judge.
 """

@@ -6,7 +6,7 @@ values, and the second writes them as JSON while the client reads.
 
 Keeps true:
 * All values of a response come from one transaction.
-* I9. Responses with more than AT_ONCE_BYTES_MAX of values are streamed. Values are checked before
+* Responses with more than AT_ONCE_BYTES_MAX of values are streamed [I9]. Values are checked before
   the head is sent. Both happen in pieces of _PIECE_BYTES, and other tasks run in between.
 * Values that need the cache are read before the head is sent, so one that is missing gives 503.
   Such a response holds all its values in memory, of which each token has a share. It waits

@@ -6,7 +6,7 @@ Keeps true:
   part.
 * The statuses must not change, because clients recognise errors by them. wrangler also needs the
   code 10014 for a namespace title that is taken.
-* I10. A write with an unknown outcome gets the status 504, and no other error has this status.
+* A write with an unknown outcome gets the status 504, and no other error has this status [I10].
   Exception: after a bug the status is 500, and the text says whether a write may have been applied.
 Source: published responses of the live service. For all other errors, the code is GENERIC, or a
 guess that is marked.

@@ -1,7 +1,7 @@
 """The counters of one gateway process. They are 0 when the process starts.
 
 Decides: the names of the samples, and the buckets of the latency histograms.
-Keeps true: [I9] the number of samples is limited: methods and statuses come from closed lists.
+Keeps true: the number of samples is limited: methods and statuses come from closed lists [I9].
 In and out: increments in. Every second `samples` returns an integer for each Prometheus sample. The
 node adds up the samples of all its gateways, so a sample cannot be an average. The sum of durations
 is in microseconds; the node converts it to seconds.

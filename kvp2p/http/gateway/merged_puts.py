@@ -4,7 +4,7 @@ Decides: which puts share a write: those of one token to one namespace that arri
 `RequestBatch` and have no condition, no time of expiry and no KV-Acknowledge. The node then
 handles one message instead of dozens. They must all name the same title, or all the id.
 Keeps true:
-* I10. Each client gets the outcome of its own put, with the version of its own row. All puts of a
+* Each client gets the outcome of its own put, with the version of its own row [I10]. All puts of a
   write are applied, or none. If this process was paused since the first put arrived, none is sent.
 * Writes are sent in the order in which they were added.
 

@@ -8,7 +8,7 @@ task that accepts. Two more tasks serve all watches, and all reads that wait for
 To *drain* is to stop gracefully: accept nothing new, and answer the requests that have begun.
 
 Keeps true:
-* I9. At most `connections_max` connections are served. Others get 503 and are closed.
+* At most `connections_max` connections are served [I9]. Others get 503 and are closed.
 * Draining ends within REQUESTS_DRAIN_SECONDS. First the listeners are closed, then idle
   connections, then each other connection after its last response. Large values that still wait for
   other values are rejected: if the connection were just closed, the client could not know that

@@ -1,7 +1,8 @@
 """Sends the writes of all protocols to the node.
 
 Keeps true:
-* I10. Each write is submitted once, and its outcome becomes its response.
+* Each write is submitted once, so it cannot be applied twice [I10]. Its outcome becomes its
+  response.
 * The writes of a connection stay in order. A value for the bucket takes another way to the leader.
   So its write is held until the earlier ones have ended, and none starts behind it.
 * The request to put a large value is checked before its chunks are sent to the node, and again

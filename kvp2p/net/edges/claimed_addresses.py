@@ -2,7 +2,8 @@
 
 Decides: it dials a loopback or link-local address only if it advertises one of that kind itself.
 Services at such addresses often trust whatever connects. But a whole site may run on one machine.
-Keeps true: E9, also for a host name that leads to such an address.
+Keeps true: an edge is not trusted, so the address that it announces is checked [E9]. That includes
+a host name that leads to such an address.
 In and out: `check` asks the name server, and raises LinkClosed or OSError.
 """
 

@@ -1,10 +1,15 @@
 """The links of edges, at both ends: websockets in TLS 1.3.
 
-Decides: when a link is congested, and how much a connection may cost before it is authenticated.
+The machines of `core/edges/` do no I/O, so this module dials, accepts, sends and receives for them.
+One process may have a thousand links, and a slow peer must not delay the others. So sending never
+waits. Each link has a queue of its own. A congested link drops deltas, which its peer can request
+again, and a link whose queue is full is closed. Until a peer is authenticated, its connection may
+use only little time and memory.
+
 Keeps true
 * The promises about links in `core/edges/events.py`.
-* I9: queues, messages and unauthenticated connections are limited. Each link hands over one message
-  and then lets the others run.
+* Queues, messages and unauthenticated connections are limited, so no peer can fill the memory [I9].
+  Each link hands over one message and then lets the others run.
 * An idle link sends nothing. The machines notice a dead peer.
 * An error that a peer causes ends only its link. An error of `on_event` ends the nursery.
 In and out: `perform` takes the effects of a machine, and `on_event` gets its events.

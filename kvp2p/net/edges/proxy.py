@@ -2,7 +2,7 @@
 
 Decides: which hosts are dialled through the proxy, and the request that opens the connection.
 Keeps true
-* E4: the proxy sees only a host, a port and encrypted bytes.
+* The proxy sees only a host, a port and encrypted bytes [E4].
 * No error contains the user or the password, because an edge logs and reports its errors.
 In and out: the environment in; the bytes of a request out. Errors are LinkClosed.
 Source: CONNECT of RFC 9110, section 9.3.6, and RFC 7617. The variables are read as curl reads them,

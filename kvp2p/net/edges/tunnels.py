@@ -1,18 +1,21 @@
 """Tunnels: how a machine that can reach only an edge gets a connection to a member.
 
+The machine uses that edge as a *relay*, as it would use an HTTP proxy. It sends CONNECT. The relay
+dials one of its own *ways*, the mesh URLs of members or of further relays, and then copies bytes in
+both directions. TLS runs from end to end inside the tunnel.
+
     dialler                                   relay (an edge)                member
     CONNECT member, Max-Forwards: 8   --->    dials one of its own ways --->
                                       <---    200
     TLS                               <--->   copies the bytes          <--->
 
-Decides: these two messages, and which way a relay uses. A *way* is the mesh URL of a member, or of
-the next relay.
 Keeps true
-* E12: both ends ignore unknown headers. `KV-Tunnel` is the version that a relay needs for the
-  request. It is not the edge protocol, because a relay only copies bytes.
+* Both ends ignore unknown headers, so a later release can add some [E12]. `KV-Tunnel` is the
+  version that a relay needs for the request. It is not the edge protocol, because a relay only
+  copies bytes.
 * The dialler cannot name a target. So a relay is no proxy to other hosts.
-* E4: a relay only sees encrypted bytes.
-* I9: the number of tunnels, their idle time and the relays in a row are limited. When all places
+* A relay is not trusted, and sees only encrypted bytes [E4].
+* The number of tunnels, their idle time and the relays in a row are limited [I9]. When all places
   are taken, the address with the most tunnels loses one.
 * One address cannot take all places for handshakes at the member.
 In and out: `open_way` returns a TCP connection that is used as if it led to a member's mesh port.

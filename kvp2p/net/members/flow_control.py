@@ -4,10 +4,11 @@ Decides: the sending order (that of `Lane`), which messages share a payload, whe
 and how many more bytes the peer has room for (the credit). `pacing.py` decides how many the line
 has room for.
 Keeps true:
-* I9. The queued bytes of each lane are limited. In each lane except control, at most
+* The queued bytes of each lane are limited [I9]. In each lane except control, at most
   CREDIT_BYTES_MAX bytes are sent before the peer's host has processed them. A sender waits at this
   limit, and a receiver ends the link when the peer exceeds it.
-* I10. A forwarded write whose deadline passes in the queue is never sent completely.
+* A forwarded write whose deadline passes in the queue is never sent completely, because its client
+  may have given up [I10].
 * On a slow line, a payload ends inside a message whenever more of its lane is waiting. So the peer
   knows that more is on its way, and does not ask for it again.
 In and out: encoded messages and payloads. `link.py` has the tasks that use these queues.

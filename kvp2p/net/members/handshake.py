@@ -22,8 +22,8 @@ the dialler has got no hello.
 Decides: the protocol version of a link, the identity of the peer, and which node decides whether
 the link opens.
 Keeps true:
-* I13. A node offers the cluster versions from the one that it has applied to the newest of its
-  release. So after `finalize`, a member of an older release gets no link. One end must also have
+* A node offers the cluster versions from the one that it has applied to the newest of its release.
+  So after `finalize`, a member of an older release gets no link [I13]. One end must also have
   stored a version that this release supports: a member of the release before may still act on an
   earlier one, although it offers the later one too.
 * The MAC covers who proves itself, the agreed version, and both hellos. The hellos contain nonces

@@ -1,12 +1,17 @@
 """A link: an open, authenticated connection to a peer, with lanes, credit and a heartbeat.
 
-Decides: when a message is sent, when a peer counts as dead, when the link ends, and how a deadline
-of the peer is translated to the local clock.
+Votes, log entries, snapshots and large values share one connection, and a vote must not wait behind
+a snapshot (head-of-line blocking). So the link multiplexes *lanes* with priorities, and sends their
+messages in *payloads* of a limited size. Credit-based flow control keeps a sender from filling the
+memory of its peer (`flow_control.py`). A heartbeat detects a dead peer. `PeerClock` translates the
+deadlines of the peer to the local clock.
+
 Keeps true:
-* I9. All queues are limited, and a slow peer does not delay other peers. A control message has to
+* All queues are limited, and a slow peer does not delay other peers [I9]. A control message has to
   wait for at most one payload of other messages.
-* I10. After its end, a link gives the host no more messages, not even those that had arrived
-  before. Otherwise a forwarded write could be applied after its sender has reported *unknown*.
+* After its end, a link gives the host no more messages, not even those that had arrived
+  before [I10]. Otherwise a forwarded write could be applied after its sender has reported
+  *unknown*.
 In and out: `Message` values in both directions, in order within a lane. When the link ends, the
 last messages may be lost. The host also gets the fragments of a message that the peer has cut.
 
@@ -482,8 +487,8 @@ class Link:
 class PeerClock:
     """Translates deadlines from a peer's CLOCK_MONOTONIC to that of this node, in nanoseconds.
 
-    Keeps true: I10. A translated deadline is not later than the peer's own deadline, except for a
-    moment after a hypervisor has paused this machine (see below). So the leader does not apply a
+    Keeps true: a translated deadline is not later than the peer's own deadline, except for a moment
+    after a hypervisor has paused this machine (see below) [I10]. So the leader does not apply a
     write after the sender has reported *unknown* to its client. A deadline that is too early does
     less harm: at worst, the write fails.
 

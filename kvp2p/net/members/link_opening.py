@@ -78,7 +78,7 @@ class FailedDial:
     """Why a dial has opened no link. `problem` is a text for the operator.
 
     `versions` are the cluster versions of a peer that has none in common with this node. They are
-    set only if the peer has shown the certificate of the member that was dialled.
+    set only if the peer has presented the certificate of the member that was dialled.
     """
 
     url: str
@@ -322,7 +322,7 @@ class LinkOpener:
     # --- failures
 
     def _has_reached_dialled_member(self, attempt: _LinkAttempt) -> bool:
-        """Return whether the other end has shown the certificate of the member that was dialled."""
+        """Return whether the other end has presented the certificate of the dialled member."""
         dial, transport = attempt.dial, attempt.transport
         if dial is None or dial.node is None or transport is None:
             return False

@@ -1,6 +1,11 @@
 """The mesh of one member: all links to the other members, and the listener for new ones.
 
-Decides: when a peer counts as up or down.
+Connections fail, peers restart, and two members may dial each other at the same moment. The mesh
+hides this from its *host*, the code that runs the member machine. The host sees only that a peer is
+up, has sent messages, or is down. For this, the mesh dials peers with a back-off (`dialling.py`),
+authenticates each connection (`link_opening.py`), and keeps at most one link to each peer
+(`link_registry.py`). `link.py` then carries the messages.
+
 Keeps true:
 * For each peer, the calls of `on_link_up` and `on_link_down` strictly alternate. `on_messages` is
   called only while the link is up, that is after `on_link_up` and before `on_link_down`.

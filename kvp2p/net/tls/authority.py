@@ -1,6 +1,10 @@
 """The certificate authority of a cluster, and the certificates that it issues.
 
-Decides: what is in a certificate, and how long it is valid.
+TLS must work without an operator who obtains and renews certificates. So each cluster has a private
+certificate authority, which clients trust through `ca.pem`. Its key is replicated to all members,
+and each member issues a short-lived certificate for itself. When the authority is replaced, the old
+one cross-signs the new one. An edge has no secret of the cluster, so it makes its own authority.
+
 Keeps true
 * An authority vouches only for its host names and for addresses (`names.py`), and only for TLS.
 * Clients that trust an older authority also accept certificates of the current one, within the

@@ -1,11 +1,15 @@
 """The audit log: who did what, with which outcome. Each process of a node has an `AuditLog`.
 
-Decides: the operations, the fields of a line, and what happens while the log cannot be written.
+An operator must be able to trace a change to its token, but requests must not wait for a log. So
+the log is written asynchronously. When an operation has ended, `record` puts one line of JSON into
+a buffer, and a thread writes it to a file, stdout or syslog (`outputs.py`). If the output fails and
+the buffer is full, lines are dropped and counted. The settings can stop changes instead.
+
 Keeps true:
 * A line contains no tokens, values or metadata.
 * A line is one JSON object in ASCII, with at most LINE_BYTES_MAX bytes. So no client can forge a
   line with a newline in a key.
-* I9. Lines that are not written yet take up at most AUDIT_BUFFER_BYTES_MAX.
+* Lines that are not written yet take up at most AUDIT_BUFFER_BYTES_MAX [I9].
 * Clients without permission cannot fill the log. Each process logs at most
   AUDIT_REFUSALS_PER_MINUTE_MAX refused attempts a minute, whatever their status, and none in the
   second half of the file. It counts the others.
@@ -15,9 +19,9 @@ Keeps true:
 In and out: operations that have ended in, lines out. `require_room` rejects further operations
 while the log cannot be written, if the settings say so.
 
-A thread writes the lines. So a full disk, a slow disk or a blocked pipe delays no request. A line
-is written a moment after its operation has ended. If the process is killed in this moment, the line
-is lost. A line that waits for over WAIT_SECONDS_MAX counts as a failure of the output.
+Because of the thread, a full disk, a slow disk or a blocked pipe delays no request. A line is
+written a moment after its operation has ended. If the process is killed in this moment, the line is
+lost. A line that waits for over WAIT_SECONDS_MAX counts as a failure of the output.
 """
 
 import json

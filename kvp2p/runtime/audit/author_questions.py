@@ -5,7 +5,7 @@ Keeps true:
 * A member that could not search its files gives no answer. So it is never taken for one whose files
   lack the line.
 * The api process searches, and not a gateway. So a search delays no read.
-* I9. A member runs one search at a time. All gateways together use at most half of the questions
+* A member runs one search at a time [I9]. All gateways together use at most half of the questions
   that a member can remember, so `status` and `wait` still get theirs.
 In and out: versions in; authors, and the members without an answer, out. The gateway has checked
 the token. `runtime/ipc/member_documents.py` carries the questions.

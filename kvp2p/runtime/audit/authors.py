@@ -1,6 +1,7 @@
 """Finds in the audit log who has written a version.
 
-Keeps true: I9. Only the end of each file is searched, one block at a time.
+Keeps true: only the end of each file is searched, one block at a time, so a search needs limited
+time and memory [I9].
 The call reads files, so it belongs in a thread.
 """
 

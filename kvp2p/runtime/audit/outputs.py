@@ -1,8 +1,8 @@
 """The outputs of the audit log: a file, stdout or syslog.
 
 Decides: how lines are encoded and written.
-Keeps true: lines of several processes never mix, and a file has only whole lines. [I9] A file never
-exceeds its limit.
+Keeps true: lines of several processes never mix, and a file has only whole lines. A file never
+exceeds its limit [I9].
 In and out: whole lines in. `write` returns how many of them were written, or raises OSError if none
 was. These calls may block, so only the thread of `AuditLog` makes them.
 Source: RFC 5424 (2009) for syslog messages, RFC 5426 (2009) for syslog over UDP.

@@ -3,7 +3,7 @@
 Decides: the order of eviction. A new value enters the *small* queue. At its end, a value that was
 read again moves to the *main* queue, and any other leaves. So a scan passes through the small queue
 only. A value that returns soon after it has left enters the main queue at once.
-Keeps true: I9. One eviction looks at a limited number of values.
+Keeps true: one eviction looks at a limited number of values [I9].
 In and out: names and sizes in, names out. It does no I/O.
 Source: Yang et al., *FIFO Queues are All You Need for Cache Eviction* (2023). They count up to
 three reads of a value. Here a value has one bit, which a reader sets without asking any process.

@@ -9,8 +9,8 @@
 The file comes only with the first chunk. So a source that fails or hangs evicts nothing.
 
 Keeps true
-* B6: a chunk is written only if it matches the hash in its row.
-* I9: a fetch is cancelled if nothing arrives for CACHE_WAIT_SECONDS.
+* A chunk is written only if it matches the hash in its row [B6].
+* A fetch is cancelled if nothing arrives for CACHE_WAIT_SECONDS [I9].
 In and out: chunks in; `changed` wakes the readers. `value_cache.py` runs the fetches.
 """
 

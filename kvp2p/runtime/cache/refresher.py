@@ -8,7 +8,7 @@ No read depends on this, because the name of a file has the version of its row [
 read of the key is then a hit, and the key keeps its place in the queues of eviction.
 
 Decides: which keys are reviewed, and how often the fetch of a new value is tried.
-Keeps true: I9. It runs at most _REFRESHES_MAX fetches at a time.
+Keeps true: it runs at most _REFRESHES_MAX fetches at a time [I9].
 In and out: the log of the store in; fetches and removals of files out.
 """
 

@@ -3,7 +3,7 @@
 Decides: how long a request waits for a fetch.
 Keeps true
 * Each request gets one answer, and soon. So a slow value does not block a link for other values.
-* I9: the waiting requests are limited, for each link and in all.
+* The waiting requests are limited, for each link and in all [I9].
 In and out: requests that `core/edges/slices.py` has permitted in; slices out.
 """
 

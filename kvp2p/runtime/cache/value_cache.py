@@ -1,8 +1,10 @@
-"""Fills the cache of a node with the values that readers miss.
+"""Fills the cache of a node with the values that readers miss: a read-through cache on the disk.
 
-A reader that finds no file for a row sends that row to the cache socket. It joins the *fetch* of
-the value (`fetch.py`), or starts it. It gets the descriptor of the file, and hears how many chunks
-it may read. A fetch has a task of its own, which goes through these steps:
+Some values are not in the store: they are in the bucket, or an edge only caches them. Many readers
+may miss the same one at once, so their requests are coalesced. A reader that finds no file for a
+row sends that row to the cache socket. It joins the *fetch* of the value (`fetch.py`), or starts
+it. It gets the descriptor of the file, and reads the chunks while they arrive. A fetch has a task
+of its own, which goes through these steps:
 
     wait for a slot --> wait for the source --> get a file --> add chunks --> whole
            |                     |                   |             |            |
@@ -15,7 +17,8 @@ Decides: when a value is fetched, and whether it passes through the cache, throu
 through a file without a name. `refresher.py` starts the fetches of values that have changed.
 Keeps true
 * All readers of a value share one fetch. Each reads from the file at its own speed.
-* I9: the readers, the fetches, and the bytes outside the cache are limited.
+* The readers, the fetches, and the bytes outside the cache are limited, so a slow source cannot
+  fill the memory [I9].
 In and out: the requests of `store/reads/cached_values.py` in, file descriptors out. A `ValueSource`
 brings the chunks: the bucket on a member, and other nodes on an edge.
 """

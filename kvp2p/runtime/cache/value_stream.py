@@ -2,10 +2,11 @@
 
 Decides: how many of them a process streams at the same time, and how long one stream may take.
 Keeps true:
-* I9. A stream holds one part in memory. It may keep a read transaction open, which takes a reader
+* A stream holds one part in memory [I9]. It may keep a read transaction open, which takes a reader
   slot of the store and keeps freed pages from being reused. So the number and the duration of
   streams are limited. Each token has a share of them.
-* I3. All parts come from one transaction. If a part cannot be read, the connection is closed.
+* All parts come from one transaction, so a response never mixes two states [I3]. If a part cannot
+  be read, the connection is closed.
 
 Streams over the limit are rejected and not queued: a stream may take 60 s, and few clients would
 wait that long.

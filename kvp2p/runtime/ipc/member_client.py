@@ -2,8 +2,9 @@
 
 Decides: which process gets a write. One with a value for the bucket goes to the bucket process, and
 all others go to the node process. An edge passes all writes to its node process.
-Keeps true: I10 holds on both connections in the same way. A write on one may overtake an earlier
-write on the other, so a caller that needs an order waits for the first outcome.
+Keeps true: on both connections, a write is sent at most once, and ends as *unknown* if it gets no
+answer [I10]. A write on one may overtake an earlier write on the other, so a caller that needs an
+order waits for the first outcome.
 In and out: as for `NodeClient`.
 """
 

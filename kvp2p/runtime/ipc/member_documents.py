@@ -7,8 +7,8 @@ Keeps true:
   asks has checked the token of its caller.
 * Members of two releases read each other's documents. A reader skips unknown fields, and a new
   field has a default. A document with an unknown name or format counts as no answer.
-* I9. A document is limited before and after it is unpacked. A status that is too long keeps its
-  totals, and leaves out its lists.
+* The size of a document is limited before and after it is unpacked [I9]. A status that is too long
+  keeps its totals, and leaves out its lists.
 * Documents are made here, and not in the node process, where a long status would delay writes.
 In and out: queries of the node process in, documents out. `core/member/membership/questions.py`
 finds the way to a member.

@@ -1,7 +1,7 @@
 """Messages between the node process and the other processes of its node, over a unix socket.
 
-Keeps true: I10, a write is never sent again. When the socket closes before the outcome arrives, the
-sender reports the outcome `unknown`.
+Keeps true: a write is never sent again, because it could then be applied twice [I10]. When the
+socket closes before the outcome arrives, the sender reports the outcome `unknown`.
 In and out: the sender chooses a number for each request. The node answers each request with exactly
 one `LocalOutcome` or `QueryAnswer`, which has the same number.
 
@@ -93,7 +93,8 @@ class Hello(ArrayStruct, frozen=True, tag=1, forbid_unknown_fields=False):
 class SubmitWrite(ArrayStruct, frozen=True, tag=2):
     """A write. The node answers with a LocalOutcome.
 
-    On an edge, `tokens` has the text of the caller's token instead of its hash [E6].
+    On an edge, `tokens` has the text of the caller's token instead of its hash. Members do not
+    trust an edge, so they check the token themselves [E6].
     """
 
     request: Unsigned

@@ -1,11 +1,16 @@
-"""The client with which the other processes of a node send requests to the node process, over its
-unix socket.
+"""The client with which the other processes of a node send requests to the node process.
 
-Decides: when bytes are sent, and what a lost connection means for each request.
+Gateways and the api process only read the store. For a write, they make a remote procedure call
+over the node's unix socket. Each request has a number, so many can be open on one connection. The
+node process may restart at any time, and the client then reconnects. But it never sends a write
+again, because the first one may have been applied (at-most-once delivery).
+
 Keeps true:
-* I10. A write is sent at most once. A write that was never sent ends as *refused*. A write that was
-  sent and not answered ends as *unknown*, but not before its deadline unless this process stops.
-* I9. The queued bytes and the open requests are limited.
+* A write is sent at most once [I10]. A write that was never sent ends as *refused*. A write that
+  was sent and not answered ends as *unknown*, but not before its deadline unless this process
+  stops.
+* The queued bytes and the open requests are limited, so a slow node process cannot fill the memory
+  of this one [I9].
 * If there is no connection, a new request or upload first tries to connect. So it succeeds as soon
   as the node process listens again.
 * While the node process hangs, new requests are refused, so that their callers try another node.

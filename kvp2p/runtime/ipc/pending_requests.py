@@ -64,12 +64,13 @@ class PendingRequest:
     answer until `answer_by_ns`. Both are times of CLOCK_MONOTONIC, which the node process uses,
     too.
 
-    * I10. A write, or an admin command, ends as *unknown* if it was sent and not answered. Every
+    * A write, or an admin command, ends as *unknown* if it was sent and not answered [I10]. Every
       other unanswered request ends as *refused*.
-    * I10. A write ends as *unknown* only after its deadline, also if its connection is lost
-      earlier. Until then the write may still enter a tail, so a linearizable read could miss it.
-    * I9. A request drops its message when it is sent. So a value does not take up memory while this
-      process waits for the answer.
+    * A write ends as *unknown* only after its deadline, also if its connection is lost
+      earlier [I10]. Until then the write may still enter a tail, so a linearizable read could miss
+      it.
+    * A request drops its message when it is sent [I9]. So a value does not take up memory while
+      this process waits for the answer.
     """
 
     __slots__ = (
@@ -161,7 +162,7 @@ class OutcomeWaiter:
 class ChunkQueue:
     """The chunks that a process sends to its node, in order. Those of one write form an upload.
 
-    * I9. At most LOCAL_CHUNKS_QUEUED_MAX chunks wait for their outcome. At most
+    * At most LOCAL_CHUNKS_QUEUED_MAX chunks wait for their outcome [I9]. At most
       LOCAL_CHUNKS_IN_FLIGHT_MAX of them were sent, because the node holds them in memory until they
       are stored.
     * An upload belongs to one connection. When the connection ends, the node drops the chunks of

@@ -1,7 +1,7 @@
 """One end of the unix socket between the node process and another local process.
 
-Keeps true: I9. The stream calls `take` for more bytes only when it has sent all bytes of the
-previous call. So it never holds more than one result of `take`.
+Keeps true: the stream calls `take` for more bytes only when it has sent all bytes of the previous
+call [I9]. So it never holds more than one result of `take`.
 In and out: `flush` gets bytes from `take` and sends them at once. If the kernel does not accept all
 of them, the task `push` sends the rest.
 

@@ -1,10 +1,14 @@
 """Reads an archive: its epochs, the state at a time, and its system rows alone.
 
-Decides: which epoch is restored, and what is tried when an object is damaged.
+This is point-in-time recovery. An archive has snapshots of the store, and the log in segments, in
+one folder for each epoch. A restore chooses the epoch, loads a snapshot from before the wanted
+time, and replays the log up to that time (`core/archive/replay.py`). If an object is damaged, it
+tries other objects that lead to the same state.
+
 Keeps true
-* A7: a restore ends with the state at one position of the log, or raises ArchiveError.
+* A restore ends with the state at one position of the log, or raises ArchiveError [A7].
 * A store that an interrupted restore has left is continued.
-* I9: few objects are in memory at a time, however large the archive is.
+* Few objects are in memory at a time, however large the archive is [I9].
 In and out: a `Bucket` and its key in. The caller provides the store. All calls block.
 """
 

@@ -2,9 +2,10 @@
 
 Decides: the id and the key of a new object, and which failed requests are repeated.
 Keeps true
-* B1: each upload has a new id and a new key. No object is ever replaced by other content.
-* B4: objects are written only to the folder of the store's epoch, in a bucket with the marker.
-* B6: a chunk is passed on only after it is authenticated.
+* Each upload has a new id and a new key [B1]. No object is ever replaced by other content.
+* Objects are written only to the folder of the store's epoch, because each epoch removes its own
+  unused objects [B4]. The bucket must have the marker.
+* A chunk is passed on only after it is authenticated [B6].
 In and out: all calls block, so an event loop makes them from threads.
 """
 

@@ -1,6 +1,10 @@
 """A bucket in an object store, and the encryption of objects that have no key of their own.
 
-Decides: which URLs name a bucket, how long a request may take, and which servers are trusted.
+The archive and the values in the bucket must work with S3-compatible stores, GCS, Azure and plain
+directories. So `Bucket` needs only what all of them offer: put, get, list and delete. The library
+obstore makes the requests. This module adds time limits, checks the answers, and translates errors.
+The object store is not trusted, so objects are encrypted here (client-side encryption).
+
 Keeps true
 * Nothing leaves unencrypted. An object can be read only under its own name, so swapped objects are
   noticed like changed ones.

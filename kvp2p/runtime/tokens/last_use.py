@@ -7,7 +7,7 @@ Keeps true:
 * The day has its own row, so it cannot undo a revocation or a grant. The row is written once a day
   for the whole cluster, on the condition that it is unchanged. So the day never goes back.
 * A signed-in token has no row. Its use counts for the anchor of its rule.
-* I9: the days in memory are limited.
+* The number of days that wait in memory is limited [I9].
 In and out: tokens in, writes out. The gateways also see the tokens of all requests that they
 forward. A failed write is tried again, but the days in memory are lost when a gateway ends.
 """

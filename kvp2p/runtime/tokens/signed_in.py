@@ -1,7 +1,8 @@
 """Reads trust rules from a store, and limits the number of signed-in tokens.
 
 Decides: how many live tokens a subject, a rule and all rules may have.
-Keeps true: I9. These tokens use neither the quota of an account nor the room for lasting tokens.
+Keeps true: sign-ins cannot fill the store with tokens [I9]. These tokens use neither the quota of
+an account nor the room for lasting tokens.
 In and out: a read transaction in; rules, or RequestError, out.
 
 The member that creates a token counts, and not the leader, whose other writes should not wait for

@@ -1,6 +1,9 @@
-"""Checks tokens, and finds the namespaces that requests name.
+"""Authenticates and authorizes requests: checks their tokens, and finds the namespaces they name.
 
-Decides: which token a request has, which namespace it means, and whether the token permits it.
+Clients send bearer tokens, and a check must not cost a request to the leader. So the hashes and
+permissions of tokens are replicated as system rows, and each process looks them up in the local
+store. Decoding these rows for each request would be slow, so `TokenChecker` caches the results.
+
 Keeps true:
 * A revoked token and a deleted namespace stop working at once. The caches are cleared when the
   state hash of the system namespace changes, which each request checks in its own transaction.
@@ -8,7 +11,7 @@ Keeps true:
   route is closed for such tokens. Their permissions are not cached.
 * A token or a namespace with a critical unknown field gets `upgrade_required`, and is never cached
   as permitted.
-* I9. The caches are limited.
+* The caches have a limited size, however many tokens clients send [I9].
 * Until this node has received the tokens of the cluster, every request gets 503 and not 401.
 * A node that knows of its removal accepts no token, and serves no port without tokens: all get 503.
 
@@ -188,7 +191,10 @@ class TokenChecker:
         return token
 
     def tokens_of_write(self, view: View, authorization: bytes) -> Tokens:
-        """Return what a write carries: the hash of its token, or on an edge its text [E6]."""
+        """Return what a write carries: the hash of its token, or on an edge its text.
+
+        Members do not trust an edge, so they check the token themselves [E6].
+        """
         token = self.token(view, authorization)
         return (authorization.partition(b" ")[2].strip() if self.is_edge else token.token_hash,)
 

@@ -1,6 +1,9 @@
 """Limits of tokens: addresses, requests a second and bytes a second.
 
-Decides: whether a token may send a request now, from this address.
+One client must not use up a node, and a stolen token should not work from everywhere. So a token
+may have address ranges and rate limits. Rates are enforced with the generic cell rate algorithm, a
+form of the token bucket. Its state is in memory that all processes of a node share (`SharedRates`).
+
 Keeps true: a token with an invalid address range is refused everywhere. A token over its limit gets
 429. The time in `Retry-After` is long enough if the token sends nothing else meanwhile. A rate
 holds for the whole node, however many gateways it has. It also holds for a token and all its

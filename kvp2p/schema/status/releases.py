@@ -1,7 +1,8 @@
 """The releases of the members, and the next step of an upgrade.
 
 Decides: to which version `kvp2p cluster finalize` may raise the cluster, and what `status` says.
-Keeps true: I13. The version rises only if every member has answered, and supports it.
+Keeps true: the version rises only if every member has answered, and supports it. A member that does
+not support it would get no links any more [I13].
 """
 
 from collections import defaultdict

@@ -1,6 +1,9 @@
 """The report of `kvp2p status`: the state of a cluster, and what needs attention.
 
-Decides: the table of members, the sentences below it, their order, and which of them are faults.
+Each member knows only its own status, but an operator needs one verdict. This module compares the
+answers of all members. It builds a table of the members, and *remarks* below it: sentences that are
+each a fact, a warning or a fault. The other modules of this folder word the remarks of one topic.
+
 Keeps true: a cluster is well exactly if no sentence is a fault. So exit code and text agree.
 Commands in a sentence stand between backticks.
 """

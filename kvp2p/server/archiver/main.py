@@ -1,8 +1,13 @@
-"""The archiver process of a member: it hosts the `ArchiveUploader`, and performs its requests.
+"""The archiver process of a member: it ships the log and snapshots to the archive.
 
-Decides: how often the machine looks at the store, and when this process ends.
-Keeps true: A5. The process only reads the store, in short transactions, and has a low priority.
-Requests to the bucket run in threads, and end within a time limit.
+The archive lets an operator restore a cluster after all its disks are lost. The `ArchiveUploader`
+(`core/archive/uploader.py`) decides what to upload, and does no I/O. This process calls it at each
+tick and with each result. It performs the requests to the bucket, and sends the writes that record
+the progress to the node process. Each member runs one, so that another can take over the uploads.
+
+Keeps true: no write waits for the bucket [A5]. The process only reads the store, in short
+transactions, and has a low priority. Requests to the bucket run in threads, and end within a time
+limit.
 In and out: the supervisor starts this process when the node process signals `wanted`. It ends when
 the cluster has no archive, or after SIGTERM and a last upload.
 """

@@ -2,7 +2,8 @@
 
 Decides: the process ends with the error if it meets damage itself. If another process reports
 damage, it first answers its writes, and hands over if it leads.
-Keeps true: I12. No machine runs on a store that a salvage changes. Gateways serve reads meanwhile.
+Keeps true: no machine runs on a store that a salvage changes, so none acts on damaged data [I12].
+Gateways serve reads meanwhile.
 """
 
 import secrets

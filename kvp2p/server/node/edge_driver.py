@@ -3,8 +3,8 @@
 Decides: when events are handled, and the advice in the log.
 Keeps true:
 * Everything that `core/edges/events.py` demands of the host of an edge machine.
-* I9. Each source calls the machine with its events before it reads more. So the inbox holds at most
-  what one read of a socket or one transaction brings.
+* Each source calls the machine with its events before it reads more. So the inbox holds at most
+  what one read of a socket or one transaction brings [I9].
 In and out: events from links, local processes, the store thread and the clock in; messages, batches
 and replies out. An error of the machine or of the store thread ends the node process.
 """

@@ -2,7 +2,7 @@
 
 Decides: the order in which the parts start and stop, and by which clock values expire.
 Keeps true:
-* I7. Gateways get only a clock that rests on a signed reading. They never turn it back, so a wrong
+* Gateways get only a clock that rests on a signed reading [I7]. They never turn it back, so a wrong
   clock of this machine would hide values for as long as they run.
 * `/readyz`, the status document and the metrics use the same functions.
 In and out: `run` returns after SIGTERM, or with EXIT_MOVED when the machine has a new address.

@@ -2,10 +2,10 @@
 
 Decides: how requests of local processes reach the driver, and when answers are sent.
 Keeps true:
-* I10. Each request gets one answer, or its connection ends.
-* I9. A process that does not read its answers loses its connection.
-* I7. Gateways get the estimate of the leader's clock as soon as this node has one, and again when
-  it has changed enough to matter.
+* Each request gets one answer, or its connection ends. So no caller waits for ever [I10].
+* A process that does not read its answers loses its connection, so they cannot pile up [I9].
+* Rows expire by the leader's clock [I7]. Gateways get its estimate as soon as this node has one,
+  and again when it has changed enough to matter.
 * When a connection ends, its uploads end too.
 * The api process makes the documents that other members ask for. The publisher process makes
   those with the contacts of edges.

@@ -1,11 +1,15 @@
-"""Runs the member machine. One task passes events from an inbox to the machine, and performs the
-effects that the machine returns, in order. A thread writes the batches (`store_writer.py`).
+"""Runs the member machine: the event loop that connects it to links, disk, timers and clients.
 
-Decides: when events are handled, and how each effect becomes I/O.
+The machine does no I/O (sans-IO), so that the simulator can run the same code. It takes an event,
+and returns *effects*, such as "send this message" or "store this batch". Here one task passes the
+events from an inbox to the machine, and performs the effects in order. A thread writes the batches
+(`store_writer.py`), so the task never waits for a sync. Their results come back as events.
+
 Keeps true:
 * Everything that `core/member/events.py` demands of the host of a member machine.
-* I9. The inbox is limited. Events of peers and local clients wait until it has room. Results of the
-  store and timers do not wait, because the machine itself limits their number.
+* The inbox has a limited size [I9]. Events of peers and local clients wait until it has room
+  (backpressure). Results of the store and timers do not wait, because the machine itself limits
+  their number.
 In and out: events from links, local processes, the store thread and timers in; messages, batches
 and replies out. A failed link becomes a `PeerDown` event. An error of the driver or of the store
 thread ends the node process.

@@ -43,7 +43,8 @@ class StoreWriter[B: _Storable, R](trio.abc.Instrument):
     transaction. It runs on the trio thread, as `submit` does. `apply` is `apply_batch` on a member,
     and `apply_store_batch` on an edge.
 
-    * I4, I5. Results are reported after their transaction is synced, in the order of the batches.
+    * Results are reported after their transaction is synced, because the machine may ack only what
+      is on the disk [I4, I5]. They keep the order of the batches.
     * If the batches of a transaction do not fit into the store, each batch gets a transaction of
       its own. A batch that still does not fit is applied with the store's reserve, if its
       `may_use_reserve` is true. If this is not allowed, or the reserve is too small, only this

@@ -1,6 +1,10 @@
 """Writes a backup of a node: one file with everything that is needed to restore it.
 
-Decides: the contents and the layout of a backup file.
+A plain copy of a running node's file could mix the pages of several transactions. So this is an
+online backup from a snapshot: LMDB copies the store within one read transaction
+(`store/file_copy.py`). A manifest has the length and digest of each file, so that a restore
+detects a damaged backup.
+
 Keeps true:
 * The node may run meanwhile. The store in the backup is the state at one position of the log, with
   every write that this node showed before. A store that has no such state is refused.

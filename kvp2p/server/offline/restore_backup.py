@@ -1,21 +1,25 @@
 """Creates a data directory from a backup file, or reads the keys in a backup without a node.
 
-Decides: when a backup file is valid, and what changes in the restored directory.
+Unpacking the file is not enough. A restored member has forgotten the votes and acks that it sent
+after the backup, and Raft relies on them. So a restore checks the files against the manifest, and
+then changes the store so that a node can safely start on it.
+
 Keeps true:
 * Each file matches its length and digest, and the store matches the node and the state hash in the
   manifest. Otherwise nothing is restored.
 * The new directory is complete or does not exist, as after `kvp2p init`.
-* I2. A restored member leads only after it has caught up with a peer, because other members may
-  have newer acknowledged writes. With `leads_alone` the operator confirms that no other member has
+* A restored member leads only after it has caught up with a peer, because other members may have
+  newer acknowledged writes [I2]. With `leads_alone` the operator confirms that no other member has
   newer writes, and the member leads a new epoch at once.
-* I2. The store gets a new disk id, because it has forgotten the votes of its node since the backup.
+* The store gets a new disk id, because it has forgotten the votes of its node since the
+  backup [I2].
 * A node that leads alone has no archive. The archive in the backup may have been stopped since,
   because its key has leaked. And a rehearsal must not write to the bucket of the original.
 * A node that leads alone repeats the revocations that this archive has (`later_access.py`). Any
   other one gets them from its peers.
 * The cluster version stays as it is in the backup.
-* I7. The offset to the leader's clock is removed from the store, because it was measured at another
-  time, and perhaps on another machine.
+* The offset to the leader's clock is removed from the store, because it was measured at another
+  time, and perhaps on another machine [I7].
 """
 
 import hashlib

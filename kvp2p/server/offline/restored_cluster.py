@@ -6,7 +6,8 @@ token of the original.
 Keeps true, also while the original runs:
 * No link opens between members of the two clusters, because they have different cluster keys.
 * The old authority signs the new one, so clients with the old `ca.pem` trust the restored cluster.
-* E8: the old signing key signs the new one, but members withhold this until `kvp2p edge adopt`.
+* The old signing key signs the new one, but members withhold this until `kvp2p edge adopt`. So a
+  rehearsal changes no edge of the original [E8].
 In and out: a write transaction and the original's cluster key in; the text of `ca.pem` out.
 """
 

@@ -1,10 +1,15 @@
-"""The publisher process of a member: it hosts the `PublisherMachine` and the links of edges.
+"""The publisher process of a member: it sends committed writes to edges, and forwards theirs.
 
-Decides: when the machine looks at the store, and what it believes about the member's lag.
+A member may serve a thousand edges, and they are not trusted. So their links are in a process of
+their own. The `PublisherMachine` reads new writes from the store, and signs them as deltas. It does
+no I/O. This module calls it after commits, at its timers, and with the events of the links, and
+performs its effects. It also tells the machine how far this member lags.
+
 Keeps true
-* E7: the process only reads the store, and has a low priority. So edges delay neither elections
-  nor writes.
-* E5: while the node process is down or does not answer, that time counts as lag.
+* The process only reads the store, and has a low priority. So edges delay neither elections nor
+  writes [E7].
+* While the node process is down or does not answer, the store may miss writes. So that time counts
+  as lag [E5].
 In and out: the node process passes the connections of edges through `EdgeHandover`. The supervisor
 starts this process when the first one waits there, and `run` returns after SIGTERM.
 """

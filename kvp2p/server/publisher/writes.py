@@ -5,8 +5,9 @@ the leader checks conditions, expiry and quotas. But a stolen edge skips its own
 Keeps true
 * Keys, metadata, headers and the sizes of large values are valid, whatever an edge sends.
 * The address ranges and rates of a token hold, and the audit log names the edge.
-* I10: a write is sent once, and its deadline is never later than that of the edge.
-* I9: the chunks that edges have uploaded, and no write has used yet, are limited.
+* A write is sent once, and its deadline is never later than that of the edge. So it cannot enter
+  the log after the edge has given up [I10].
+* The chunks that edges have uploaded, and no write has used yet, are limited [I9].
 In and out: `Submit`, `StageChunk` and `EndUpload` in; one `Reply` for each of the first two out.
 """
 

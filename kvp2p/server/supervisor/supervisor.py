@@ -1,6 +1,10 @@
 """Starts and restarts the child processes of a node, and drains them when a signal stops the node.
 
-Decides: when a child is restarted, and in which order the children end.
+A crash or a hang of one process should not stop the others. So a supervisor forks them all, and
+does no other work. It restarts a child that has ended, with an exponential back-off. It detects
+a hang by the child's heartbeat. To *drain* is to stop gracefully: a child gets SIGTERM, and some
+time to finish its requests. `runtime/child_process.py` is the child's side of this.
+
 Keeps true:
 * A child that ends is restarted after 0.1 s. The delay doubles with each restart, up to 5 s. When a
   child has lived for 10 s, its next delay is 0.1 s again. The log names the signal or exit status.

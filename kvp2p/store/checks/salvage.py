@@ -1,9 +1,12 @@
-"""Salvage: remove the damaged records of a store, and make the rest consistent again.
+"""Salvage: removes the damaged records of a store, and makes the rest consistent again.
 
-A node does this at its start, in one transaction, after any process has reported damage. It needs
-no peer. Afterwards the repair (`core/member/gossip/repair.py`) fetches what is lost.
+One bad page should not cost a node its whole store. But if a damaged row were simply removed, its
+key would look deleted. So a salvage records a *lost range*: keys whose reads fail until the node
+has their rows again. A node salvages at its start, in one transaction, after any process has
+reported damage. It needs no peer for that. Afterwards the repair (`core/member/gossip/repair.py`)
+fetches the lost rows.
 
-Decides: what the loss of a record means.
+What the loss of each kind of record means:
 
     a row of a client    its key becomes a lost range. If the key is damaged too, so do all keys
                          between the intact rows beside it
@@ -19,7 +22,8 @@ Decides: what the loss of a record means.
     indexes and counts   they are derived again
     the node's own state the store is beyond repair, except for the values in `_REPLACEABLE`
 
-Keeps true: I12. Nothing is taken from a damaged record, except a key that matches its checksum.
+Keeps true: damage does not spread [I12]. Nothing is taken from a damaged record, except a key that
+matches its checksum.
 In and out: a store in; the number of removed records for each table out.
 """
 

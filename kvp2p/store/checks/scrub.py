@@ -1,10 +1,13 @@
-"""Checking a whole store for damage at a limited speed, while its node uses it.
+"""Scrubbing: reads a whole store at a limited speed to find damage, while its node uses it.
 
-Decides: how long a read transaction stays open, and how fast the file is read.
+A read notices a damaged record by its checksum. But damage in a record that is rarely read could go
+unnoticed for long. So a scrub reads every record, and checks that the tables agree with each other
+(`consistency.py`). It repairs nothing. If the damage needs a salvage, it reports that to the node.
+
 Keeps true
 * The check works in slices. Normally each slice has its own short transaction, because LMDB
   cannot reuse free pages while a transaction is open.
-* I9: the check reports at most SCRUB_DAMAGE_MAX damaged places, and only counts the others.
+* The check reports at most SCRUB_DAMAGE_MAX damaged places, and only counts the others [I9].
 * Once it finds a damaged record, the check only lists the damaged records. It can compare the
   tables again after a salvage.
 In and out: a directory in, `Damage` out. `python -m kvp2p.store.checks.scrub` runs the check in a

@@ -1,6 +1,10 @@
-"""The keys that encrypt the values of a store, and the encryption of a single value.
+"""Encryption at rest: the keys of a store, and the encryption of a single value.
 
-Decides: how values are encrypted, and the layout of an encrypted value.
+A stolen disk or backup must not reveal the values. The technique is envelope encryption. Values are
+encrypted under a random key of the store. That key is stored beside them in the *key ring*,
+encrypted with a master key that the operator provides. Each value is encrypted separately, so a
+reader decrypts only what it reads.
+
 Keeps true
 * A value that was damaged, or moved from another key or table, is an error and never other data:
   AES-256-GCM also authenticates the place of the value.

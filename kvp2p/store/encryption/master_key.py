@@ -198,7 +198,7 @@ def setting_of(directory: Path) -> str | None:
 
 
 def redacted(setting: str) -> str:
-    """Return a setting for error texts. A command is not shown, because it may have a password."""
+    """Return a setting for error texts. A command is left out, because it may have a password."""
     return "the command in kvp2p.toml" if setting.startswith("command:") else setting
 
 

@@ -1,6 +1,9 @@
 """Encrypts a whole store while its node uses it: for the first time, or again with a new key.
 
-Decides: the stages of this work, and what the store records about them.
+This is online key rotation. New writes use the new data key at once, while a pass over the tables
+encrypts the existing values in short transactions. Further stages then overwrite the old bytes that
+LMDB has left in the file. The store records the progress.
+
 Keeps true
 * A process can be killed at any moment. The store can then be read with the master key that
   `kvp2p.toml` names, and the same calls continue the work.

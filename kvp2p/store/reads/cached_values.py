@@ -2,8 +2,8 @@
 
 Decides: the bytes of an object, the name of its file in the cache, and the socket's messages.
 Keeps true
-* B5: the name of a file has the version of its row, so a cache is never stale.
-* B6: each chunk is authenticated before it is returned. A damaged file counts as a miss.
+* The name of a file has the version of its row, so a cache is never stale [B5].
+* Each chunk is authenticated before it is returned [B6]. A damaged file counts as a miss.
 * A hit needs no other process.
 * On an encrypted node, the key of each file depends on a secret.
 In and out: a row in, the chunks of its value out. Errors are ValueUnavailable. Nothing waits,

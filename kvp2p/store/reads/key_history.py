@@ -1,10 +1,10 @@
 """The versions of a key that a store still has, the keys at an earlier time, and deleted keys.
 
 Keeps true
-* I3: a large value is listed only when readers see it.
-* I7: the content of an expired value is never returned.
+* A large value is listed only when readers see it, that is when all its chunks are stored [I3].
+* The content of an expired value is never returned [I7].
 * An earlier state is exact, or it is refused. Values that have expired since are not part of it.
-* I9: the work for one key is limited.
+* The work for one key is limited, however many versions it has [I9].
 In and out: a read transaction and a key or a prefix in, rows out.
 """
 

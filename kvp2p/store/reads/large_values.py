@@ -1,7 +1,7 @@
 """Reads large values from their chunks.
 
 Keeps true
-* I12: readers never get a damaged chunk. The checksum of its record covers its id and its content.
+* Readers never get a damaged chunk [I12]. The checksum of its record covers its id and its content.
   The id is a hash of the content, but takes 20 to 100 times as long to compute. So it is checked
   only where a chunk enters the store, and by a scrub.
 In and out: rows that readers see and their read transaction in, values out. Damage raises

@@ -3,13 +3,13 @@
 Decides: which keys are on a page, and the cursor of the next page. The same code reads a node's
 file and the stores of the simulator.
 Keeps true
-* I7: a page has no tombstones and no expired rows, and a deleted namespace has no pages.
-* I3: if chunks of a row are missing, the page has the row that readers see instead, if there is
-  one.
-* C8: the cursor contains the last key of a full page, or the last key that was read for a page that
-  is not full. So a key that exists during the whole list is returned exactly once.
-* I9: a page reads a limited number of rows. So where many keys were deleted, a page may be short or
-  even empty, and still have a cursor.
+* A page has no tombstones and no expired rows, and a deleted namespace has no pages [I7].
+* If chunks of a row are missing, the page has the row that readers see instead, if there is
+  one [I3].
+* The cursor contains the last key of a full page, or the last key that was read for a page that is
+  not full. So a key that exists during the whole list is returned exactly once [C8].
+* A page reads a limited number of rows [I9]. So where many keys were deleted, a page may be short
+  or even empty, and still have a cursor.
 In and out: a read transaction and a cursor in; copies of the listed keys and their metadata out.
 """
 
@@ -173,7 +173,7 @@ def page_of(
     after = None if cursor is None else decode_cursor(namespace, cursor)
     if after is not None and after < prefix:
         after = None  # the cursor is before all keys with this prefix
-    require_namespace(transaction, namespace)  # [I7]
+    require_namespace(transaction, namespace)  # rows outlive a delete until the Purge [I7]
     keys: list[ListedKey] = []
     prefixes: list[bytes] = []
 

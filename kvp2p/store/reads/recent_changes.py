@@ -6,7 +6,7 @@ reads the log backwards. All namespaces share the log, and a Purge cuts it after
 Keeps true
 * An atomic write is one change, and no page ends within it.
 * The row before a write is exact, or it is marked as unknown. A write without its row is left out.
-* I9: a page reads a limited number of rows, so it may be empty.
+* A page reads a limited number of rows, so it may be empty [I9].
 In and out: a read transaction of a member and a version in, a page of changes out.
 """
 

@@ -1,12 +1,15 @@
 """`Replica` reads the store of a node, from a gateway or any other process on the node's machine.
 
-Users get it through `kvp2p/replica.py`, which has only the public calls.
-Decides: what readers see of a key and of a `Watch`, and which namespace a name means.
+A read should not cost a request to the node process, or fail while that process restarts. So each
+reader maps the node's LMDB file itself, and reads a snapshot of it. The file also has rows that
+readers must not get, so this module decides which row is visible for a key or a `Watch`. It also
+finds the namespace that a name means. Users get only its public calls, through `kvp2p/replica.py`.
+
 Keeps true
-* I7: tombstones, expired rows and rows of deleted or hidden namespaces are never visible.
-* I3: while chunks of a new row are missing, readers see the previous row of the key, with the
-  previous version and metadata. `arriving_values.py` decides on a key without one.
-* I12: a damaged or lost row raises StoreCorrupt. It never looks absent.
+* Tombstones, expired rows and rows of deleted or hidden namespaces are never visible [I7].
+* While chunks of a new row are missing, readers see the previous row of the key, with the previous
+  version and metadata [I3]. `arriving_values.py` decides on a key without one.
+* A damaged or lost row raises StoreCorrupt [I12]. It never looks absent.
 * After an upgrade to a format that this release would misread, each read raises StoreVersionError.
 * A read waits for the node only if its value is in a bucket, is only cached, or is arriving.
 In and out: namespaces and keys in, copies of the stored values out.

@@ -1,15 +1,19 @@
 """A watch of the keys with a prefix: first the keys that are there, then their changes.
 
-Decides: the order of changes and which event each one becomes, when a watcher gets `ready` and
-`reset`, and the text of its position.
+A program that keeps a copy of some keys must miss no change, also when it reconnects. So a watch is
+a change feed that begins with a snapshot. It notes the position of the log, lists the existing
+keys, and then reads the log and the expiry index from that position. It sends `ready` when it has
+caught up. The watcher gets its position as a text, with which it can resume at any node. If the
+log cannot continue from there, the watcher gets `reset`, and starts over.
+
 Keeps true
 * A watcher that applies all events has the keys of this node when it gets `ready`, and follows them
   from then on.
 * Events have `catching_up` until the watcher has the target of the node (`core/state/catch_up.py`).
   It keeps this target if the node sets the next one, so `caught_up` comes even if it always lags.
 * A watch by title starts over when another namespace has the title, and pauses while none has it.
-* I9. The existing keys are read in several short transactions. A key that changes meanwhile is left
-  out, and arrives as a change before `ready`.
+* The existing keys are read in several short transactions, so each step is limited [I9]. A key that
+  changes meanwhile is left out, and arrives as a change before `ready`.
 In and out: read transactions and the time in, groups of events out. The same code reads a node's
 file and the stores of the simulator.
 """
@@ -487,9 +491,10 @@ class ChangeReader:
 
     * Each write is reported once. It is `skipped` if the store lacks its row, or `withholds` it.
     * Only the store is read, and never the tail. So each reported write is committed [I5].
-    * I3. A large value is reported when readers see it. Later changes wait for it.
-    * I7. An expired value is never reported with its content.
-    * I9. One call reads a limited number of positions and bytes.
+    * A large value is reported when all its chunks are stored, so that readers see it [I3]. Later
+      changes wait for it.
+    * An expired value is never reported with its content [I7].
+    * One call reads a limited number of positions and bytes [I9].
 
     If a value lacks chunks, `must_wait` is called with its key. The reader passes over the value if
     the result is False. `progress` says why the last call of `read` has ended, and `waits_at` for

@@ -3,7 +3,7 @@
     position 20 → 0x00 ‖ size of its large values 8 ‖ the entry, encoded as in the tail
 
 Decides: this layout, and that an entry counts with the chunks that it keeps.
-Keeps true: I9. One call drops a limited number of entries.
+Keeps true: one call drops a limited number of entries, so its transaction stays short [I9].
 In and out: entries in and out. `core/state/archive_backlog.py` decides which ones are kept.
 """
 

@@ -1,7 +1,12 @@
 """The history: rows that newer writes of their keys have replaced.
 
-Decides: the layout of its tables, and that within a share, the rows that were replaced first are
-dropped first. `history_shares.py` decides which share drops rows.
+An undo, or a read of an earlier state, needs the old rows of a key. The history keeps them as an
+undo log with version chains: it stores rows in the order of their replacement, and each version
+leads to the row that it has replaced. A sparse index gives entry points into long chains.
+
+The history has a size limit. Each namespace has a *share* of it, and within a share, the rows that
+were replaced first are dropped first. `history_shares.py` decides which share drops rows.
+
 In and out: replaced rows in; the earlier rows of a key out, or its row at an earlier stamp.
 
     history        share ‖ place → links 1 ‖ row
@@ -25,9 +30,9 @@ Such a key is removed when its entry in `history` is dropped.
 Keeps true
 1. A row is in the index, or the next newer row of its key in the history links to it. For the
    newest row in the history, the link comes from the stored row of the key.
-2. I9. `links` is 0 for a row in the index. Otherwise it counts the rows since the last such row,
-   and stays below HISTORY_LINKS_MAX. So a search follows at most that many links.
-3. I9. A transaction that adds rows also drops old ones, so the history keeps its size limit.
+2. `links` is 0 for a row in the index. Otherwise it counts the rows since the last such row, and
+   stays below HISTORY_LINKS_MAX. So a search follows at most that many links [I9].
+3. A transaction that adds rows also drops old ones, so the history keeps its size limit [I9].
 4. Each row that was written after the stamp `start` of its namespace is stored or in the history,
    and links to the row that it has replaced. So a missing link means that the key had no row. The
    exception is a purged row that has expired and has replaced nothing.

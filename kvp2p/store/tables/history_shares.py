@@ -13,7 +13,7 @@ Keeps true
 * The sizes of all shares add up to `HistoryTotals.kept`. UNDIVIDED has the rest, and no record.
 * The history has each state of a namespace from the later of two stamps on: its own `start`, and
   that of `HistoryTotals`. Dropping a row raises the first, or the second if it was UNDIVIDED.
-* I9: a record is removed with the last row of a namespace that no longer exists.
+* The record of a deleted namespace is removed with its last row, so records do not pile up [I9].
 Source: Bertsekas and Gallager, *Data Networks* (1992), section 6.5.2.
 """
 

@@ -114,7 +114,10 @@ class AdminArchive(Handlers):
             return ArchiveJson(archive_status(view.transaction))
 
     async def stop(self, request: Request) -> Response:
-        """Stop the archive. Its objects stay, and so does the bucket's `keep_s` [B11]."""
+        """Stop the archive. Its objects stay.
+
+        The bucket's `keep_s` stays too, because a restore may still need the old values [B11].
+        """
         await write_rows(
             request,
             self._permissions.replica,

@@ -1,6 +1,8 @@
 """The leader, the members and the settings of the cluster: read them, and change them.
 
-Decides: which changes are rejected before anything is written.
+A handler checks the token, and answers a read from this node's store. It rejects an invalid change
+before anything is written.
+
 Keeps true: a change of the settings, and the removal of a member, is a write to the system
 namespace. It reaches every member like any other write. Admin commands about the leader go to the
 node process, which knows whether they are possible.

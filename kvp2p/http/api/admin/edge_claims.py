@@ -1,9 +1,10 @@
 """What the report of an edge shows to an administrator.
 
 Decides: the state of an edge that has reported, and which of its claims count.
-Keeps true: E9. A claim is compared with what the members know, and a text of the edge is quoted.
-Only an edge that trusts the present signing key has a lag and an upstream. E11: an edge is current
-only with the proof of `core/edges/arrival.py`.
+Keeps true: an edge is not trusted [E9]. So a claim is compared with what the members know, and a
+text of the edge is quoted. Only an edge that trusts the present signing key has a lag and an
+upstream. An edge is current only if its report proves that its readers see all writes
+(`core/edges/arrival.py`) [E11].
 In and out: a report and the facts of the cluster in; the fields of an `EdgeInfo` out.
 """
 

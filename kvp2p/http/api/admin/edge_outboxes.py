@@ -3,8 +3,9 @@
 Decides: when an outbox is unknown, why its writes wait or have failed, and until when they have
 arrived.
 Keeps true
-* An unknown outbox is never shown as empty: not for its edge, not in a sum, and not in a metric.
-* E9: the reasons of an edge are claims. They are quoted, and only known codes become labels.
+* An unknown outbox is never reported as empty: not for its edge, not in a sum, and not in a metric.
+* An edge is not trusted, so its reasons are only claims [E9]. They are quoted, and only known codes
+  become labels.
 In and out: reports in; fields of `EdgeInfo` and `EdgeTotals`, and samples out.
 """
 

@@ -3,7 +3,8 @@
 Decides: when a list waits for new reports. `edge_claims.py` judges each report.
 Keeps true:
 * An edge without a recent report has no lag and no upstream: they are unknown.
-* E11: no edge is current unless the leader confirms that this node has all writes that have ended.
+* No edge is current unless the leader confirms that this node has all writes that have ended.
+  Otherwise both could lack the same writes [E11].
 * Members are asked only for a request, or by the leader when an edge may be due to be forgotten.
   Requests that arrive together share the answers. Without edges, no member is asked.
 * An edge is not forgotten while its site may queue, or its last report has queued writes.
@@ -262,7 +263,7 @@ class EdgeSurvey:
 def _unseen_in_epoch(
     txn: ReadTransaction, directory: Directory, reported: Container[str]
 ) -> set[str]:
-    """Return the edges that may queue writes, and have shown no sign of life in a new epoch.
+    """Return the edges that may queue writes, and have given no sign of life in a new epoch.
 
     An edge with a later signing key ends each handshake before it names itself. Members lose the
     reports at a restart, so a row that was written in this epoch counts as a sign too.

@@ -2,7 +2,7 @@
 
 Decides: which edges the answer names. `schema/status/releases.py` says when the version may rise.
 Keeps true
-* I13. The version never falls: the write has a condition on the row that was read.
+* The version never falls: the write has a condition on the row that was read [I13].
 * A member may go back between its answer and the write. It then stops before it applies the write
   (`core/state/apply.py`), and continues when it has the new release again.
 """

@@ -4,8 +4,9 @@ Decides: which rows are conflicts. Those are the rows whose keys this epoch has 
 fork, or may have. No clock decides that, and nothing here writes a key. All rows of a namespace to
 which a site may queue writes are conflicts too, because its edges send the lost ones again.
 Keeps true:
-* I9. A request returns one slice of the journal. A client repeats it until `more` is false.
-* I11. The value of a system row never leaves the node. It may be a key of the cluster.
+* The journal may be large, so a request returns one slice of it [I9]. A client repeats it until
+  `more` is false.
+* The value of a system row never leaves the node, because it may be a key of the cluster [I11].
 * An export sees every acknowledged write of this epoch, and removes nothing.
 """
 

@@ -3,11 +3,11 @@
 Decides: which requests may be sent on to another member, and by which way.
 Keeps true:
 * The status and the traffic of a member come over the links. If they bring no answer, this node
-  tries the data port, because the member may run a release that is too old, or be cut off.
+  tries the data port, because the member's links may be cut off, or refused because of its release.
 * Members that do not answer delay the status of the cluster by 4 s in total.
 * At its data port, a member gets the token of the request and checks it. This node lends no rights.
 * The token goes only to the advertised address of a member.
-* A change is sent once, and only after the node at that address has shown the member's id. If no
+* A change is sent once, and only after the node at that address has reported the member's id. If no
   answer comes, the response says that the outcome is unknown [I10].
 In and out: requests of an admin of the cluster in; questions and HTTP requests to members out.
 """

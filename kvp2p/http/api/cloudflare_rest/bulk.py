@@ -10,7 +10,7 @@ Keeps true:
   have the same key, the last one counts.
 * If the rows of a request have at most WRITE_BYTES_MAX together, and no value is over 32 KiB, the
   request is stored as one write: either all items are stored, or none.
-* I9. The bodies of all requests share a limited memory. The operations of a small body count
+* The bodies of all requests share a limited memory [I9]. The operations of a small body count
   towards it. A large body has only the operations of its next writes in memory. While a body is
   parsed, other tasks run every few milliseconds.
 * The RequestError for an invalid item contains the number of the item.
@@ -396,7 +396,7 @@ def split_array(body: bytes | bytearray, begin: int = 0) -> Iterator[ItemRange |
 
     * The array is valid JSON if each of its items is valid JSON. So a caller that parses all items
       has checked the whole array.
-    * I9. No Python object is created for the whole array.
+    * No Python object is created for the whole array, which would take too much memory [I9].
     * The time is linear in the length of the body, even if the body is invalid.
     """
     begin = begin or _first_item_at(body)

@@ -97,7 +97,7 @@ class Call:
         operations: Sequence[Operation],
         operation: str = "",
     ) -> Outcome:
-        """Send a write once [I10]. Raises CloudflareError unless it was acknowledged.
+        """Send a write, without retries [I10]. Raises CloudflareError unless it was acknowledged.
 
         The text of the error begins with `operation`, for example `create namespace`.
         """

@@ -64,5 +64,5 @@ def internal_error_response(request: Request) -> Response:
 
 
 def translate_outcome(outcome: Outcome, operation: str) -> CloudflareError:
-    """Return the CloudflareError for a write that was not acknowledged [I10]."""
+    """Return the CloudflareError for a write that was refused or has an unknown outcome."""
     return translate_error(failure_of(outcome), operation)

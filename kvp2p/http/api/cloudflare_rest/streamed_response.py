@@ -1,9 +1,9 @@
 """Responses that are read from the store while they are sent: large values, and bulk gets.
 
 Keeps true:
-* I3. The whole response comes from one transaction. If the response cannot be completed, the
+* The whole response comes from one transaction [I3]. If the response cannot be completed, the
   connection is closed, so that the client notices that a part is missing.
-* I9. Each response holds one chunk in memory, and keeps its transaction open for a limited time.
+* Each response holds one chunk in memory, and keeps its transaction open for a limited time [I9].
 * The stream is always closed.
 """
 

@@ -335,7 +335,7 @@ def _policy_as_json(
     """Return the policy for some permissions of a token.
 
     Cloudflare has no permission group for writing alone. So a token that may write but not read is
-    shown with the group that permits both.
+    listed with the group that permits both.
     """
     groups = [group_id for group_id, (_, granted) in _GROUPS.items() if granted <= {*permissions}]
     if Permission.ADMIN in permissions:

@@ -4,8 +4,9 @@ A request may have 100 MB, which is far more than one write. `http/write_groups.
 operations into writes, and this module sends them in order. A value over 32 KiB is sent chunk by
 chunk (`http/uploads.py`), so that no message is large [I9].
 
-Each write is sent once [I10]. When a write of a request has failed, or the client has disconnected,
-the rest of the request is not sent. At most two writes are under way by then.
+Each write is sent once, because a second one could replace a newer value [I10]. When a write of a
+request has failed, or the client has disconnected, the rest of the request is not sent. At most two
+writes are under way by then.
 """
 
 from collections import deque

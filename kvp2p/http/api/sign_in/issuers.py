@@ -4,7 +4,7 @@ Decides: when a member asks an issuer, and for how long it uses the answer.
 Keeps true:
 * Each request goes to an address that a rule or its issuer names.
 * No key is used for longer than ISSUER_KEYS_SECONDS_MAX after the issuer has listed it.
-* I9. Callers need no token, so they can cause only one discovery in _PAUSE_S for each issuer. Only
+* Callers need no token, so they can cause only one discovery in _PAUSE_S for each issuer [I9]. Only
   a few of them wait long for one issuer, so one that hangs delays no other. Codes have slots of
   their own, of which one address may have half.
 * A code goes only to the issuer that it came from, if issuers name themselves (RFC 9207, 2022).

@@ -3,9 +3,9 @@
 A client may send faster than the gateway can answer, or never read its responses. So a connection
 applies backpressure: it stops reading until its queues have shrunk, and TCP then stops the client.
 
-Keeps true: [I9] the socket is not read while too many requests or responses wait, or while the node
-accepts no more of a large value. A framing error or a slow client ends the connection; other errors
-do not.
+Keeps true: the socket is not read while too many requests or responses wait, or while the node
+accepts no more of a large value [I9]. A framing error or a slow client ends the connection; other
+errors do not.
 In and out: bytes come from the `ClientPoll` and go to the `RequestParser`, requests from there to
 the `Pipeline`. A connection has no task of its own. `response_sender.py` starts one only when the
 client reads slowly or a response is long.

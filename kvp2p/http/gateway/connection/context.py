@@ -160,7 +160,7 @@ class ClientPoll:
     """Reads from the sockets of all clients of one gateway.
 
     In a round, each connection that has sent something is read once. So a busy client does not
-    delay the others. [I9] A connection that is not watched is not read.
+    delay the others. A connection that is not watched is not read, so TCP stops its client [I9].
 
     One epoll instance watches all sockets, and one task serves them. With a task for each
     connection, a third of the processor time of a GET was spent in trio, waiting for the socket

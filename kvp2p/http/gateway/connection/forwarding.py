@@ -3,10 +3,10 @@
 Keeps true:
 * Each request has its own connection to the api process. It is closed when the client leaves, so
   the api process stops a bulk write.
-* I9. A request holds about _HELD_BYTES_MAX in each direction, and their number is limited: for
-  administration, for the REST API, and for each token. Without a valid token, each address counts
-  as one. So neither a client nor an api process that hangs can use up what others need.
-* I10. The gateway answers a change with an error only if the api process has received none of it.
+* A request holds about _HELD_BYTES_MAX in each direction, and their number is limited: for
+  administration, for the REST API, and for each token [I9]. Without a valid token, each address
+  counts as one. So neither a client nor an api process that hangs can use up what others need.
+* The gateway answers a change with an error only if the api process has received none of it [I10].
   Otherwise the client's connection ends without a response: the outcome is unknown.
 """
 

@@ -3,7 +3,7 @@
 Decides: whether the connection is encrypted. TLS connections begin with another byte than HTTP.
 Also how a client is refused when the gateway has too many connections.
 Keeps true: because of TLS, a plain connection needs four more system calls, once, when its first
-bytes arrive. [I9] Clients whose TLS handshake is slow count as connections.
+bytes arrive. Clients whose TLS handshake is slow count as connections [I9].
 """
 
 import socket
@@ -117,7 +117,7 @@ class RefusedClients:
     """The clients that connect while the gateway has `connections_max` connections.
 
     Each gets its refusal when its request has arrived, because an EventSource needs a different
-    refusal than other clients. [I9] The number of waiting clients and their time are limited.
+    refusal than other clients. The number of waiting clients and their time are limited [I9].
     """
 
     def __init__(self, context: ConnectionContext) -> None:

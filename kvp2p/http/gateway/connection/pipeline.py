@@ -11,8 +11,9 @@ Keeps true:
   writes. Consecutive writes of keys do not wait for each other: the leader applies them in order.
   But all requests that follow a large value, or a value for the bucket, wait until it is written.
   Otherwise the leader could apply a later small write first.
-* I9. The requests without a response and the unsent responses are limited.
-* I10. If the client leaves, a submitted write continues, and its outcome is dropped. A large value
+* The requests without a response and the unsent responses are limited, so a client that does not
+  read cannot fill the memory [I9].
+* If the client leaves, a submitted write continues, and its outcome is dropped [I10]. A large value
   that is not submitted yet is written only if it never has to wait for large values of other
   clients.
 * A watch is the last request of its connection. The connection ends with its response.

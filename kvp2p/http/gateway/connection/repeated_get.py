@@ -8,8 +8,8 @@ Keeps true:
 * Anything unusual, and every error, is left to the general path. Nothing was counted by then.
 * Only what follows from the port, the bytes of a request and the system rows is kept. The client's
   address, the prefixes and the rates are checked for each request.
-* I9. The kept GETs are limited, and each one was permitted. When they are dropped, a client pays
-  with one request on the general path.
+* The number of kept GETs is limited [I9], and each one was permitted. When they are dropped, a
+  client pays with one request on the general path.
 In and out: `remember` gets the GETs that the general path has answered. `answer` gets the bytes
 that an idle connection has received.
 """

@@ -2,8 +2,8 @@
 
 Decides: when bytes are passed to the kernel, and when a client reads too slowly.
 Keeps true: bytes leave in the order in which they were added. While a download or a stream is sent,
-nothing is added. [I9] The pipeline answers no request while `waiting_bytes` is
-HTTP_RESPONSE_BUFFER_BYTES_MAX or more. A download or a stream counts as that many bytes, so no
+nothing is added. The pipeline answers no request while `waiting_bytes` is
+HTTP_RESPONSE_BUFFER_BYTES_MAX or more [I9]. A download or a stream counts as that many bytes, so no
 further request is answered before it ends.
 In and out: `flush` sends all ready bytes in one call, and the first step of a download with them. A
 task sends the rest, and lets other tasks run after each step.

@@ -2,8 +2,8 @@
 
 Decides: which requests wait before they start. It uses measured time, and knows no handler.
 Keeps true:
-* I9. In one step of the `StepQueue`, the slow requests of a token on one route take at most
-  HTTP_SLOW_STEP_SECONDS, plus the time of one request. The number of its connections does not
+* In one step of the `StepQueue`, the slow requests of a token on one route take at most
+  HTTP_SLOW_STEP_SECONDS, plus the time of one request [I9]. The number of its connections does not
   matter.
 * A waiting request has not started. So it keeps its order, and its token is checked afterwards.
 In and out: a `Pipeline` asks for the queue of each request, and opens one after a slow request.

@@ -2,7 +2,7 @@
 
 Decides: the variant and the reason, as flagd does.
 Keeps true:
-* I9. The compiled flags have a limited size. A flag that was deleted or replaced is dropped.
+* The compiled flags have a limited size [I9]. A flag that was deleted or replaced is dropped.
 * No answer contains a part of a rule, not even an error.
 In and out: the value of a key and a context in; the JSON of OFREP out. `rules.py` runs the rules.
 Source: flagd's *Flag Definitions*; `tests/http/flags/test_flagd_core.py` compares the answers.

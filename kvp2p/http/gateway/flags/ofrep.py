@@ -8,7 +8,7 @@ Keeps true:
 * Only a namespace of flags is served. So the permission `evaluate` reveals no other values.
 * All flags of a response come from one transaction. Its ETag is the hash of its body.
 * An event has a version, but no key and no value.
-* I9. A token has one long evaluation of all flags at a time, and other requests run meanwhile.
+* A token has one long evaluation of all flags at a time, and other requests run meanwhile [I9].
 In and out: exchanges in; their responses are returned, or set later. Raises one of REFUSALS.
 Source: *OpenFeature Remote Evaluation Protocol* 0.3.0. The reason DEFAULT is flagd's.
 """

@@ -1,7 +1,7 @@
 """The operators of rules that need only the values of their arguments.
 
-Keeps true: [I9] the caller has paid a step for each argument. An operator pays for all further work
-before it does it. No result is NaN.
+Keeps true: an evaluation stays within its budget of steps [I9]. The caller has paid a step for each
+argument. An operator pays for all further work before it does it. No result is NaN.
 In and out: values in (`rule_values.py`); a value out. Raises RuleFailed.
 Source: jsonlogic.com, and flagd's *Custom Operations*. Where they leave a case open, the result is
 that of `@openfeature/flagd-core`.

@@ -2,7 +2,7 @@
 
 Decides: how a value becomes a number or a text. Values behave as in JavaScript: each
 number is a float, and a text consists of UTF-16 code units. So an emoji has two characters.
-Keeps true: [I9] work that grows with the size of a value is paid from the budget before it is done.
+Keeps true: work that grows with the size of a value is paid from the budget before it is done [I9].
 In and out: JSON in; None, bool, float, str, list and dict out. Raises RuleFailed.
 Source: ECMA-262 (2024), sections 7.1.4 *ToNumber* and 7.1.17 *ToString*.
 """

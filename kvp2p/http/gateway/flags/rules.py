@@ -1,9 +1,9 @@
 """Compiles and runs the rule of a flag: conditions, loops, and reads of the context.
 
 Keeps true:
-* I9. Compiling evaluates nothing. Its time and memory grow linearly with the size of the rule.
-* I9. Outside of loops, each part of a rule runs at most once. So a rule pays a step for each of its
-  parts when it starts, and a loop pays for the parts of its body before each item.
+* Compiling evaluates nothing. Its time and memory grow linearly with the size of the rule [I9].
+* Outside of loops, each part of a rule runs at most once [I9]. So a rule pays a step for each of
+  its parts when it starts, and a loop pays for the parts of its body before each item.
 In and out: a rule that `core/flags.py` has checked in; a `Rule` out. Raises RuleFailed.
 Source: as for `operators.py`.
 

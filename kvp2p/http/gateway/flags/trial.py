@@ -3,7 +3,7 @@
 Keeps true:
 * The flag gets the check of a write, and the evaluator of OFREP. Nothing is stored or cached.
 * Only a token that may write the key can make a node compile a rule. Others may be public.
-* I9. A trial is a costly request, so other requests run first.
+* A trial is a costly request, so other requests run first [I9].
 In and out: an exchange in; its response is returned, or set later. Raises one of REFUSALS.
 """
 

@@ -5,11 +5,11 @@ The leader accepts or refuses a write as a whole. So the keys first share as few
 is divided and sent again, until each refused key is alone. This is known as group testing.
 
 Keeps true:
-* I10. A key is sent again only after a refusal. All writes of a batch have one deadline, so a
+* A key is sent again only after a refusal [I10]. All writes of a batch have one deadline, so a
   client that has lost its connection waits no longer than for a single write.
 * All keys go to one namespace. A title is looked up once, after the node has caught up with the
   leader, and the writes name only the id.
-* I9. A batch has no more open writes than a connection may have. Each token has a share of the
+* A batch has no more open writes than a connection may have [I9]. Each token has a share of the
   memory for open batches, and each key counts as a request for its rate.
 In and out: a request in. Its response is set when each key has its outcome.
 """

@@ -1,8 +1,8 @@
 """Answers `?changes`: the latest writes to a namespace, the newest first.
 
 Decides: the JSON of a change. A token learns the author only if it may write all listed keys of it.
-Keeps true: no key outside the prefix is named. I7: a page has no content of a value, and no
-metadata from before the horizon of its token.
+Keeps true: no key outside the prefix is named. A page has no content of a value, so it cannot
+reveal an expired one [I7]. It has no metadata from before the horizon of its token.
 The functions raise RequestError and StoreError.
 """
 

@@ -2,7 +2,7 @@
 
 Keeps true: reads work without the node process. A read asks the node only when it must wait for its
 KV-Min-Version, or is linearizable (`read_router.py`).
-[I9] A list reads a limited number of rows (`store/reads/listing.py`).
+A list reads a limited number of rows (`store/reads/listing.py`) [I9].
 The handlers raise RequestError and StoreError.
 """
 

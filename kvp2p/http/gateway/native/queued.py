@@ -1,6 +1,7 @@
 """A write with `Prefer: respond-async` at an edge: its entry for the outbox, and its 202.
 
-Keeps true: E6. The entry has the id of the caller's token, and never its text.
+Keeps true: the entry has the id of the caller's token, and never its text. Only the edge checks
+this token, so its disk need not have the secret [E6].
 Source: RFC 7240 (2014), section 4.1.
 """
 

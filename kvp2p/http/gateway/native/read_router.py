@@ -288,7 +288,7 @@ def _version_lost(version: Version) -> RequestError:
 class KeyWaits:
     """The reads of one gateway that wait until their key changes: the header KV-Wait.
 
-    [I9] Each connection has at most one waiting read, for at most KEY_WAIT_SECONDS_MAX. It ends
+    Each connection has at most one waiting read, for at most KEY_WAIT_SECONDS_MAX [I9]. It ends
     early when its client leaves or the gateway stops.
     """
 

@@ -5,8 +5,8 @@ position in the log, as a consumer is in Kafka. One task reads the log after eac
 sends the events. The watchers that have caught up share one read.
 
 Keeps true:
-* I9. No events are read for a client that has not accepted the previous ones. They stay in the log,
-  and the client gets them at its own pace.
+* No events are read for a client that has not accepted the previous ones [I9]. They stay in the
+  log, and the client gets them at its own pace.
 * The token and the title of a watcher are checked in the transaction that its events are read from.
 * A resumed watch gets no value from before the horizon of its token (`earlier_values.py`).
 * A watcher that is new, slow or waits for a large value reads the log by itself. So it delays no
@@ -92,7 +92,7 @@ _FAILED: Final = RequestError(
 _PARAMETERS: Final = frozenset(
     {b"watch", b"prefix", b"values", b"after", b"lastEventId", b"skip_existing"}
 )
-# A preference, because older nodes must ignore it. They would reject a parameter.
+# Preferences, because a node ignores an unknown one. It would reject an unknown parameter.
 _AWAITED_PREFIX: Final = re.compile(rb'(?:^|,)[ \t]*await-prefix="?([^\s",;]*)', re.IGNORECASE)
 _NOT_BEFORE: Final = re.compile(rb'(?:^|,)[ \t]*not-before="?(\w+)\.([\w-]+)', re.IGNORECASE)
 _MARKS: Final = re.compile(rb"(?:^|,)[ \t]*marks[ \t]*(?:$|[,;])", re.IGNORECASE)

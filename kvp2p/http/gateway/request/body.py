@@ -1,7 +1,7 @@
 """The body of a request while it arrives.
 
 Decides: whether a body is kept in memory, uploaded to the node in chunks, forwarded or dropped.
-Keeps true: [I9] the bodies that this process holds fit into its `BodyMemory`. A body is kept only
+Keeps true: the bodies that this process holds fit into its `BodyMemory` [I9]. A body is kept only
 if its token has the necessary permission, so clients without a token cannot use up this memory.
 A token has a share of it.
 Each is held in one piece: a list of parts took twenty times the memory when the parts were tiny.

@@ -1,7 +1,7 @@
 """Splits the bytes of a connection into requests.
 
 Decides: where a request ends, and which requests are rejected because of their head or framing.
-Keeps true: [I9] target, headers, chunk extensions and trailers are limited while they arrive. After
+Keeps true: target, headers, chunk extensions and trailers are limited while they arrive [I9]. After
 a framing error, no further bytes of the connection are parsed as requests.
 In and out: `feed(bytes)` in. Requests go to a `RequestQueue` in their order.
 Source: RFC 9112 (2022).

@@ -2,12 +2,12 @@
 
 Decides: what a download holds while it waits for its client, and for how long.
 Keeps true:
-* I3. A download never mixes two values. It has the list of chunks of one row, and a chunk's id or
+* A download never mixes two values [I3]. It has the list of chunks of one row, and a chunk's id or
   its cipher allows only one content. If a chunk cannot be read, the connection is reset.
-* I9. At first a download from the store holds the transaction of its row, so that the value cannot
-  go away. After a while it releases that, and reads each chunk by its id. So a slow client costs a
-  socket, but no reader slot and no pages of the store. Few downloads keep a chunk in memory.
-* I12. Each chunk is checked right before it is sent.
+* At first a download from the store holds the transaction of its row, so that the value cannot go
+  away. After a while it releases that, and reads each chunk by its id. So a slow client costs a
+  socket, but no reader slot and no pages of the store [I9]. Few downloads keep a chunk in memory.
+* Each chunk is checked right before it is sent, so no client gets damaged bytes [I12].
 * A view of the store's pages is dropped before its transaction ends. The kernel copies the bytes
   during the call that sends them. With `sendfile` it could read a page after LMDB has reused it.
 In and out: a row in. `connection/response_sender.py` takes the bytes with `unsent` and `advance`.

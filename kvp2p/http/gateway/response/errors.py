@@ -1,7 +1,8 @@
 """Turns errors and the outcomes of writes into responses, in the protocol of the request.
 
 Keeps true:
-* I10. A write that may have been applied gets 504, and no other request does.
+* A write that may have been applied gets 504, and no other request does. So a client can tell an
+  unknown outcome from a refusal [I10].
 * For a Worker, a 404 or a 410 means that the key has no value: it receives null. So a missing
   namespace and a lost version are 400. Error texts are in the reason phrase, in ASCII: workerd
   drops other texts. `KV-Applied` shows that an error is from a node, and not from a proxy.

@@ -1,8 +1,8 @@
 """The GET of a key, for all protocols: from a namespace and a key to the bytes of the response.
 
 Decides: which values are downloads: all that are not in their row. Very long lists are streams.
-Keeps true: a damaged value is not sent, and its key is logged. [B7] A value that cannot be fetched
-is 503, unless its key has changed.
+Keeps true: a damaged value is not sent, and its key is logged. A value that cannot be fetched is
+503, unless its key has changed. A 404 would wrongly say that the key is absent [B7].
 """
 
 from binascii import hexlify

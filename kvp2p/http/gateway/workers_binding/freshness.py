@@ -2,7 +2,7 @@
 
 Decides: a node that lags by less than `cacheTtl` answers from its own store. A node that lags more
 asks the leader once. If that fails, it answers from its own store with `CF-Cache-Status: STALE`.
-Keeps true: [I9] a response of the leader is held in memory, so it is limited to RESPONSE_BYTES_MAX.
+Keeps true: a response of the leader is held in memory, so it is limited to RESPONSE_BYTES_MAX [I9].
 Reads work without the leader: after a failure, no read asks the leader again within REST_SECONDS.
 In and out: the lag comes from the node process. The request goes to the leader's data port, in the
 same protocol.
