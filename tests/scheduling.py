@@ -36,7 +36,7 @@ def group_of(test: str) -> str:
     return test if folder in FOLDERS_OF_ALL_PROCESSES else file
 
 
-class SharedClusterScheduling(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
+class SharedClusterScheduling(LoadScopeScheduling):
     """Run all tests of a group in one process."""
 
     def _split_scope(self, nodeid: str) -> str:

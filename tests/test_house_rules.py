@@ -339,7 +339,7 @@ def test_name_that_is_too_short(path: str, text: str) -> Iterator[str]:
 
 
 # The name begins with `test_`, but this is not a test.
-test_name_that_is_too_short.__test__ = False  # type: ignore[attr-defined]
+test_name_that_is_too_short.__test__ = False
 
 
 def own_nodes(function: ast.AsyncFunctionDef) -> Iterator[ast.AST]:

@@ -95,7 +95,7 @@ def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: st
     with pytest.raises(ValueError, match="line breaks"):
         client.put(space, "k", "v", if_version="a\r\nb: c")
     with pytest.raises(TypeError):
-        client.put(space, "k", 5)  # type: ignore[arg-type]
+        client.put(space, "k", 5)
     assert list(client.list(space)) == []
 
 

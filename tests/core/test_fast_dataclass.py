@@ -23,7 +23,7 @@ def test_fast_dataclasses_are_compared_and_hashed_by_their_fields() -> None:
 
 def test_fast_dataclass_has_only_its_declared_fields() -> None:
     with pytest.raises(AttributeError):
-        Request(1, None).upto = 7  # type: ignore[attr-defined]
+        Request(1, None).upto = 7
     match Request(1, None, 5):
         case Request(snapshot, _, parts):
             assert (snapshot, parts) == (1, 5)

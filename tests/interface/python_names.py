@@ -46,7 +46,7 @@ def python() -> Facts:
         ]
         facts.add(name, values=bases)
         if name.rpartition(".")[2] in _CREATED:
-            _add_function(facts, kind.__init__, name, "constructor")  # type: ignore[misc]
+            _add_function(facts, kind.__init__, name, "constructor")
         for attribute, annotation in _attributes_of(kind):
             if not attribute.startswith("_") and attribute not in _NOT_PUBLIC:
                 _add_type(facts, annotation, "returns", name, attribute)

@@ -202,7 +202,7 @@ def test_printed_configuration_reads_back_to_the_same(tmp_path: Path) -> None:
 def test_configuration_cannot_be_changed(tmp_path: Path) -> None:
     config = NodeConfig(directory=tmp_path)
     with pytest.raises(FrozenInstanceError):
-        config.gateways = 3  # type: ignore[misc]
+        config.gateways = 3
     with pytest.raises(ConfigError, match="gateways"):
         replace(config, gateways=-1)
     with pytest.raises(ConfigError, match="directory must be absolute"):

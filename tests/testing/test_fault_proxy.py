@@ -355,7 +355,7 @@ async def test_reset_of_both_directions_ends_both_sides_at_once() -> None:
             pair.there.reset()
             assert await is_reset(far)
             assert await is_reset(near)
-            await until(lambda pair=pair: not pair.there.connections)  # type: ignore[misc]
+            await until(lambda pair=pair: not pair.there.connections)
 
 
 async def test_dial_to_a_node_that_is_down_is_reset() -> None:

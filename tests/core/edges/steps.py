@@ -157,7 +157,7 @@ def part_bytes(edge: EdgeNode) -> int:
 
 def change_slice(_: Node, message: EdgeMessage) -> EdgeMessage:
     is_data = isinstance(message, Slice) and message.data
-    return structs.replace(message, data=bytes(len(message.data))) if is_data else message  # type: ignore[union-attr]
+    return structs.replace(message, data=bytes(len(message.data))) if is_data else message
 
 
 def upload(edge: EdgeNode, contents: list[bytes]) -> list[int]:

@@ -451,7 +451,7 @@ def test_each_member_must_show_the_version_unless_it_is_removed() -> None:
 def test_member_that_may_lack_writes_does_not_say_yes() -> None:
     world, judge = World(), ArrivalJudge()
     awaited = Awaited(MENU, world.put(b"k"))
-    page = structs.replace(Waiter(world).answers()[0].page, shown=Shown(upto=awaited.version))  # type: ignore[type-var]
+    page = structs.replace(Waiter(world).answers()[0].page, shown=Shown(upto=awaited.version))
     with world.store.read() as txn:
         judge.update(txn)
         own = MemberContacts(txn.identity.node, "member", page)

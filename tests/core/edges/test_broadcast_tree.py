@@ -134,7 +134,7 @@ def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
 def test_edge_leaves_an_upstream_that_says_it_lacks_its_deltas() -> None:
     world = World()
     root, other = world.add_site(2)
-    other.handle(events.Arrived(other.machine.state.upstream.number, Lacks()))  # type: ignore[union-attr]
+    other.handle(events.Arrived(other.machine.state.upstream.number, Lacks()))
     assert other.upstream is None
     world.put(b"k")
     world.run_until(other.has_same_rows, 2)
@@ -298,7 +298,7 @@ def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one(uplink
     current, behind = sorted(world.members, key=lambda member: bool(member.machine.sessions))
     behind.store = world.store.copy()
     behind.handle(events.MemberClock(START_MS, behind_since_ms=world.now().mono_ns // MS))
-    root.machine.tree.advance = lambda: None  # type: ignore[method-assign]  # it never leaves
+    root.machine.tree.advance = lambda: None
     world.cut([second], [behind])
     world.put(b"missed")
     world.put(b"later")

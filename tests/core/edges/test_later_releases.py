@@ -287,7 +287,7 @@ def test_edge_that_goes_back_starts_with_documents_that_it_cannot_read(
     edge.start()
     assert edge.value(b"before")
     assert (edge.machine.state.certificate is None) == is_certificate_later
-    assert not list(edge.machine.tree.kept.after(bytes(20)))  # type: ignore[arg-type]
+    assert not list(edge.machine.tree.kept.after(bytes(20)))
     world.put(b"after")
     world.run_until(edge.has_same_rows)
     assert edge.machine.state.counters.snapshots == 0

@@ -289,7 +289,7 @@ def test_edges_take_a_snapshot_when_their_member_has_taken_one() -> None:
     assert (edge.value(b"k"), late.value(b"k")) == (None, None)
     assert edge.lag_ms() > 9_000
     with world.store.write() as txn:
-        txn.set_uncovered(bytes(20))  # type: ignore[arg-type]
+        txn.set_uncovered(bytes(20))
     trim_log(world)
     world.run_until(lambda: edge.has_same_rows() and late.has_same_rows())
 

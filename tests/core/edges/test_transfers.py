@@ -320,8 +320,8 @@ def test_relay_passes_on_no_rows_while_it_may_lack_a_revocation() -> None:
     world.cut([other], world.members)
     other.received.clear()
     world.put(b"k", b"not yet")
-    other.send(other.link_to(relay), SliceRequest((MENU, b"large"), listed[12:44], 0))  # type: ignore[arg-type]
-    other.send(other.link_to(relay), PartRequest(None, bytes(20)))  # type: ignore[arg-type]
+    other.send(other.link_to(relay), SliceRequest((MENU, b"large"), listed[12:44], 0))
+    other.send(other.link_to(relay), PartRequest(None, bytes(20)))
     world.run(0.3)
     assert any(b"not yet" in push.signed for push in relay.got(Push))
     assert not any(b"not yet" in encode(message) for message in other.received)

@@ -187,11 +187,11 @@ class MemberNode(Node):
         if not self.is_up:
             return
         with self.store.read() as txn:
-            effects = self.machine.handle(event, self.world.now(), txn)  # type: ignore[arg-type]
+            effects = self.machine.handle(event, self.world.now(), txn)
         for effect in effects:
             self.perform(effect)
             if isinstance(effect, events.Submit | StageChunk):
-                self.world.schedule.after(MS, lambda effect=effect: self._submit(effect))  # type: ignore[misc]
+                self.world.schedule.after(MS, lambda effect=effect: self._submit(effect))
             elif isinstance(effect, EndUpload):
                 self.ended_uploads.append(effect.upload)
         self.wake_at(self.machine.wake_at_ns)
@@ -251,7 +251,7 @@ class EdgeNode(Node):
         if not self.is_up:
             return
         reads = []
-        for effect in self.machine.handle(event, self._now()):  # type: ignore[arg-type]
+        for effect in self.machine.handle(event, self._now()):
             self.perform(effect)
             if isinstance(effect, events.Dial):
                 self.world.dial(self, effect)
@@ -386,7 +386,7 @@ class World:
 
     def wake_members(self) -> None:
         for member in self.members:
-            self.schedule.after(0, lambda member=member: member.handle(events.Wake()))  # type: ignore[misc]
+            self.schedule.after(0, lambda member=member: member.handle(events.Wake()))
 
     def judge(self, *operations: Operation) -> Outcome:
         with self.store.write() as txn:
@@ -424,7 +424,7 @@ class World:
             "expires_at": 0,
             "created_ms": 0,
         }
-        key, value = encode_token(Token(hashed, hashed.hex()[:16], text, **(fields | changes)))  # type: ignore[arg-type]
+        key, value = encode_token(Token(hashed, hashed.hex()[:16], text, **(fields | changes)))
         self.write(Put(SYSTEM_NAMESPACE, key, value, expires_in=row_life_s))
         return key
 

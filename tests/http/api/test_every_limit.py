@@ -111,7 +111,7 @@ async def test_every_route_counts_its_request(short_tmp_path: Path) -> None:
         token, rules = add(rest, "limited", requests_per_second=1), rest.gateway._rules
         for number, example in enumerate(limited_routes(rest), 1):
             for token_rules in (rules, rest.api.endpoints.guard._policy.rules):
-                token_rules._clock_ns = lambda now=NOW_NS + number * SECOND_NS: now  # type: ignore[misc]
+                token_rules._clock_ns = lambda now=NOW_NS + number * SECOND_NS: now
             assert (await example.send(rest, token))[0].status_code != 429, str(example)
             after = [
                 await example.send(rest, token) for example in (Example("GET", "/v1"), REVOCATION)

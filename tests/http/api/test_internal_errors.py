@@ -47,7 +47,7 @@ async def error_of(directory: Path, method: str, path: str, node: FaultyNode) ->
         certificate = PortCertificate(client_port_context(), HttpSettings(), replica)
         audit = AuditLog(AuditSettings(), directory, "n1")
         config = NodeConfig(directory=Path("/n1"))
-        api = Api(replica, node, config, certificate, audit, SharedRates())  # type: ignore[arg-type]
+        api = Api(replica, node, config, certificate, audit, SharedRates())
         application = api.application()
         transport = httpx.ASGITransport(application, raise_app_exceptions=False)
         headers = {"Authorization": f"Bearer {created.admin_token}"}

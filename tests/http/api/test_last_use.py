@@ -167,7 +167,7 @@ async def test_only_lasting_tokens_and_rules_that_are_in_use_count_as_expiring(
             await trio.lowlevel.checkpoint()
             return json.dumps({"name": "n1"} if what == "status" else {}).encode()
 
-        days.rest.api._node.query = query  # type: ignore[method-assign,assignment]
+        days.rest.api._node.query = query
         assert {token.name for token in expiring(0)} == {"ci", "soon", "late"}
         assert [token.name for token in expiring(4)] == ["late"]
         assert expiring(TOKEN_IN_USE_DAYS + 1) == []

@@ -39,7 +39,7 @@ async def test_read_gets_503_after_a_wait_and_the_value_if_it_arrives_meanwhile(
     polls: list[bool] = []
 
     def is_pending(*arguments: object) -> bool:
-        polls.append(arriving_values.is_pending(*arguments))  # type: ignore[arg-type]
+        polls.append(arriving_values.is_pending(*arguments))
         return polls[-1]
 
     async def bring_chunk() -> None:

@@ -65,7 +65,7 @@ async def test_value_comes_back_with_metadata_and_expiry(short_tmp_path: Path) -
             int(line.split()[1]) for line in lines if line.startswith(b"CF-Expiration")
         )
         (submitted,) = r.node.submitted
-        assert submitted.operations[0].expires_in == 60  # type: ignore[union-attr]
+        assert submitted.operations[0].expires_in == 60
         assert 60 <= expiration - r.writer.wall_ms // 1_000 <= 61
 
 

@@ -103,7 +103,7 @@ def test_setting_decides_who_may_use_plain_http(plain_http: str, allowed: str | 
     certificate = PortCertificate(
         client_settings(),
         HttpSettings(plain_http=plain_http),
-        None,  # type: ignore[arg-type]  # not used
+        None,
     )
     found = [address for address in addresses if certificate.allows_plain((address, 8787))]
     assert found == (addresses if allowed is None else allowed.split())
@@ -171,7 +171,7 @@ def test_certificate_is_read_again_when_its_permissions_change(
     certificate.write_text(issued().chain)
     key.write_text(PRIVATE_KEY)
     settings = HttpSettings(certificate_file=str(certificate), key_file=str(key))
-    port = PortCertificate(client_settings(), settings, None)  # type: ignore[arg-type]  # not used
+    port = PortCertificate(client_settings(), settings, None)
 
     def refuse(*_: object) -> NoReturn:
         raise ConfigError("Permission denied")

@@ -314,7 +314,7 @@ async def test_many_long_lists_let_other_reads_pass_and_count_as_downloads(
         async with unread(r, [b""] * 16) as wires:
             await until(lambda: r.gateway.context.counters.connections_open == 17)
             for wire in wires:
-                wire.stream.socket._sock.send(ask)  # type: ignore[attr-defined]  # all at once
+                wire.stream.socket._sock.send(ask)
             await until(lambda: responses.get((b"GET", b"200")))
             assert (await other.ask(request("GET", "/v1/words/none", token=READER))).status == 404
             assert refusals(r) < 14, "the read has waited for all lists"

@@ -287,7 +287,7 @@ async def test_ranges_over_tls_are_right_wherever_the_download_must_wait(
         if is_encrypted:
             encrypt_all(r.writer.store, make_master(short_tmp_path))
         tls = trio.SSLStream(await narrow_stream(r), client_settings(), server_hostname="localhost")
-        async with Wire(tls) as wire:  # type: ignore[arg-type]
+        async with Wire(tls) as wire:
             for _ in range(4):
                 first, last = random.randrange(MIB), len(VALUE) - random.randrange(1, MIB)
                 ranged = {"Range": f"bytes={first}-{last}"}

@@ -191,7 +191,7 @@ async def test_links_are_dialled_from_the_configured_address() -> None:
             async with running(a := Node("a", settings=MeshSettings(dial_from=address))):
                 seen = len(callers)
                 a.mesh.connect(None, url)
-                await until(lambda seen=seen: len(callers) > seen)  # type: ignore[misc]
+                await until(lambda seen=seen: len(callers) > seen)
         nursery.cancel_scope.cancel()
     assert callers[0] == "127.0.0.77"
     assert callers[-1] == "127.0.0.1"
@@ -385,7 +385,7 @@ async def test_invalid_urls_are_ignored() -> None:
 async def test_node_with_a_wrong_key_or_cluster_is_refused_and_both_nodes_log_why(
     changes: dict[str, bytes], reason: str, name: str
 ) -> None:
-    a, refused_node = Node("a"), Node(name, **changes)  # type: ignore[arg-type]
+    a, refused_node = Node("a"), Node(name, **changes)
     with structlog.testing.capture_logs() as logs:
         async with running(a, refused_node):
             refused_node.mesh.connect(None, a.url)

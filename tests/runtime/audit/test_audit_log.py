@@ -383,4 +383,4 @@ def test_invalid_destination_is_rejected(text: str) -> None:
 )
 def test_invalid_settings_are_rejected(settings: dict[str, object]) -> None:
     with pytest.raises(ConfigError, match=f"{next(iter(settings))} must be"):
-        AuditSettings(**settings)  # type: ignore[arg-type]
+        AuditSettings(**settings)

@@ -130,7 +130,7 @@ def test_encoding_an_invalid_message_raises_a_local_error(
 
 def test_operations_have_the_fields_of_the_mesh() -> None:
     (message,) = LocalDecoder().feed(packet([2, 1, 1, WRITE, 0, []]))
-    assert message.operations == (DeleteNamespace(NamespaceId(bytes(16))),)  # type: ignore[union-attr]
+    assert message.operations == (DeleteNamespace(NamespaceId(bytes(16))),)
 
 
 def test_edge_accepts_the_text_of_only_one_token() -> None:

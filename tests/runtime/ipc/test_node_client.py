@@ -571,7 +571,7 @@ async def test_client_reconnects_after_invalid_bytes(short_tmp_path: Path) -> No
                 await stream.send_all(nonsense)
                 await stream.receive_some(1)
 
-    node._serve = serve  # type: ignore[method-assign]
+    node._serve = serve
     async with node.serving(), running_client(node.path) as client:
         await until(lambda: client.readiness.ready)
         assert await client.submit(a_put(), 5_000) == ACKED

@@ -97,7 +97,7 @@ class RemovedEdgeIsFed(EdgeHost):
 
     def start(self) -> None:
         super().start()
-        self.machine.links.on_signed_rows = lambda clock_ms, rows: None  # type: ignore[method-assign]
+        self.machine.links.on_signed_rows = lambda clock_ms, rows: None
 
 
 class LagFromStart(EdgeHost):
@@ -128,7 +128,7 @@ class UnstoredDeltasCountAsShown(EdgeHost):
     def start(self) -> None:
         super().start()
         shown = self.machine.shown
-        self.machine.shown = lambda: structs.replace(shown(), upto=self._accepted)  # type: ignore[method-assign]
+        self.machine.shown = lambda: structs.replace(shown(), upto=self._accepted)
 
     def _handle(self, event: EdgeEvent) -> list[EdgeEffect]:
         self._accepted = max(self._accepted, self.machine.state.head)
@@ -185,7 +185,7 @@ class LeavingNamespaceIsSent(PublisherHost):
         return super()._handle(event)
 
 
-class _FirstTitles(dict):  # type: ignore[type-arg]
+class _FirstTitles(dict):
     def __setitem__(self, key: bytes, value: object) -> None:
         self.setdefault(key, value)
 

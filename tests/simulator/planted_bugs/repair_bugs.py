@@ -35,4 +35,4 @@ class OnePeerIsAMajority(Host):
         if isinstance(event, Start):
             assert isinstance(self.machine, MemberMachine), "the process has started"
             hashes = self.machine.repair.hashes
-            hashes.majority = lambda: max(hashes.offsets.values(), default=None)  # type: ignore[method-assign]
+            hashes.majority = lambda: max(hashes.offsets.values(), default=None)

@@ -73,7 +73,7 @@ class _Order(Random):
 
     _stopped: list[trio.lowlevel.Task] = []  # noqa: RUF012  it is replaced, never changed
 
-    def shuffle(self, batch: list[trio.lowlevel.Task]) -> None:  # type: ignore[override]  # trio calls nothing else
+    def shuffle(self, batch: list[trio.lowlevel.Task]) -> None:
         tasks = self._stopped + batch
         self._stopped = [task for task in tasks if _is_stopped(task)]
         batch[:] = [task for task in tasks if not _is_stopped(task)] if self._stopped else tasks

@@ -41,7 +41,7 @@ def run_scrub(
         on_found=found.append,
         on_progress=progress.append,
         sleep=pauses.append,
-        **options,  # type: ignore[arg-type]
+        **options,
     )
     return done, found, progress, pauses
 

@@ -115,7 +115,7 @@ def test_key_may_be_a_subclass_of_str(node: Node) -> None:
     for _ in range(2):
         assert node.replica.get(Name("things"), Name("key")) == b"value of key"
         with pytest.raises(TypeError):
-            node.replica.get("things", 5)  # type: ignore[arg-type]
+            node.replica.get("things", 5)
 
 
 def test_get_returns_the_latest_committed_value(node: Node) -> None:
@@ -389,7 +389,7 @@ def test_invalid_cursor_limit_or_prefix_is_rejected(node: Node) -> None:
     ]
     for arguments, code in refused:
         with pytest.raises(RequestError) as caught:
-            node.replica.list("things", **arguments)  # type: ignore[arg-type]
+            node.replica.list("things", **arguments)
         assert caught.value.code == code
 
 

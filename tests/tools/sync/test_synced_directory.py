@@ -40,7 +40,7 @@ def directory_at(path: Path, *, is_in_place: bool) -> SyncedDirectory:
 
 def fill(new: NewState, files: Files) -> None:
     for name, value in files.items():
-        new.add(name, "", lambda write, value=value: write(value))  # type: ignore[misc]
+        new.add(name, "", lambda write, value=value: write(value))
 
 
 def switch(

@@ -141,7 +141,7 @@ class Waiters:
     ) -> bool:
         member = publisher.member
         for awaited in query.awaited:
-            publisher.later(0, lambda awaited=awaited: publisher.deliver(awaited))  # type: ignore[misc]
+            publisher.later(0, lambda awaited=awaited: publisher.deliver(awaited))
         with member.disk.store.read() as txn:
             page = page_of(
                 publisher.machine.contacts,
