@@ -93,14 +93,20 @@ def test_dry_run_of_a_restore_checks_the_backup_and_leaves_no_node(
     assert [*temporary.iterdir(), *tmp_path.glob("again")] == []
 
 
-def test_restore_needs_a_directory_and_an_archive_has_no_dry_run(kvp2p: Run) -> None:
-    for arguments, advice in (
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
         (["n1.backup"], "DIR is missing"),
         (["file:///archive"], "an archive needs a DIR"),
         (["file:///archive", "n1", "--dry-run"], "kvp2p archive verify"),
-    ):
-        result = kvp2p("restore", *arguments)
-        assert (result.status, advice in result.err) == (2, True)
+    ],
+    ids=repr,
+)
+def test_restore_needs_a_directory_and_an_archive_has_no_dry_run(
+    arguments: Any, advice: str, kvp2p: Run
+) -> None:
+    result = kvp2p("restore", *arguments)
+    assert (result.status, advice in result.err) == (2, True)
 
 
 def test_restore_of_a_member_explains_that_it_catches_up_first(

@@ -138,18 +138,28 @@ def test_put_prints_the_version_and_sends_metadata_and_conditions(kvp2p: Run, no
     }
 
 
-def test_missing_keys_namespaces_and_tokens_exit_with_1(kvp2p: Run) -> None:
-    for command in (
+@pytest.mark.parametrize(
+    "command",
+    [
         ["get", "settings", "nothing"],
         ["get", "nowhere", "k"],
         ["list", "nowhere"],
         ["put", "nowhere", "k", "v"],
         ["token", "revoke", "2" * 16],
-    ):
-        result = kvp2p(*command)
-        assert result.status == 1, command
-        assert result.out == b""
-        assert result.err.startswith("kvp2p: ")
+    ],
+    ids=[
+        "['get', 'settings', 'nothing']",
+        "['get', 'nowhere', 'k']",
+        "['list', 'nowhere']",
+        "['put', 'nowhere', 'k', 'v']",
+        "['token', 'revoke', '2' * 16]",
+    ],
+)
+def test_missing_keys_namespaces_and_tokens_exit_with_1(command: Any, kvp2p: Run) -> None:
+    result = kvp2p(*command)
+    assert result.status == 1, command
+    assert result.out == b""
+    assert result.err.startswith("kvp2p: ")
 
 
 @pytest.mark.parametrize(
@@ -274,12 +284,14 @@ def test_advertised_address_is_preferred_because_the_given_one_may_be_a_load_bal
     assert url_of(session, silent) == silent.data_url
 
 
-def test_missing_token_is_reported_with_advice(kvp2p: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("command", [["get", "settings", "k"], ["status"]], ids=repr)
+def test_missing_token_is_reported_with_advice(
+    command: Any, kvp2p: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("KVP2P_TOKEN")
-    for command in (["get", "settings", "k"], ["status"]):
-        result = kvp2p(*command)
-        assert result.status == 3
-        assert "KVP2P_TOKEN" in result.err
+    result = kvp2p(*command)
+    assert result.status == 3
+    assert "KVP2P_TOKEN" in result.err
 
 
 def test_options_work_before_and_after_the_command(

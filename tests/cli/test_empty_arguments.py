@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
@@ -24,16 +25,16 @@ def lines_with_an_empty_argument() -> Iterator[tuple[str, ...]]:
                 yield (*words, parameter.opts[0], "")
 
 
+@pytest.mark.parametrize("prefix", [["--prefix", ""], ["--prefix="]], ids=repr)
 def test_import_with_an_empty_prefix_deletes_nothing(
-    kvp2p: Run, node: FakeNode, tmp_path: Path
+    prefix: Any, kvp2p: Run, node: FakeNode, tmp_path: Path
 ) -> None:
     node.values[b"theme"] = (b"dark", None)
     file = tmp_path / "keys.json"
     file.write_text("[]")
-    for prefix in (["--prefix", ""], ["--prefix="]):
-        result = kvp2p("import", "settings", str(file), "--replace", *prefix, "--yes")
-        assert (result.status, node.writes()) == (2, [])
-        assert "'--prefix' must not be empty" in result.err
+    result = kvp2p("import", "settings", str(file), "--replace", *prefix, "--yes")
+    assert (result.status, node.writes()) == (2, [])
+    assert "'--prefix' must not be empty" in result.err
 
 
 def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:

@@ -175,17 +175,21 @@ def test_interrupted_import_starts_no_more_writes(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("status", [200, 500, 502, 503, 504])
-def test_error_page_of_a_proxy_leaves_a_token_write_unknown(
-    kvp2p: Run, node: Node, status: int
-) -> None:
-    node.page = (status, b"<html>Bad Gateway</html>")
-    for arguments in (
+@pytest.mark.parametrize(
+    "arguments",
+    [
         ("token", "create", "web", "-p", "read"),
         ("token", "revoke", "3f2a9c0d11e84b57"),
-    ):
-        result = kvp2p(*arguments)
-        assert (result.status, result.out) == (4, b"")
-        assert f"answered {status}, but not like a kvp2p node" in result.err
+    ],
+    ids=repr,
+)
+def test_error_page_of_a_proxy_leaves_a_token_write_unknown(
+    arguments: Any, kvp2p: Run, node: Node, status: int
+) -> None:
+    node.page = (status, b"<html>Bad Gateway</html>")
+    result = kvp2p(*arguments)
+    assert (result.status, result.out) == (4, b"")
+    assert f"answered {status}, but not like a kvp2p node" in result.err
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])

@@ -219,8 +219,10 @@ def test_serve_and_config_offer_no_clock_offset(kvp2p: Run, tmp_path: Path) -> N
     assert "No such option" in kvp2p("serve", "--dir", str(tmp_path), "--clock-offset-ms=0").err
 
 
-def test_serve_and_config_of_a_missing_directory_recommend_init(kvp2p: Run, tmp_path: Path) -> None:
-    for command in ("serve", "config"):
-        result = kvp2p(command, "--dir", str(tmp_path / "nothing"))
-        assert result.status == 2
-        assert "kvp2p init" in result.err
+@pytest.mark.parametrize("command", ["serve", "config"])
+def test_serve_and_config_of_a_missing_directory_recommend_init(
+    command: str, kvp2p: Run, tmp_path: Path
+) -> None:
+    result = kvp2p(command, "--dir", str(tmp_path / "nothing"))
+    assert result.status == 2
+    assert "kvp2p init" in result.err

@@ -192,12 +192,12 @@ def test_node_whose_token_cannot_be_printed_is_not_created(kvp2p: Run, tmp_path:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_lost_remarks_do_not_change_the_exit_code(kvp2p: Run) -> None:
-    for stderr in (full_disk, closed_pipe, bad_descriptor):
-        with descriptor_replaced(2, stderr()):
-            assert kvp2p("import", "settings", "-", stdin=b"[]").status == 0
-        with descriptor_replaced(2, stderr()):
-            assert kvp2p("no-such-command").status == 2
+@pytest.mark.parametrize("stderr", [full_disk, closed_pipe, bad_descriptor])
+def test_lost_remarks_do_not_change_the_exit_code(stderr: Any, kvp2p: Run) -> None:
+    with descriptor_replaced(2, stderr()):
+        assert kvp2p("import", "settings", "-", stdin=b"[]").status == 0
+    with descriptor_replaced(2, stderr()):
+        assert kvp2p("no-such-command").status == 2
 
 
 def test_full_non_blocking_pipe_delays_the_output(kvp2p: Run, node: Node) -> None:

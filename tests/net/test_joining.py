@@ -238,14 +238,14 @@ def test_join_without_an_answer_ends_after_its_wait_and_has_not_used_the_token()
         trio.run(_join, token, node_id("b"), b"key", clock=clock)
 
 
-def test_token_survives_as_text() -> None:
-    for address in ("10.0.0.1:8789", "[::1]:1", "n1.example:443"):
-        token = JoinToken(address, bytes(range(32)), bytes(range(200, 232)))
-        assert parse_join_token(token.text) == token
-        assert parse_join_token(f" {token.text}\n") == token
-        assert not token.text.startswith("-")
-        for_edges = token._replace(is_for_edges=True)
-        assert parse_join_token(for_edges.text) == for_edges
+@pytest.mark.parametrize("address", ["10.0.0.1:8789", "[::1]:1", "n1.example:443"])
+def test_token_survives_as_text(address: str) -> None:
+    token = JoinToken(address, bytes(range(32)), bytes(range(200, 232)))
+    assert parse_join_token(token.text) == token
+    assert parse_join_token(f" {token.text}\n") == token
+    assert not token.text.startswith("-")
+    for_edges = token._replace(is_for_edges=True)
+    assert parse_join_token(for_edges.text) == for_edges
 
 
 @pytest.mark.parametrize(

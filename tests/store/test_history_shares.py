@@ -182,16 +182,16 @@ def test_pull_that_skips_rows_of_a_busy_namespace_shortens_only_its_history() ->
 
 
 @pytest.mark.parametrize(("busy", "other"), [(0, 0), (200, 0), (200, 10), (200, 200), (30, 60)])
+@pytest.mark.parametrize(("excess", "can_be_undone"), [(0, True), (2, False)])
 def test_change_that_fits_the_room_can_be_undone_and_a_larger_one_cannot(
-    busy: int, other: int
+    excess: int, can_be_undone: bool, busy: int, other: int
 ) -> None:
-    for excess, can_be_undone in ((0, True), (2, False)):
-        log = new_log()
-        before = overwrite(log, SPACE, 20)
-        overwrite(log, BUSY, busy + 1)
-        overwrite(log, OTHER, other + 1)
-        overwrite(log, SPACE, room_of(log, SPACE) // 1_000 + excess)
-        assert (values_at(log.store, SPACE, before) is not None) == can_be_undone
+    log = new_log()
+    before = overwrite(log, SPACE, 20)
+    overwrite(log, BUSY, busy + 1)
+    overwrite(log, OTHER, other + 1)
+    overwrite(log, SPACE, room_of(log, SPACE) // 1_000 + excess)
+    assert (values_at(log.store, SPACE, before) is not None) == can_be_undone
 
 
 def test_room_is_not_too_large_if_only_some_shares_are_read(

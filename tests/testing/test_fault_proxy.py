@@ -346,16 +346,16 @@ async def test_reset_ends_one_side_at_once_and_the_other_when_it_sends() -> None
         assert await receive(far, 9) == b"a new one"
 
 
-async def test_reset_of_both_directions_ends_both_sides_at_once() -> None:
-    for pause in (0, 0.02):
-        async with running() as pair:
-            near, far = await pair.connect()
-            pair.back.reset()
-            await trio.sleep(pause)
-            pair.there.reset()
-            assert await is_reset(far)
-            assert await is_reset(near)
-            await until(lambda pair=pair: not pair.there.connections)
+@pytest.mark.parametrize("pause", [0, 0.02])
+async def test_reset_of_both_directions_ends_both_sides_at_once(pause: float) -> None:
+    async with running() as pair:
+        near, far = await pair.connect()
+        pair.back.reset()
+        await trio.sleep(pause)
+        pair.there.reset()
+        assert await is_reset(far)
+        assert await is_reset(near)
+        await until(lambda pair=pair: not pair.there.connections)
 
 
 async def test_dial_to_a_node_that_is_down_is_reset() -> None:

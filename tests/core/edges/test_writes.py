@@ -379,15 +379,17 @@ def test_linearizable_reads_share_a_request_that_begins_after_them() -> None:
     assert len(world.member.submitted) == 2
 
 
-def test_token_of_a_later_release_reaches_an_edge_whole_and_cannot_write_if_critical() -> None:
+@pytest.mark.parametrize(("name", "code"), [("note?", ""), ("hours", "upgrade_required")])
+def test_token_of_a_later_release_reaches_an_edge_whole_and_cannot_write_if_critical(
+    name: str, code: str
+) -> None:
     world, edge = writable()
-    for name, code in (("note?", ""), ("hours", "upgrade_required")):
-        key = world.add_token(name, MENU, SECRETS, unknown=((name, "1"),))
-        assert edge.outcome(edge.write(PUT, token=name.encode())).code == code
-        world.run(1)
-        with edge.store.read() as txn:
-            token = decode_token(key, row_body(txn.row(SYSTEM_NAMESPACE, key) or b""))
-        assert (token.namespaces, token.unknown) == (frozenset({MENU}), ((name, "1"),))
+    key = world.add_token(name, MENU, SECRETS, unknown=((name, "1"),))
+    assert edge.outcome(edge.write(PUT, token=name.encode())).code == code
+    world.run(1)
+    with edge.store.read() as txn:
+        token = decode_token(key, row_body(txn.row(SYSTEM_NAMESPACE, key) or b""))
+    assert (token.namespaces, token.unknown) == (frozenset({MENU}), ((name, "1"),))
 
 
 def test_namespace_with_a_critical_field_takes_no_writes_but_still_reaches_an_edge() -> None:

@@ -1,5 +1,7 @@
 """The leader judges writes against its store and its tail: conditions, versions and namespaces."""
 
+from typing import Any
+
 import pytest
 from msgspec import structs
 
@@ -204,12 +206,16 @@ def test_first_of_two_renames_to_one_title_wins() -> None:
     assert [outcome.code for outcome in outcomes] == ["", "title_taken"]
 
 
-def test_missing_or_invalid_namespace_cannot_be_renamed() -> None:
+@pytest.mark.parametrize(
+    "namespace",
+    [SPACE, OTHER, SYSTEM_NAMESPACE, NamespaceId(b"N" * 16)],
+    ids=["SPACE", "OTHER", "SYSTEM_NAMESPACE", "NamespaceId(b'N' * 16)"],
+)
+def test_missing_or_invalid_namespace_cannot_be_renamed(namespace: Any) -> None:
     log = Log()
     log.outcome(put(system_rows.namespace_key(OTHER), b"not JSON"))
     log.outcome(DeleteNamespace(SPACE))
-    for namespace in (SPACE, OTHER, SYSTEM_NAMESPACE, NamespaceId(b"N" * 16)):
-        assert log.outcome(RenameNamespace(namespace, "u")).code == "namespace_not_found"
+    assert log.outcome(RenameNamespace(namespace, "u")).code == "namespace_not_found"
 
 
 def test_rename_is_refused_beside_other_operations() -> None:

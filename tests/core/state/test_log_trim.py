@@ -1,5 +1,7 @@
 """Trimming the log: old and surplus positions are removed, unless a voter still lacks them."""
 
+from typing import Any
+
 import pytest
 
 from kvp2p.core.data.log_entry import EXPIRY_KEY_BYTES, LogEntry, Purge
@@ -152,13 +154,15 @@ def test_trim_waits_for_the_first_digest_of_a_connected_voter() -> None:
     assert positions(a) == before
 
 
-def test_log_keeps_nothing_for_an_absent_or_unbootstrapped_voter() -> None:
-    for digest in (None, digest_of(bootstrapped=False)):
-        a, _ = replica()
-        if digest is not None:
-            a.connect_peer("b", digest)
-        a.cluster.pass_ms(2 * SETTINGS.log_age_ms)
-        assert positions(a) == 0
+@pytest.mark.parametrize(
+    "digest", [None, digest_of(bootstrapped=False)], ids=["None", "digest_of(bootstrapped=False)"]
+)
+def test_log_keeps_nothing_for_an_absent_or_unbootstrapped_voter(digest: Any) -> None:
+    a, _ = replica()
+    if digest is not None:
+        a.connect_peer("b", digest)
+    a.cluster.pass_ms(2 * SETTINGS.log_age_ms)
+    assert positions(a) == 0
 
 
 def test_log_keeps_nothing_for_members_that_are_not_voters() -> None:

@@ -308,7 +308,11 @@ def test_snapshot_part_with_the_largest_row_fits_into_one_message() -> None:
     assert unpack(pack([encode_message(part)])) == [part]
 
 
-def test_credit_and_pings_are_small() -> None:
+@pytest.mark.parametrize(
+    "message",
+    [Ping(1 << 20), Pong(1 << 20, 1 << 62), Credit(Lane.DATA, 1 << 20)],
+    ids=["Ping(1 << 20)", "Pong(1 << 20, 1 << 62)", "Credit(Lane.DATA, 1 << 20)"],
+)
+def test_credit_and_pings_are_small(message: Any) -> None:
     # An idle node of a cluster with 100 nodes may send at most 1 KB of control messages a second.
-    for message in (Ping(1 << 20), Pong(1 << 20, 1 << 62), Credit(Lane.DATA, 1 << 20)):
-        assert len(pack([encode_message(message)])) <= 18
+    assert len(pack([encode_message(message)])) <= 18

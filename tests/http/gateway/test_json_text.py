@@ -104,9 +104,11 @@ def test_invalid_json_is_rejected_by_both_checks(text: bytes) -> None:
     ],
     ids=lambda value: repr(value)[:20],
 )
-def test_deeply_nested_json_is_checked(inner: bytes, is_valid: bool) -> None:
-    for begin, end in ((b"[", b"]"), (b'{"a":[', b"]}")):
-        assert is_json(begin * DEEP + inner + end * DEEP) is is_valid
+@pytest.mark.parametrize(("begin", "end"), [(b"[", b"]"), (b'{"a":[', b"]}")])
+def test_deeply_nested_json_is_checked(
+    begin: bytes, end: bytes, inner: bytes, is_valid: bool
+) -> None:
+    assert is_json(begin * DEEP + inner + end * DEEP) is is_valid
 
 
 def test_parser_rejects_more_levels_than_the_stack_holds() -> None:

@@ -197,13 +197,13 @@ def test_next_write_starts_when_a_waiting_one_leaves_the_queue() -> None:
     assert (queue.active_bytes, started) == (0, ["large"])
 
 
-def test_gateways_of_a_node_share_the_limit_of_large_writes() -> None:
-    for gateways in (1, 2, 3, 8):
-        assert (
-            gateways * active_bytes_max(gateways)
-            <= HTTP_LARGE_WRITE_BYTES_MAX
-            < gateways * (active_bytes_max(gateways) + 1)
-        )
+@pytest.mark.parametrize("gateways", [1, 2, 3, 8])
+def test_gateways_of_a_node_share_the_limit_of_large_writes(gateways: int) -> None:
+    assert (
+        gateways * active_bytes_max(gateways)
+        <= HTTP_LARGE_WRITE_BYTES_MAX
+        < gateways * (active_bytes_max(gateways) + 1)
+    )
 
 
 async def answer(r: Rig, write: SubmitWrite, outcome: Outcome) -> None:

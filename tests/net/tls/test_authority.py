@@ -106,15 +106,15 @@ def test_certificate_of_another_authority_is_recognised() -> None:
         assert not is_issued_by(certificate, first_of(authority.certificate), time.time())
 
 
-def test_public_key_is_found_in_certificates_of_all_sizes() -> None:
+@pytest.mark.parametrize("count", [1, 3, 5, 9, 200])
+def test_public_key_is_found_in_certificates_of_all_sizes(count: int) -> None:
     expected = public_key_of(PRIVATE_KEY)
     authority = create_authority(CLUSTER, KEY, 0, names=["*.example"])
-    for count in (1, 3, 5, 9, 200):
-        names = [f"n{number}.example" for number in range(count)]
-        certificate = first_of(issue(authority, KEY, NODE, PRIVATE_KEY, names, time.time()).chain)
-        assert public_key_in(certificate) == expected
-        loaded = x509.load_der_x509_certificate(certificate).public_key()
-        assert loaded.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) == expected
+    names = [f"n{number}.example" for number in range(count)]
+    certificate = first_of(issue(authority, KEY, NODE, PRIVATE_KEY, names, time.time()).chain)
+    assert public_key_in(certificate) == expected
+    loaded = x509.load_der_x509_certificate(certificate).public_key()
+    assert loaded.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) == expected
 
 
 def test_private_key_of_the_authority_needs_the_key_of_the_cluster() -> None:

@@ -11,6 +11,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 import structlog
@@ -352,15 +353,17 @@ def test_blocked_pipe_does_not_delay_requests(
     os.close(writer)
 
 
-def test_settings_decide_which_operations_on_keys_are_logged(tmp_path: Path) -> None:
-    for keys, logged in (("none", set()), ("writes", {PUT_KEY}), ("all", {GET_KEY, PUT_KEY})):
-        with opened(tmp_path, keys=keys) as log:
-            assert {
-                operation for operation in (GET_KEY, PUT_KEY) if log.may_log(operation)
-            } == logged
-            assert log.may_log(CREATE_NAMESPACE, 201)
-            assert not log.may_log(LIST_TOKENS, 200)
-            assert log.may_log(LIST_TOKENS, 403)
+@pytest.mark.parametrize(
+    ("keys", "logged"), [("none", set()), ("writes", {PUT_KEY}), ("all", {GET_KEY, PUT_KEY})]
+)
+def test_settings_decide_which_operations_on_keys_are_logged(
+    keys: str, logged: Any, tmp_path: Path
+) -> None:
+    with opened(tmp_path, keys=keys) as log:
+        assert {operation for operation in (GET_KEY, PUT_KEY) if log.may_log(operation)} == logged
+        assert log.may_log(CREATE_NAMESPACE, 201)
+        assert not log.may_log(LIST_TOKENS, 200)
+        assert log.may_log(LIST_TOKENS, 403)
 
 
 def test_outcomes_distinguish_unknown_from_refused() -> None:

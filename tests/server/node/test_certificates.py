@@ -136,11 +136,11 @@ def test_new_member_trusts_only_the_newest_authority(first: Created, tmp_path: P
             assert len(context.get_ca_certs()) == count
 
 
-def test_damaged_admission_admits_nobody(first: Created) -> None:
-    for value in (b"", b"{}", b'{"key":""}', b'{"key":5}', b'{"key":"xy"}', b"[]"):
-        put(first, admitted_key(OTHER), value)
-        with opened(first) as certificates:
-            assert incoming(certificates, OTHER, shown(OTHER)) is Refusal.NOT_ADMITTED
+@pytest.mark.parametrize("value", [b"", b"{}", b'{"key":""}', b'{"key":5}', b'{"key":"xy"}', b"[]"])
+def test_damaged_admission_admits_nobody(value: bytes, first: Created) -> None:
+    put(first, admitted_key(OTHER), value)
+    with opened(first) as certificates:
+        assert incoming(certificates, OTHER, shown(OTHER)) is Refusal.NOT_ADMITTED
 
 
 def test_certificate_is_renewed_when_half_of_its_time_is_over(first: Created) -> None:

@@ -4,6 +4,7 @@ import os
 from collections import Counter
 from dataclasses import replace
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -178,20 +179,26 @@ def test_row_from_a_clock_that_a_later_leader_has_ignored_has_no_known_time() ->
         past(log.store, log.put(b"other"))
 
 
-def test_value_that_has_only_moved_to_the_bucket_or_back_is_not_changed() -> None:
+@pytest.mark.parametrize(
+    ("value", "row"),
+    [
+        (b"short", value_row(1, b"short")),
+        (bytes(300), chunked_row(1, bytes(300))),
+    ],
+    ids=["b'short'", "bytes(300)"],
+)
+def test_value_that_has_only_moved_to_the_bucket_or_back_is_not_changed(
+    value: Any, row: Any
+) -> None:
     def in_object(value: bytes, metadata: bytes | None = None) -> bytes:
         body = chunk_list(value) + b"\x01" + os.urandom(52)
         return encode_row(Kind.OBJECT, body, metadata, 0, version(9))
 
-    for value, row in (
-        (b"short", value_row(1, b"short")),
-        (bytes(300), chunked_row(1, bytes(300))),
-    ):
-        for local in (row, in_object(value)):
-            assert not PastKey(b"k", local, in_object(value)).is_changed
-            assert not PastKey(b"k", in_object(value), local).is_changed
-            assert PastKey(b"k", local, in_object(value + b"!")).is_changed
-            assert PastKey(b"k", local, in_object(value, b"1")).is_changed
+    for local in (row, in_object(value)):
+        assert not PastKey(b"k", local, in_object(value)).is_changed
+        assert not PastKey(b"k", in_object(value), local).is_changed
+        assert PastKey(b"k", local, in_object(value + b"!")).is_changed
+        assert PastKey(b"k", local, in_object(value, b"1")).is_changed
 
 
 def test_deleted_key_is_found_after_its_purge_unless_its_value_has_expired() -> None:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -164,14 +165,26 @@ def test_empty_or_too_long_key_is_rejected(node: Node) -> None:
         node.replica.get("things", "key")
 
 
-def test_unknown_namespace_is_rejected(node: Node) -> None:
-    for namespace in ("nothing", "ef" * 16, b"e" * 16, "", b"", "00" * 16, bytes(SYSTEM_NAMESPACE)):
-        for _ in range(2):
-            with pytest.raises(RequestError) as caught:
-                node.replica.get(namespace, "key")
-            assert caught.value.code == "namespace_not_found"
-        with pytest.raises(RequestError, match="there is no namespace"):
-            node.replica.list(namespace)
+@pytest.mark.parametrize(
+    "namespace",
+    ["nothing", "ef" * 16, b"e" * 16, "", b"", "00" * 16, bytes(SYSTEM_NAMESPACE)],
+    ids=[
+        "'nothing'",
+        "'ef' * 16",
+        "b'e' * 16",
+        "''",
+        "b''",
+        "'00' * 16",
+        "bytes(SYSTEM_NAMESPACE)",
+    ],
+)
+def test_unknown_namespace_is_rejected(namespace: Any, node: Node) -> None:
+    for _ in range(2):
+        with pytest.raises(RequestError) as caught:
+            node.replica.get(namespace, "key")
+        assert caught.value.code == "namespace_not_found"
+    with pytest.raises(RequestError, match="there is no namespace"):
+        node.replica.list(namespace)
 
 
 def test_row_is_hidden_from_the_second_of_its_expiry(node: Node) -> None:

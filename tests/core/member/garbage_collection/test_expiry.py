@@ -2,6 +2,8 @@
 treat expired values [I7].
 """
 
+from typing import Any
+
 import pytest
 
 from kvp2p.core.data.operations import (
@@ -67,17 +69,22 @@ class Leader:
 # --- which expiries are accepted
 
 
-def test_lifetime_starts_at_the_leaders_clock_and_is_rounded_up() -> None:
-    leader = Leader()
-    for more_ms, expires_at in (
+@pytest.mark.parametrize(
+    ("more_ms", "expires_at"),
+    [
         (0, NOW_S + 60),
         (1, NOW_S + 61),
         (999, NOW_S + 61),
         (1_000, NOW_S + 61),
-    ):
-        leader.wall_ms = EPOCH_MS + more_ms
-        assert leader.put(expires_in=60).ending is Ending.ACKED
-        assert leader.expires_at() == expires_at
+    ],
+)
+def test_lifetime_starts_at_the_leaders_clock_and_is_rounded_up(
+    more_ms: int, expires_at: Any
+) -> None:
+    leader = Leader()
+    leader.wall_ms = EPOCH_MS + more_ms
+    assert leader.put(expires_in=60).ending is Ending.ACKED
+    assert leader.expires_at() == expires_at
 
 
 def test_expiry_that_has_passed_is_refused() -> None:
@@ -114,14 +121,14 @@ def test_write_with_one_bad_expiry_changes_nothing() -> None:
     assert all_rows(leader.store) == []
 
 
-def test_write_with_missing_chunks_is_refused_with_and_without_an_expiry() -> None:
+@pytest.mark.parametrize("seconds", [0, 100])
+def test_write_with_missing_chunks_is_refused_with_and_without_an_expiry(seconds: int) -> None:
     leader = Leader()
     leader.write(CreateNamespace(SPACE, ACCOUNT, "space"))
     body = encode_chunk_list(ChunkList(1, 1, (chunk_id(b"c"),)))
-    for seconds in (0, 100):
-        outcome = leader.write(Put(SPACE, KEY, body, expires_in=seconds, is_chunked=True))
-        why = "the leader lacks 1 chunks of the write; nothing was applied"
-        assert (outcome.code, outcome.message) == ("bad_request", why)
+    outcome = leader.write(Put(SPACE, KEY, body, expires_in=seconds, is_chunked=True))
+    why = "the leader lacks 1 chunks of the write; nothing was applied"
+    assert (outcome.code, outcome.message) == ("bad_request", why)
 
 
 # --- what conditions see

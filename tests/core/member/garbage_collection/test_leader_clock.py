@@ -2,6 +2,7 @@
 
 import heapq
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -115,13 +116,13 @@ def test_estimate_never_steps_back() -> None:
         shown = clock.read(now)
 
 
-def test_step_of_a_replicas_own_wall_clock_does_not_change_its_estimate() -> None:
+@pytest.mark.parametrize("wall_ms", [EPOCH_MS + HOUR_MS, EPOCH_MS - HOUR_MS, 0])
+def test_step_of_a_replicas_own_wall_clock_does_not_change_its_estimate(wall_ms: Any) -> None:
     clock = LeaderClock(0, Now(0, EPOCH_MS))
     clock.add_reading(EPOCH_MS, Now(0, EPOCH_MS))
     before = clock.read(Now(SECOND, EPOCH_MS))
-    for wall_ms in (EPOCH_MS + HOUR_MS, EPOCH_MS - HOUR_MS, 0):
-        assert clock.read(Now(SECOND, wall_ms)) == before
-        assert clock.offset_ms(Now(SECOND, wall_ms)) == before - wall_ms
+    assert clock.read(Now(SECOND, wall_ms)) == before
+    assert clock.offset_ms(Now(SECOND, wall_ms)) == before - wall_ms
 
 
 def test_other_processes_can_use_the_monotonic_clock() -> None:

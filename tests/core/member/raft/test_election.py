@@ -158,16 +158,16 @@ def test_vote_is_sent_only_when_it_is_durable_and_still_of_use(meanwhile: str) -
     assert votes(b, "a") == ([(2, False)] if meanwhile == "nothing" else [])
 
 
-def test_candidate_asks_for_votes_only_when_its_own_vote_is_durable() -> None:
-    for has_lost in (False, True):
-        b = played_voter()
-        b.hold_disk()
-        b.receive("a", TimeoutNow(1))
-        assert (b.role, asked(b)) == ("candidate", [])
-        if has_lost:
-            b.receive("c", Heartbeat(2, 1, b.position, is_healthy=True))
-        b.release_disk()
-        assert asked(b) == ([] if has_lost else [2])
+@pytest.mark.parametrize("has_lost", [False, True])
+def test_candidate_asks_for_votes_only_when_its_own_vote_is_durable(has_lost: bool) -> None:
+    b = played_voter()
+    b.hold_disk()
+    b.receive("a", TimeoutNow(1))
+    assert (b.role, asked(b)) == ("candidate", [])
+    if has_lost:
+        b.receive("c", Heartbeat(2, 1, b.position, is_healthy=True))
+    b.release_disk()
+    assert asked(b) == ([] if has_lost else [2])
 
 
 def test_votes_of_another_disk_term_or_kind_do_not_count() -> None:
