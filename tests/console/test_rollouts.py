@@ -13,7 +13,6 @@ from playwright.sync_api import Locator, Page, expect
 
 from kvp2p.tools.reserved_keys import HEARTBEAT_KEY, ROLLOUT_KEY
 from scripts.programs.cluster.node import Node
-from scripts.programs.other_commits import checkout_of, has_history, python_of
 from scripts.programs.screenshots.browser import button, link, sign_in
 from scripts.programs.screenshots.sample_data import ATTACK
 from tests.console.person import accessibility_faults, row_with, tab_to
@@ -241,16 +240,13 @@ def test_limited_token_and_forged_records_get_reasons_and_no_wrong_command(
 
 
 @pytest.mark.exhaustive
-def test_rollout_of_release_0_2_is_neither_running_nor_stopped(
+def test_rollout_without_a_heartbeat_is_neither_running_nor_stopped(
     page: Page, node: Node, fleet: Fleet
 ) -> None:
-    """In a copy without the history, it is the working tree, without its heartbeat."""
-    released = (python_of(checkout_of("0.2.1") if has_history() else None), "-m", "kvp2p")
     fleet.machine("till", canary := fleet.namespace(OLD))
     arguments = [*fleet.rollout(NEW, canary), "--check", KILLS]
-    fleet.run(*arguments, program=released, status=-signal.SIGKILL)
-    if not has_history():
-        fleet.kv.delete(canary, HEARTBEAT_KEY)
+    fleet.run(*arguments, status=-signal.SIGKILL)
+    fleet.kv.delete(canary, HEARTBEAT_KEY)
     sign_in(page, node.url, node.token, f"rollouts/{canary}")
     expect(page.get_by_text("It is unknown whether its command still runs")).to_be_visible()
     expect(stage(page, 1)).to_contain_text("The progress of its bake of 0 s is unknown")

@@ -25,7 +25,7 @@ from kvp2p.core.edges.edge.transfers.kept_parts import EDGE_PARTS_BYTES_MAX
 from kvp2p.core.edges.publisher.machine import PUBLISHER_LINKS_MAX, PUBLISHER_LINKS_PER_EDGE_MAX
 from kvp2p.core.edges.publisher.open_streams import PUBLISHER_KEPT_BYTES_MAX
 from kvp2p.core.edges.publisher.report_calls import CALLS_MAX
-from kvp2p.core.edges.publisher.reports import OUTBOX_OBSTACLES_MAX
+from kvp2p.core.edges.publisher.reports import LATE_EDGES_MAX
 from kvp2p.core.edges.shown import HELD_BACK_MAX
 from kvp2p.core.limits import (
     ADMISSIONS_MAX,
@@ -223,6 +223,7 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "EdgeMachine._signer": 3,
     "EdgeProgress.purges": 4,  # one more for each correction of the clocks during a snapshot
     "EdgeProgress.loading": _NAMESPACES_MAX,
+    "ProtocolMismatches._errors": LATE_EDGES_MAX,
     "StampAges._samples": 33,
     "EdgeWrites._write_only": PUBLISHER_LINKS_MAX * EDGE_WRITES_MAX,
     "Outbox._storing": EDGE_WRITES_MAX + 1,
@@ -230,7 +231,6 @@ EDGE_LIMITS: Final[dict[str, int]] = {
     "Outbox._new_writes": EDGE_WRITES_MAX,
     "UnstoredReceipts.receipts": OUTBOX_UNSTORED_RECEIPTS_MAX,
     "QueuedWrites._held": EDGES_MAX,
-    "QueuedWrites._obstacles": OUTBOX_OBSTACLES_MAX,
     "QueuedWrites._submitted": EDGES_MAX,
     "QueuedWrites._waiting": EDGES_MAX,
     "Rights.queue": EDGE_PATTERNS_MAX,

@@ -154,6 +154,7 @@ class _Security:
 
     authority_certificate = property(lambda _: _own().authority)
     cluster_version = CLUSTER_VERSIONS.newest
+    is_finalized = True
     server_context = property(lambda _: _own().context)
 
     def client_context(self, node: NodeId | None) -> ssl.SSLContext | None:

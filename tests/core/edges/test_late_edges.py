@@ -41,7 +41,7 @@ def test_late_edge_keeps_its_rows_and_its_outbox_and_delivers_after_its_upgrade(
 def test_member_names_only_the_last_late_edges_and_only_while_they_dial(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reports, "OUTBOX_OBSTACLES_MAX", 1)
+    monkeypatch.setattr(reports, "LATE_EDGES_MAX", 1)
     world = World()
     world.member.machine.protocols = FAR_AHEAD
     for name in ("first", "second"):

@@ -19,7 +19,7 @@ from kvp2p.core.edges.signatures import Purpose, context, is_signed
 from kvp2p.core.errors import RemoteProtocolError
 from kvp2p.core.ids import ClusterId
 
-OUTBOX_OBSTACLES_MAX: Final = 32  # edges of 0.2 for which a member keeps why they wait; guess
+LATE_EDGES_MAX: Final = 32  # that a member names to the operator; guess
 _CLOCK_AHEAD_MS_MAX: Final = 60_000  # of a report; guess
 TRUSTED_AHEAD_MS_MAX: Final = 5_000  # an edge overestimates the clock by its round trip; guess
 _SIGNER_BYTES: Final = 8  # an edge cannot choose the key of its successor
@@ -57,7 +57,7 @@ class ProtocolMismatches:
         """Remember the error for an edge that has proved its key."""
         self.forget(name)
         self._errors[name] = (error, now_ns)
-        if len(self._errors) > OUTBOX_OBSTACLES_MAX:
+        if len(self._errors) > LATE_EDGES_MAX:
             del self._errors[next(iter(self._errors))]
 
     def forget(self, name: str) -> None:

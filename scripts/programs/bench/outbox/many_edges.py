@@ -16,7 +16,7 @@ import trio
 from kvp2p.core.data.operations import Put, encode_amount, write_bytes
 from kvp2p.core.data.outbox import SESSION_RANDOM_BYTES, session_after
 from kvp2p.core.edges import messages
-from kvp2p.core.ids import NamespaceId
+from kvp2p.core.ids import FIRST_EPOCH, NamespaceId
 from kvp2p.core.limits import OUTBOX_BATCH_BYTES_MAX
 from kvp2p.server.supervisor.startup_checks import raise_open_files_limit
 from kvp2p.testing.state_file import HOST
@@ -91,7 +91,7 @@ class _ReturningEdges(BareEdges):
         while upto < len(writes):
             end = bisect_right(ends, ends[upto] + batch_bytes) - 1
             batch = tuple((_TOKEN_ID, write) for write in writes[upto:end])
-            self.send(edge, messages.OutboxRequest(session, upto + 1, batch))
+            self.send(edge, messages.OutboxRequest(session, upto + 1, batch, FIRST_EPOCH))
             began = trio.current_time()
             answer = await self._answer(edge, answers)
             assert isinstance(answer, messages.OutboxResponse), "it asks for no second renewal"
