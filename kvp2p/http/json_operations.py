@@ -22,13 +22,13 @@ from kvp2p.core.limits import (
     EXPIRES_IN_MAX,
     TTL_SECONDS_MIN,
 )
-from kvp2p.schema.bulk_items import value_of
-from kvp2p.schema.json_text import (
+from kvp2p.schema.validation.bulk_items import value_of
+from kvp2p.schema.validation.json_text import (
     encode_metadata,
     require_metadata_size,
 )
-from kvp2p.schema.key_validation import require_key
-from kvp2p.schema.value_headers import encode_headers
+from kvp2p.schema.validation.key_validation import require_key
+from kvp2p.schema.validation.value_headers import encode_headers
 
 _DELETE_FIELDS: Final = ("op", "key", "if_version", "if_exists")
 _VALUE_FIELDS: Final = (*_DELETE_FIELDS, "metadata", "headers", "expires_in", "expires_at")

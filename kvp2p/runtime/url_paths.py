@@ -14,7 +14,7 @@ from typing import Final
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import LOOKS_LIKE_ID
 from kvp2p.core.limits import ACCESS_CACHED_MAX
-from kvp2p.schema.key_validation import (
+from kvp2p.schema.validation.key_validation import (
     UNDECODABLE,
     InvalidKey,
     require_key,

@@ -36,8 +36,8 @@ from kvp2p.runtime.audit.audit_log import AuditLog
 from kvp2p.runtime.audit.settings import AuditSettings
 from kvp2p.runtime.config import HttpSettings, NodeConfig
 from kvp2p.runtime.tokens.token_limits import SharedRates
-from kvp2p.schema.bulk_items import value_of
-from kvp2p.schema.json_text import strict_json
+from kvp2p.schema.validation.bulk_items import value_of
+from kvp2p.schema.validation.json_text import strict_json
 from kvp2p.store.reads.replica import Replica
 from tests.fuzz.fake_node import FakeNode
 from tests.http.gateway.rig import ACCOUNT, ADMIN, NAMESPACE, Writer, make_store

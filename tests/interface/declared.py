@@ -13,7 +13,7 @@ import click
 
 from kvp2p.core.errors import ConfigError
 from kvp2p.http.api.metrics import METRIC_HELP
-from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.http.api.openapi import openapi_json
 from kvp2p.runtime.audit import audit_log
 from kvp2p.runtime.config import NOT_SETTINGS, NodeConfig
 from kvp2p.schema.error_statuses import ERROR_STATUSES

@@ -15,7 +15,7 @@ from kvp2p.cli.commands import local_node
 from kvp2p.cli.parameters import Argument, Option
 from kvp2p.core.formats import ArrayStruct, MapStruct, between
 from kvp2p.http.api.metrics import METRIC_HELP
-from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.http.api.openapi import openapi_json
 from kvp2p.runtime import config
 from kvp2p.schema.error_statuses import ERROR_STATUSES
 from kvp2p.tools import failures

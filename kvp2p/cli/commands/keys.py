@@ -50,7 +50,7 @@ from kvp2p.client.idempotency import check_key
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import ATOMIC_BYTES_MAX, EXPIRES_AT_MAX, LIST_KEYS_MAX, VALUE_BYTES_MAX
 from kvp2p.schema.response import OnProgress
-from kvp2p.schema.value_headers import encode_headers
+from kvp2p.schema.validation.value_headers import encode_headers
 from kvp2p.tools.content_type import guessed_type
 from kvp2p.tools.failures import UNKNOWN, Failure, not_written, refused, usage
 from kvp2p.tools.output import (

@@ -61,7 +61,7 @@ async def client(request: Request) -> Response:  # async is required by Endpoint
 
 async def openapi(request: Request) -> Response:  # async is required by Endpoints
     """Return the OpenAPI document. Pages of all origins may read it."""
-    from kvp2p.http.api.openapi.document import openapi_json  # most nodes never need it
+    from kvp2p.http.api.openapi import openapi_json  # most nodes never need it
 
     headers = {"Access-Control-Allow-Origin": "*"}
     return _file_response(request, openapi_json(), "application/json", headers)

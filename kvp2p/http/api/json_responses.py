@@ -21,8 +21,8 @@ from kvp2p.core.limits import API_BODY_BYTES_MAX
 from kvp2p.http.api.request_arrival import may_be_old
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
-from kvp2p.schema.json_text import strict_json
 from kvp2p.schema.routes.native_json import FailureJson, ProblemJson
+from kvp2p.schema.validation.json_text import strict_json
 
 _WRITE_SENT: Final = "kvp2p.write_sent"
 

@@ -46,8 +46,8 @@ from kvp2p.http.cloudflare.parameters import cache_ttl_of
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.fair_shares import Holder
-from kvp2p.schema.bulk_items import flag_of
-from kvp2p.schema.json_text import JsonCheck, strict_json
+from kvp2p.schema.validation.bulk_items import flag_of
+from kvp2p.schema.validation.json_text import JsonCheck, strict_json
 from kvp2p.store.reads.cached_values import needs_cache
 from kvp2p.store.reads.large_values import chunk_list_of, read_chunk, read_whole_value
 from kvp2p.store.reads.listing import metadata_of

@@ -18,7 +18,7 @@ from kvp2p.core.errors import KvError, RequestError
 from kvp2p.http.cloudflare.parameters import cloudflare_text
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.schema.error_statuses import ERROR_STATUSES
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 
 AUTHENTICATION: Final = 10000
 GENERIC: Final = 10001

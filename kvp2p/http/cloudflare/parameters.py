@@ -23,8 +23,8 @@ from kvp2p.core.limits import (
     METADATA_BYTES_MAX,
 )
 from kvp2p.core.state.store_port import ReadTransaction
-from kvp2p.schema.json_text import compact_metadata
-from kvp2p.schema.key_validation import InvalidKey, key_too_long
+from kvp2p.schema.validation.json_text import compact_metadata
+from kvp2p.schema.validation.key_validation import InvalidKey, key_too_long
 from kvp2p.store.reads.listing import Page, page_of
 from kvp2p.store.reads.replica import Replica
 

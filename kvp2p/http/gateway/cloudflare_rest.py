@@ -35,7 +35,7 @@ from kvp2p.http.gateway.response.responses import NO_STORE, keys_json, rest_resp
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
-from kvp2p.schema.value_headers import NO_TYPE
+from kvp2p.schema.validation.value_headers import NO_TYPE
 from kvp2p.store.reads.listing import Page, metadata_of
 
 _LIST_KEYS_MIN: Final = 10

@@ -61,9 +61,9 @@ from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.request_policy import GuardedRequest, RequestPolicy
 from kvp2p.runtime.tokens.signed_in import signed_in_token
 from kvp2p.schema.error_statuses import ERROR_STATUSES, failure_of
-from kvp2p.schema.json_text import compact_metadata, require_metadata_size
-from kvp2p.schema.key_validation import require_key
-from kvp2p.schema.value_headers import encode_headers
+from kvp2p.schema.validation.json_text import compact_metadata, require_metadata_size
+from kvp2p.schema.validation.key_validation import require_key
+from kvp2p.schema.validation.value_headers import encode_headers
 from kvp2p.store.lmdb_store import LmdbStore
 
 PUBLISHER_CHUNKS_MAX: Final = 4 * EDGE_UPLOAD_CHUNKS_MAX  # of all edges at one member; guess

@@ -32,10 +32,10 @@ from kvp2p.core.limits import (
     GROUP_FLAG_BYTES_MAX,
     INLINE_VALUE_BYTES_MAX,
 )
-from kvp2p.schema.json_text import encode_metadata
 from kvp2p.schema.names import common_prefix, join_metadata
 from kvp2p.schema.status.wording import counted
-from kvp2p.schema.value_headers import encode_headers
+from kvp2p.schema.validation.json_text import encode_metadata
+from kvp2p.schema.validation.value_headers import encode_headers
 from kvp2p.tools.bulk.old_values import history_bytes
 from kvp2p.tools.bulk.reads import name_groups, pages_ahead, unless_forbidden
 from kvp2p.tools.bulk.spool import Spool, SpooledList

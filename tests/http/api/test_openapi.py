@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from kvp2p.core.data.row import VALUE_HEADERS
 from kvp2p.http import json_operations
-from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.http.api.openapi import openapi_json
 from kvp2p.http.gateway import router
 from kvp2p.http.gateway.request import headers
 from kvp2p.schema import documents

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvp2p.core.limits import BULK_GET_JSON_LEVELS_MAX
-from kvp2p.schema.json_text import JsonCheck, encode_metadata, strict_json
+from kvp2p.schema.validation.json_text import JsonCheck, encode_metadata, strict_json
 
 VALID = (
     b"0",

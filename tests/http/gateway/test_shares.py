@@ -24,7 +24,7 @@ from kvp2p.http.gateway.response import delayed
 from kvp2p.http.uploads import LargeWriteQueue
 from kvp2p.runtime.config import HttpSettings
 from kvp2p.runtime.tokens.fair_shares import Holder, Shares, StepQueue
-from kvp2p.schema import json_text
+from kvp2p.schema.validation import json_text
 from tests.http.api.cloudflare_rest.rig import serving_rest
 from tests.http.gateway.binding import binding, reply_in_chunks
 from tests.http.gateway.rig import ADMIN, NAMESPACE, READER, WRITER, Rig, Wire, request, rig

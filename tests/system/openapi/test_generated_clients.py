@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.http.api.openapi import openapi_json
 from kvp2p.schema.routes.table import described_routes
 from scripts.programs.cluster.node import Node
 from scripts.programs.third_party.installing import GO, NPM, OPENAPI_GENERATOR, installed

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from kvp2p.http.api.openapi.document import openapi_json
+from kvp2p.http.api.openapi import openapi_json
 from kvp2p.schema.routes.table import described_routes
 from scripts.programs.third_party.installing import SCHEMATHESIS, installed
 from tests.system.edges.rig import edge_cluster

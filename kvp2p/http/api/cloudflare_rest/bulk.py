@@ -59,9 +59,9 @@ from kvp2p.http.cloudflare.parameters import bounded_metadata, cloudflare_text, 
 from kvp2p.runtime.cache.reads import CacheReads
 from kvp2p.runtime.cache.value_stream import ValueStreams
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
-from kvp2p.schema.bulk_items import value_of
-from kvp2p.schema.json_text import JSON_STRING, encode_metadata, strict_json
-from kvp2p.schema.key_validation import require_key
+from kvp2p.schema.validation.bulk_items import value_of
+from kvp2p.schema.validation.json_text import JSON_STRING, encode_metadata, strict_json
+from kvp2p.schema.validation.key_validation import require_key
 from kvp2p.store.reads.arriving_values import is_pending, read_when_arrived
 
 _TIME_SLICE_SECONDS: Final = 0.003

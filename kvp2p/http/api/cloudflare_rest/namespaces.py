@@ -25,7 +25,7 @@ from kvp2p.http.api.cloudflare_rest.call import Authorizer, Call
 from kvp2p.http.api.cloudflare_rest.envelope import result_response
 from kvp2p.http.api.guard import guarded
 from kvp2p.runtime.ipc.node_client import NodeClient
-from kvp2p.schema.key_validation import require_title
+from kvp2p.schema.validation.key_validation import require_title
 
 
 class Namespaces:

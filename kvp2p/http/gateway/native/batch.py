@@ -48,7 +48,7 @@ from kvp2p.runtime.tokens.token_check import KEYS_LATER, require_keys
 from kvp2p.runtime.tokens.token_limits import TokenRules
 from kvp2p.runtime.url_paths import title_in
 from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS, failure_of
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 
 BATCH_KEY_BYTES_MIN: Final = 256  # a key counts at least so much for that limit; guess
 # The refusals that may concern only some keys of a write. `unavailable` may come from one damaged

@@ -24,7 +24,7 @@ from kvp2p.http.gateway.native.history import (
 from kvp2p.http.gateway.request.exchange import Exchange
 from kvp2p.http.gateway.request.query import flag_of, limit_of, prefix_of
 from kvp2p.runtime.tokens.earlier_values import Horizon, horizon_of
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 from kvp2p.store.read_transaction import StoreReadTransaction
 from kvp2p.store.reads.key_history import PastKey, has_value
 from kvp2p.store.reads.listing import is_hidden

@@ -47,8 +47,8 @@ from kvp2p.http.gateway.response.responses import (
 from kvp2p.http.gateway.response.values import ValueResponses
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
-from kvp2p.schema.json_text import ascii_json
-from kvp2p.schema.value_headers import raw_lines, served_lines
+from kvp2p.schema.validation.json_text import ascii_json
+from kvp2p.schema.validation.value_headers import raw_lines, served_lines
 from kvp2p.store.reads.key_history import history_rooms, history_since_ms
 from kvp2p.store.reads.listing import page_of
 

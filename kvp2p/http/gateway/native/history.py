@@ -70,7 +70,7 @@ from kvp2p.runtime.audit.authors import find_authors
 from kvp2p.runtime.tokens.earlier_values import Horizon, horizon_of
 from kvp2p.runtime.tokens.fair_shares import Shares
 from kvp2p.runtime.url_paths import decode_key
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 from kvp2p.store.reads.key_history import (
     ROWS_PER_VERSION,
     KeyVersion,

@@ -26,8 +26,8 @@ from kvp2p.http.gateway.response.responses import NO_STORE, json_response
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.tokens.url_tokens import UrlTokenClaims, parse_url_token
 from kvp2p.runtime.url_paths import decode_key
-from kvp2p.schema.json_text import ascii_json
-from kvp2p.schema.key_validation import require_key
+from kvp2p.schema.validation.json_text import ascii_json
+from kvp2p.schema.validation.key_validation import require_key
 
 _PARAMETERS: Final = frozenset({b"url_token", b"prefix", b"key", b"expires_in"})
 _NO_BODY: Final = (b"", b"[]", b"null")

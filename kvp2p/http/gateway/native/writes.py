@@ -43,7 +43,7 @@ from kvp2p.http.gateway.request.query import (
 from kvp2p.http.json_operations import atomic_operations, parse_operation, stored_bytes, too_large
 from kvp2p.runtime.tokens.token_check import KEYS_LATER, member_required
 from kvp2p.runtime.url_paths import decode_title, title_in
-from kvp2p.schema.json_text import (
+from kvp2p.schema.validation.json_text import (
     strict_json,
 )
 

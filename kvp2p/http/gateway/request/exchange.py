@@ -27,8 +27,8 @@ from kvp2p.http.gateway.response.responses import HEADS, VALUE
 from kvp2p.runtime.cache.value_stream import ValueStream
 from kvp2p.runtime.tokens.fair_shares import Holder
 from kvp2p.schema.error_statuses import value_too_large
-from kvp2p.schema.json_text import ascii_metadata
-from kvp2p.schema.value_headers import DEFAULT_LINES
+from kvp2p.schema.validation.json_text import ascii_metadata
+from kvp2p.schema.validation.value_headers import DEFAULT_LINES
 
 Response = bytes | Download | ValueStream
 # The errors that a handler may raise. Each becomes a response.

@@ -29,8 +29,8 @@ from kvp2p.core.limits import (
     TTL_SECONDS_MIN,
 )
 from kvp2p.http.consistency import is_linearizable
-from kvp2p.schema.json_text import compact_metadata, require_metadata_size
-from kvp2p.schema.value_headers import encode_headers
+from kvp2p.schema.validation.json_text import compact_metadata, require_metadata_size
+from kvp2p.schema.validation.value_headers import encode_headers
 from kvp2p.version import __version__
 
 _CONDITIONS: Final = frozenset({b"if-match", b"if-none-match"})

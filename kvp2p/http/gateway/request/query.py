@@ -3,7 +3,7 @@
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import BULK_GET_KEYS_MAX, KEY_BYTES_MAX, LIST_KEYS_MAX
 from kvp2p.runtime.url_paths import percent_decode
-from kvp2p.schema.key_validation import require_key
+from kvp2p.schema.validation.key_validation import require_key
 
 
 def parse_query(raw: bytes | None, names: frozenset[bytes] | None = None) -> dict[bytes, bytes]:

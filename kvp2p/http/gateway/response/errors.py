@@ -33,7 +33,7 @@ from kvp2p.http.gateway.response.responses import (
 )
 from kvp2p.runtime.secret_hiding import hide_secrets
 from kvp2p.schema.error_statuses import ERROR_STATUSES, failure_of
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 
 _LOG = structlog.get_logger("kvp2p.gateway")
 DAMAGED: Final = RequestError(

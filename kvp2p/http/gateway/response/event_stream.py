@@ -16,7 +16,7 @@ from kvp2p.core.errors import RequestError
 from kvp2p.http.gateway.request.exchange import EVENT_STREAMS, Exchange
 from kvp2p.http.gateway.response.responses import HEADS
 from kvp2p.schema.error_statuses import ERROR_STATUSES, RETRY_AFTER_SECONDS
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 
 CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
 LAST_CHUNK: Final = b"0\r\n\r\n"

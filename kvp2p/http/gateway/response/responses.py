@@ -25,8 +25,8 @@ from kvp2p.schema.error_statuses import (
     ERROR_STATUSES,
     RETRY_AFTER_SECONDS,
 )
-from kvp2p.schema.json_text import ascii_json, ascii_metadata
-from kvp2p.schema.value_headers import NO_CACHE, headers_json
+from kvp2p.schema.validation.json_text import ascii_json, ascii_metadata
+from kvp2p.schema.validation.value_headers import NO_CACHE, headers_json
 from kvp2p.store.reads.listing import Page, metadata_of
 
 _STATUS_LINES: Final = {

@@ -56,10 +56,10 @@ from kvp2p.http.gateway.workers_binding.freshness import Freshness
 from kvp2p.runtime.ipc.node_client import NodeClient
 from kvp2p.runtime.tokens.token_check import KEYS_LATER
 from kvp2p.runtime.url_paths import decode_key
-from kvp2p.schema.key_validation import require_key
 from kvp2p.schema.response import Headers
 from kvp2p.schema.response import Response as LeaderResponse
-from kvp2p.schema.value_headers import DEFAULT_LINES
+from kvp2p.schema.validation.key_validation import require_key
+from kvp2p.schema.validation.value_headers import DEFAULT_LINES
 from kvp2p.store.reads.listing import is_missing_namespace
 
 _DEFAULT_CACHE_TTL_S: Final = 60  # the default of Cloudflare

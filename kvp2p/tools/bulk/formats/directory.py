@@ -24,7 +24,7 @@ from typing import Final
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_BYTES_MAX
 from kvp2p.path_checks import exists, is_dir, is_file
-from kvp2p.schema.key_validation import require_key
+from kvp2p.schema.validation.key_validation import require_key
 from kvp2p.tools.bulk.formats.git_ignored import GitCannotAnswer, ignored_among
 from kvp2p.tools.bulk.spool import Spool
 from kvp2p.tools.bulk.writes import KeyWrite

@@ -28,11 +28,11 @@ from typing import Any, Final
 
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import EXPIRES_AT_MAX, EXPIRES_IN_MAX, TTL_SECONDS_MIN
-from kvp2p.schema.bulk_items import value_of
-from kvp2p.schema.json_text import encode_metadata, require_metadata_size
-from kvp2p.schema.key_validation import require_key
 from kvp2p.schema.status.wording import counted
-from kvp2p.schema.value_headers import encode_headers
+from kvp2p.schema.validation.bulk_items import value_of
+from kvp2p.schema.validation.json_text import encode_metadata, require_metadata_size
+from kvp2p.schema.validation.key_validation import require_key
+from kvp2p.schema.validation.value_headers import encode_headers
 from kvp2p.tools.bulk.formats.directory import SkippedKeys, refuse_link_of_checkout
 from kvp2p.tools.bulk.formats.env_file import read_variables
 from kvp2p.tools.bulk.formats.flagd_file import flags_of

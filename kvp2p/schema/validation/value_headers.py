@@ -14,7 +14,7 @@ from typing import Final
 from kvp2p.core.data.row import VALUE_HEADERS, decode_headers
 from kvp2p.core.errors import RequestError
 from kvp2p.core.limits import VALUE_HEADERS_BYTES_MAX
-from kvp2p.schema.json_text import ascii_json
+from kvp2p.schema.validation.json_text import ascii_json
 
 NO_TYPE: Final = b"Content-Type: application/octet-stream\r\n"
 # Without this line, a cache may keep a response for a time that it guesses (RFC 9111, 4.2.2).
