@@ -48,6 +48,7 @@ def implicit_names(texts: list[str]) -> Iterator[str]:
                 yield f"{declared.name}.{ast.unparse(field.target)} needs field(name=...)"
 
 
+@pytest.mark.long
 def test_each_declared_struct_states_its_tag_and_keys() -> None:
     paths = [path for path in project_files() if path.startswith("kvp2p/") and path.endswith(".py")]
     assert list(implicit_names([(ROOT / path).read_text() for path in paths])) == []

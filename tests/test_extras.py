@@ -72,7 +72,7 @@ def test_other_system_is_told_that_a_node_needs_linux(monkeypatch: pytest.Monkey
         require_extra("server", "`kvp2p serve`")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_base_imports_no_extra_and_nothing_that_only_linux_has() -> None:
     command = [sys.executable, "-c", WITHOUT_LINUX, "--version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

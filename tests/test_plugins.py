@@ -11,6 +11,8 @@ import pytest
 from scripts.programs import ROOT
 from tests.node_logs import KEPT
 
+pytestmark = pytest.mark.long
+
 CONFTEST = """
 from tests import node_logs
 from tests.early_failures import EarlyFailures
@@ -50,7 +52,6 @@ def test_own_node():
 """
 
 
-@pytest.mark.slow
 def test_run_shows_the_time_of_each_folder_and_keeps_the_logs_of_a_failure(tmp_path: Path) -> None:
     files = {
         "pytest.ini": "",

@@ -260,6 +260,7 @@ def test_restore_asks_which_of_two_epochs_is_meant(
         assert values_in(short_tmp_path / epoch_id) == (theme, None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["bucket", "disk", "last step"])
 def test_restore_continues_after_a_fault(
     kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
@@ -368,6 +369,7 @@ def test_escapes_in_a_url_get_past_no_check_of_the_node(archived: Archived) -> N
         assert (answer.status, message in answer.body) == (400, True)
 
 
+@pytest.mark.long
 def test_headers_survive_history_undo_export_archive_and_import(
     kvp2p: Run, archived: Archived, tmp_path: Path
 ) -> None:
@@ -413,6 +415,7 @@ def test_status_and_verify_give_the_advice_of_an_uploader_that_fails(
     assert (verified.status, "use a new prefix" in verified.err) == (1, True)
 
 
+@pytest.mark.long
 def test_running_archive_takes_a_new_retention_but_no_other_url_or_key(
     kvp2p: Run, archived: Archived, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,7 +159,7 @@ def spoil(directory: Path, key: bytes) -> None:
         writer.tables.put(ROWS, SYSTEM_NAMESPACE + key, row[:-1] + bytes([row[-1] ^ 1]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: Path) -> None:
     result = kvp2p("scrub", "--dir", str(directory))
     assert (result.status, result.out) == (0, b"")
@@ -177,7 +177,7 @@ def test_scrub_of_an_undamaged_store_prints_what_it_read(kvp2p: Run, directory: 
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_scrub_names_the_damaged_row_and_exits_with_1(kvp2p: Run, directory: Path) -> None:
     spoil(directory, b"voters")
     result = kvp2p("scrub", "--dir", str(directory))
@@ -236,7 +236,7 @@ def test_scrub_shows_progress_on_a_terminal(
     assert "scrubbing" in kvp2p("scrub", "--dir", str(directory)).err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_backup_to_stdout_makes_the_file_of_a_redirection_private(
     directory: Path, tmp_path: Path
 ) -> None:

@@ -124,6 +124,7 @@ def test_first_write_to_a_new_namespace_goes_to_the_bucket(kvp2p: Run, bucketed:
     assert kvp2p(*create).out == created.out
 
 
+@pytest.mark.long
 def test_batch_sends_only_its_longer_values_to_the_bucket(kvp2p: Run, bucketed: Bucketed) -> None:
     kvp2p("namespace", "create", "batch", "--storage", "bucket", "--threshold", "1KiB")
     values = {f"k{size}": MEDIUM[:size] for size in range(1_000, 1_100)}
@@ -175,6 +176,7 @@ def test_wait_for_a_move_says_why_it_has_ended_early(
     assert asked.call_count == (1 if reason == "interrupted" else 4), "only its own problem counts"
 
 
+@pytest.mark.long
 def test_status_and_metrics_report_a_stuck_move(kvp2p: Run, bucketed: Bucketed) -> None:
     assert kvp2p("namespace", "create", "stuck", "--storage", "bucket").status == 0
     assert kvp2p("put", "stuck", "k", stdin=MEDIUM).status == 0
@@ -334,6 +336,7 @@ def test_scrub_counts_old_orphans_but_no_recent_upload(bucketed: Bucketed, logo:
     assert logo.name not in names
 
 
+@pytest.mark.long
 def test_key_that_is_replaced_during_a_scrub_is_not_damaged(bucketed: Bucketed) -> None:
     with bucketed.node.client() as client:
         client.put("assets", "replaced", MEDIUM)
@@ -343,6 +346,7 @@ def test_key_that_is_replaced_during_a_scrub_is_not_damaged(bucketed: Bucketed) 
         assert not scrub(bucketed, on_progress=lambda *_: client.delete("assets", "replaced"))[0]
 
 
+@pytest.mark.long
 def test_scrub_of_a_new_epoch_finds_the_inherited_objects(
     kvp2p: Run, bucketed: Bucketed, tmp_path: Path
 ) -> None:
@@ -382,6 +386,7 @@ def test_import_undo_and_restore_key_keep_values_in_the_bucket(
     assert kvp2p("export", "copy").out == exported
 
 
+@pytest.mark.long
 def test_archive_lacks_the_values_but_its_export_downloads_them(
     kvp2p: Run, bucketed: Bucketed, tmp_path: Path
 ) -> None:

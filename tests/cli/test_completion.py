@@ -7,7 +7,7 @@ import pytest
 
 from tests.documents.pages import run_shell, shell_environment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 # bash has `compopt` only while a person presses Tab. The script uses it to complete files.
 PROGRAM = """

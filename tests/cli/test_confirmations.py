@@ -12,7 +12,7 @@ from tests.http.api.sign_in.rig import signer
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,6 @@ def test_rename_names_the_sites_that_would_get_the_keys(cluster: EdgeCluster) ->
     assert "the edges of cafe get all its keys" in said
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("harmless", "harmful"),
     [

@@ -37,6 +37,7 @@ def test_import_with_an_empty_prefix_deletes_nothing(
     assert "'--prefix' must not be empty" in result.err
 
 
+@pytest.mark.long
 def test_only_a_value_and_the_site_of_a_list_may_be_empty(kvp2p: Run) -> None:
     lines = [*lines_with_an_empty_argument()]
     lines.append(("token", "create", "web", "--read", "settings", "--read", ""))

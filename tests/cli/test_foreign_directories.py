@@ -44,6 +44,7 @@ def run(run_command: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ru
     return run_without_known_keys
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", EXAMINING, ids=lambda command: command[0])
 def test_key_command_of_a_foreign_directory_does_not_run(
     run: Run, command: tuple[str, ...]
@@ -57,6 +58,7 @@ def test_key_command_of_a_foreign_directory_does_not_run(
     assert not Path("ran").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", EXAMINING, ids=lambda command: command[0])
 @pytest.mark.parametrize("name", ["kvp2p.toml", "store", "store/data.mdb", "store/lock.mdb"])
 def test_link_in_a_foreign_directory_is_refused(

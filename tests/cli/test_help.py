@@ -45,6 +45,7 @@ def test_each_summary_of_the_first_page_has_one_line() -> None:
     assert [summary for summary in summaries if "\n" in summary] == []
 
 
+@pytest.mark.long
 def test_no_summary_is_cut_off() -> None:
     commands = dict(all_commands())
     pages = {words: help_of(*words) for words in {words[:-1] for words in commands}}

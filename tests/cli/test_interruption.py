@@ -93,7 +93,7 @@ def test_interrupted_write_exits_with_130_if_it_was_not_sent(node: Node) -> None
     assert node.writes() == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("typed", "expected"), [(b"\x03", 130), (b"\x04", 3), (b"n\n", 3), (b"y\n", 0)]
 )
@@ -151,6 +151,7 @@ def test_interrupted_import_reports_its_progress(node: Node, tmp_path: Path, par
     assert f"The last key that was sent: {told['last_key']}" in err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_import_starts_no_more_writes(
     kvp2p: Run, node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int

@@ -184,7 +184,7 @@ def test_interrupted_upload_is_unknown_only_after_its_last_byte_was_sent(
     assert b"Traceback" not in err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments", [("put", "settings", "k", "--file"), ("get", "settings", "k", "--output")]
 )

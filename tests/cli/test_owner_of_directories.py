@@ -44,6 +44,7 @@ def run(run_command: Run, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     return run_command
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("directory", ["service", "service/node", "service/nodes/first"])
 @pytest.mark.parametrize("command", CREATING)
 def test_new_directory_belongs_to_the_owner_of_its_place(
@@ -62,7 +63,7 @@ def user_who_can_run_kvp2p() -> int:
     return CALLER
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_node_that_root_has_restored_runs_as_its_user(run: Run) -> None:
     data_port, mesh_port = choose_ports(2)
     token = create_cluster(

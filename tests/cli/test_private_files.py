@@ -30,7 +30,7 @@ def test_replaced_file_gets_its_old_permissions_only_when_it_is_complete(tmp_pat
     assert mode_of(file) == 0o644
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_output_of_each_command_is_private(tmp_path: Path) -> None:
     with edge_cluster() as cluster:
         cluster.admin.put("secrets", "password", "hunter2")

@@ -24,7 +24,7 @@ from tests.waiting import wait_until
 
 __all__ = ["cli", "cluster"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def printed(result: Any) -> str:
@@ -86,7 +86,6 @@ def test_every_way_to_write_is_refused_at_the_quota(cluster: Cluster, cli: Cli) 
         assert shop.put("/v1/goods/d", content=b"v").status_code == 200
 
 
-@pytest.mark.long
 def test_invalid_quotas_are_rejected(cluster: Cluster, cli: Cli) -> None:
     first = cluster.node("n2").status()["account_id"]
     for arguments, status, text in (
@@ -105,7 +104,6 @@ def test_invalid_quotas_are_rejected(cluster: Cluster, cli: Cli) -> None:
         assert unknown.status_code == 404
 
 
-@pytest.mark.long
 def test_revoke_names_the_children_and_can_take_them_along(cli: Cli) -> None:
     parent = printed(cli("token", "create", "parent", "-p", "admin"))
     child = printed(cli("token", "create", "child", "-p", "admin", token=parent))
@@ -121,7 +119,6 @@ def test_revoke_names_the_children_and_can_take_them_along(cli: Cli) -> None:
     assert "unknown or revoked token" in cli("namespace", "list", token=grandchild).err
 
 
-@pytest.mark.long
 def test_revocation_lists_the_bucket_that_the_token_has_changed(cli: Cli, tmp_path: Path) -> None:
     stolen = printed(cli("token", "create", "stolen", "-p", "admin"))
     stolen_id, url = id_of(cli, "stolen"), (tmp_path / "foreign").as_uri()
@@ -135,7 +132,6 @@ def test_revocation_lists_the_bucket_that_the_token_has_changed(cli: Cli, tmp_pa
     assert "16 hex digits" in cli("access", "--granted-by", "stolen").err
 
 
-@pytest.mark.long
 def test_join_token_has_no_more_than_its_parent(cluster: Cluster, cli: Cli, tmp_path: Path) -> None:
     def join_token(**limits: Any) -> tuple[dict[str, Any], dict[str, Any]]:
         fields = {"name": "joiner", "permissions": ["admin"], **limits}
@@ -165,7 +161,6 @@ def test_join_token_has_no_more_than_its_parent(cluster: Cluster, cli: Cli, tmp_
         create_member(tmp_path / "n9", "n9", made["join_token"])
 
 
-@pytest.mark.long
 def test_quota_is_the_same_after_a_restart_and_with_another_leader(
     cluster: Cluster, cli: Cli
 ) -> None:
@@ -184,7 +179,6 @@ def test_quota_is_the_same_after_a_restart_and_with_another_leader(
     let_lead(cluster, "n1")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
 def test_admin_revokes_and_creates_tokens_when_an_account_has_filled_the_store(
     nodes: int, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
@@ -213,7 +207,6 @@ def test_admin_revokes_and_creates_tokens_when_an_account_has_filled_the_store(
             wait_until(lambda: "revoked" in ask().err)  # noqa: B023  it is called at once
 
 
-@pytest.mark.long
 def test_deleted_namespaces_are_told_apart_and_undeleted_or_removed(cli: Cli) -> None:
     _, token, first = new_account(cli, "careless")
     own = partial(cli, token=token)
@@ -263,7 +256,6 @@ def test_rename_to_a_taken_or_invalid_title_changes_nothing(cli: Cli) -> None:
     assert f"{namespace}\tgoods" in printed(own("namespace", "list"))
 
 
-@pytest.mark.long
 def test_time_for_which_deleted_namespaces_are_kept_is_a_setting(cli: Cli) -> None:
     assert printed(cli("namespace", "keep-deleted")) == "7 days"
     assert "write it like '7 days'" in cli("namespace", "keep-deleted", "7").err

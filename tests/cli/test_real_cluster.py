@@ -63,6 +63,7 @@ def test_token_is_limited_to_its_permissions_and_can_be_revoked(cli: Cli) -> Non
     assert "unknown or revoked token" in refused.err
 
 
+@pytest.mark.long
 def test_conditional_writes_work_and_status_shows_both_nodes(cli: Cli) -> None:
     assert cli("namespace", "create", "locks").status == 0
     version = cli("put", "locks", "job", "a", "--if-absent").out.decode().strip()

@@ -143,6 +143,7 @@ def test_restore_keeps_the_thief_out_and_leaves_a_way_to_an_admin_token(
         assert archive.is_append_only
 
 
+@pytest.mark.long
 def test_revocations_of_a_later_epoch_count_and_a_revived_token_stays(
     theft: Theft, run_command: Run, tmp_path: Path
 ) -> None:

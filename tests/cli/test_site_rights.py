@@ -15,7 +15,7 @@ from tests.waiting import WAIT_S
 
 __all__ = ["cli", "cluster"]
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_grant_creates_a_site_and_keeps_its_other_rights(cli: Cli) -> None:
@@ -124,7 +124,6 @@ def question_at(terminal: int) -> bytes:
     return said
 
 
-@pytest.mark.long
 def test_import_changes_nothing_if_a_site_has_changed_during_its_question(
     cli: Cli, tmp_path: Path
 ) -> None:
@@ -137,7 +136,6 @@ def test_import_changes_nothing_if_a_site_has_changed_during_its_question(
     assert b"bern\tnone\tprices\t-\t-\tsales\n" in cli("site", "list").out
 
 
-@pytest.mark.long
 def test_withdrawal_asks_at_a_terminal_and_again_if_the_site_has_changed(cli: Cli) -> None:
     cli("site", "grant", "riga", "--read", "prices")
     with refused_at_terminal(cli, "site", "set", "riga", "--read", "config") as terminal:

@@ -59,6 +59,7 @@ def test_keys_values_and_metadata_arrive_unchanged(connect: Connect, space: str)
     assert assert_type(client.get(space, "large"), bytes | None) is None
 
 
+@pytest.mark.long
 def test_linearizable_reads_show_the_writes_of_another_client(
     connect: Connect, admin: Client, urls: list[str]
 ) -> None:
@@ -99,6 +100,7 @@ def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: st
     assert list(client.list(space)) == []
 
 
+@pytest.mark.long
 def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str) -> None:
     client = connect()
     old = client.put(space, "a", "1", if_exists=False)
@@ -157,6 +159,7 @@ def test_history_follows_pages_and_old_values_can_be_read(admin: Client, space: 
     assert admin.find(space, "k", version=deleted) is None
 
 
+@pytest.mark.long
 def test_watch_yields_the_state_then_changes_and_resumes(connect: Connect, space: str) -> None:
     client = connect()
     first = client.put(space, "f +/a", "é\u2028\n", metadata=[1])
@@ -292,6 +295,7 @@ def test_invalid_settings_are_explained(settings: dict[str, Any], message: str) 
         Client(**settings)
 
 
+@pytest.mark.long
 def test_clients_load_only_when_used_and_without_lmdb() -> None:
     program = (
         "import sys, kvp2p.cli.main, kvp2p; assert 'http.client' not in sys.modules;"
@@ -305,6 +309,7 @@ def test_both_clients_have_every_call() -> None:
     assert calls <= vars(Client).keys() & vars(AsyncClient).keys()
 
 
+@pytest.mark.long
 def test_compressed_value_keeps_its_bytes_and_headers(connect: Connect, space: str) -> None:
     client, value = connect(), gzip.compress(os.urandom(40_000))
     headers = {"content-type": "text/css", "content-encoding": "gzip"}
@@ -332,6 +337,7 @@ def test_counter_of_one_second_begins_again_at_another_node(
         assert [follower.increment(space, "n") for _ in range(2)] == [1, 2]
 
 
+@pytest.mark.long
 def test_many_keys_and_lists_have_their_values(connect: Connect, space: str) -> None:
     client = connect()
     stored = {key: key.encode() for key in ODD_KEYS} | {"empty": b"", "large": os.urandom(40_000)}

@@ -47,6 +47,7 @@ def test_usual_header_names_a_write_as_our_own_does(http: httpx.Client, space: s
         assert send().headers["kv-version"] == send().headers["kv-version"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("target", "header", "text"),
     [
@@ -134,6 +135,7 @@ PYTHON_CALLS: dict[str, Callable[[Client, str], object]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("call", "kind"), [*zip(PYTHON_CALLS, cycle(KINDS), strict=False)])
 def test_call_changes_one_namespace_through_a_rename(
     admin: Client, space: str, call: str, kind: str
@@ -174,6 +176,7 @@ def test_command_changes_one_namespace_through_a_rename(
     assert (admin.get(old, "k"), admin.get(space, "k")) == (b"1", None)
 
 
+@pytest.mark.long
 def test_javascript_changes_one_namespace_through_a_rename(
     cluster: Cluster, admin: Client, space: str
 ) -> None:

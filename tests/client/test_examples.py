@@ -13,10 +13,11 @@ from kvp2p import Client
 from tests.client.programs import CLIENTS, first_line, printed_in_comments
 from tests.documents.pages import ROOT, code_blocks, run_shell, shell_environment
 
+pytestmark = pytest.mark.long
+
 COMMANDS = ROOT / "kvp2p/docs/reference/command-line.md"
 
 
-@pytest.mark.slow
 def test_python_examples_print_what_their_comments_say(admin: Client) -> None:
     *programs, watch = code_blocks(CLIENTS, "Python", "python")
     for calls in (*programs, *code_blocks(CLIENTS, "Many keys", "python")):
@@ -25,7 +26,6 @@ def test_python_examples_print_what_their_comments_say(admin: Client) -> None:
     assert [first_line(sys.executable, "-u", "-c", watch)] == printed_in_comments(watch)
 
 
-@pytest.mark.long
 def test_documented_commands_watch_and_restore_keys(
     admin: Client, space: str, tmp_path: Path
 ) -> None:

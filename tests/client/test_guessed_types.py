@@ -9,11 +9,12 @@ import pytest
 from kvp2p import Client
 from tests.cli.conftest import Result, run_command
 
+pytestmark = pytest.mark.long
+
 __all__ = ["run_command"]
 TEXT = "Café".encode()
 
 
-@pytest.mark.slow
 def test_guessed_text_type_has_the_charset_of_its_file(
     admin: Client, space: str, run_command: Callable[..., Result], tmp_path: Path
 ) -> None:

@@ -54,6 +54,7 @@ def test_client_reads_the_same_from_a_later_node(admin: Client, space: str, late
             assert (mirror["a"], len(mirror)) == (b"1", 6)
 
 
+@pytest.mark.long
 def test_commands_work_with_a_later_node(
     space: str, later_url: str, run_command: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

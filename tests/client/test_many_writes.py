@@ -163,7 +163,7 @@ def test_invalid_flag_does_not_stop_the_other_flags(admin: Client, space: str) -
     assert len(list(admin.list(space))) == 199
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_token_with_a_rate_writes_all_keys_at_that_rate(
     admin: Client, space: str, connect: Connect
 ) -> None:

@@ -55,6 +55,7 @@ def test_start_fails_with_a_plain_error(connect: Connect, admin: Client, space: 
         mirror["missing"]
 
 
+@pytest.mark.long
 def test_mirror_starts_from_its_file_and_catches_up(
     connect: Connect, admin: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,5 +169,6 @@ while str(is_parent) not in mirror:
 """
 
 
+@pytest.mark.long
 def test_mirror_stays_current_in_parent_and_child_of_fork(space: str) -> None:
     assert printed_by(FORK, space) == "0\n"

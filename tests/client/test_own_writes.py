@@ -53,7 +53,7 @@ def test_only_reads_of_the_written_namespace_wait_by_title_and_by_id(
         assert_waits(client, written[0].id.upper())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_reads_wait_after_a_swap_and_for_a_new_namespace(
     cluster: Cluster, admin: Client, space: str
 ) -> None:

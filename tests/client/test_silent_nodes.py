@@ -26,7 +26,7 @@ from tests.programs import output_of, running_program
 from tests.system.cluster.rig import let_lead, until_equal
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 NEVER = b"never sent"
 
@@ -128,7 +128,6 @@ def test_first_write_skips_a_silent_address(
     connect([silent, admin.url], retry_s=0).put(space, "K", "v")
 
 
-@pytest.mark.long
 def test_programs_skip_a_silent_address_and_end(
     cluster: Cluster, admin: Client, filled: str, silent: str
 ) -> None:
@@ -145,7 +144,6 @@ def test_programs_skip_a_silent_address_and_end(
         assert time.monotonic() - began < 14, "one request to the silent address takes 15 s"
 
 
-@pytest.mark.long
 def test_command_waits_only_once_for_a_silent_address(
     admin: Client, filled: str, run_command: Callable[..., Result]
 ) -> None:
@@ -168,14 +166,12 @@ print(kvp2p.Client(["http://hangs.example", sys.argv[1]]).get(sys.argv[2], "K"))
 """
 
 
-@pytest.mark.long
 def test_lookup_that_never_returns_holds_up_neither_a_call_nor_the_exit(
     admin: Client, filled: str
 ) -> None:
     assert output_of([sys.executable, "-c", HANGING_LOOKUP, admin.url, filled]) == "b'old'\n"
 
 
-@pytest.mark.long
 def test_client_with_one_address_sends_no_probe(
     cluster: Cluster, filled: str, run_command: Callable[..., Result]
 ) -> None:
@@ -186,7 +182,6 @@ def test_client_with_one_address_sends_no_probe(
         assert len(proxy.targets) == len(reads) + 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("status", [404, 403, 302])
 def test_watches_outlive_the_pages_of_a_proxy(
     cluster: Cluster, admin: Client, filled: str, status: int
@@ -216,7 +211,6 @@ def test_watches_outlive_the_pages_of_a_proxy(
         assert js("pending") == "K"
 
 
-@pytest.mark.long
 def test_mirrors_start_from_their_file_while_a_proxy_has_no_route(
     cluster: Cluster, admin: Client, filled: str, tmp_path: Path
 ) -> None:
@@ -231,7 +225,6 @@ def test_mirrors_start_from_their_file_while_a_proxy_has_no_route(
             assert js('mirror.get("K")') == "old"
 
 
-@pytest.mark.long
 def test_running_clients_read_a_replaced_ca_file(
     cluster: Cluster, filled: str, tmp_path: Path
 ) -> None:

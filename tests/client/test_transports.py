@@ -232,7 +232,7 @@ async def tasks_of(
         yield client, nursery
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_many_tasks_need_a_limited_number_of_connections() -> None:
     server = Holding(answers=b"GET")
     async with tasks_of(server) as (client, nursery):
@@ -268,7 +268,7 @@ async def test_waiting_writes_are_refused_unsent_when_the_node_is_silent() -> No
     assert server.held <= sum(isinstance(error, OutcomeUnknown) for error in errors) <= REQUESTS_MAX
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_one_request_that_hangs_does_not_fail_the_tasks_that_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

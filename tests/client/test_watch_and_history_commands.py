@@ -36,6 +36,7 @@ def test_watch_prints_large_values(admin: Client, space: str, urls: list[str]) -
         assert next(line for line in lines if "key" in line)["value"] == "x" * 300_000
 
 
+@pytest.mark.long
 def test_watch_prints_each_line_at_once_until_ctrl_c(
     admin: Client, space: str, urls: list[str]
 ) -> None:
@@ -128,6 +129,7 @@ def test_exec_sees_a_state_only_when_it_is_whole() -> None:
     assert passed == [whole, ready, whole, reset, whole, ready]
 
 
+@pytest.mark.long
 def test_history_names_the_authors_that_other_nodes_know(
     run_command: Run, cluster: Cluster, space: str, urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,6 +232,7 @@ def test_expired_value_reaches_watches_and_cannot_be_restored(
     assert (result.status, "is gone: it expired at" in result.err) == (1, True), result.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_restore_key_never_overwrites_a_newer_write(
     run_command: Run, admin: Client, space: str, monkeypatch: pytest.MonkeyPatch, is_deleted: bool
@@ -290,6 +293,7 @@ def test_token_url_for_a_key_opens_only_that_key(
         admin.url_token(space, key="")
 
 
+@pytest.mark.long
 def test_values_of_a_state_do_not_wait_in_memory() -> None:
     puts = (Change("put", f"{number}", value=b"%30000d" % number) for number in range(1_000))
     tracemalloc.start()

@@ -38,6 +38,7 @@ def test_shell_and_toml_examples_have_valid_syntax() -> None:
     assert all(map(tomllib.loads, blocks_in("toml")))
 
 
+@pytest.mark.long
 def test_command_line_accepts_each_example(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -42,6 +42,7 @@ def test_unknown_table_is_wrong_usage(
     )
 
 
+@pytest.mark.long
 def test_every_limit_that_refuses_a_request_is_in_the_documents() -> None:
     """Look at the names in each `if` that raises or returns a RequestError, or refuses a write.
     Also look at the limits in the declarations of the admin requests.

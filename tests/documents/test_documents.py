@@ -55,6 +55,7 @@ def test_links_lead_to_existing_files_and_headings(document: Path) -> None:
             assert anchor in anchors_of(file), f"{target} names no heading"
 
 
+@pytest.mark.long
 def test_pages_that_code_and_messages_name_exist() -> None:
     # The tests of the house rules and of the site invent pages.
     skipped = (".md", ".png", ".mp4", "test_house_rules.py", "test_site.py")
@@ -74,6 +75,7 @@ def test_pages_that_code_and_messages_name_exist() -> None:
             assert any(anchor in anchors_of(document) for document in found), f"{path}: #{anchor}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_named_tests_exist(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
@@ -97,6 +99,7 @@ def test_index_links_to_every_page() -> None:
     assert set(re.findall(r"\]\(([\w/-]+\.md)\)", index)) == pages
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_named_modules_exist(document: Path) -> None:
     modules = [f"/{path}" for path in project_files()]
@@ -150,7 +153,7 @@ def first_cluster(shared: SharedCluster[FirstCluster]) -> FirstCluster:
     return shared.get()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_readme_leads_to_a_first_value(tmp_path: Path) -> None:
     start, read = code_blocks(ROOT / "README.md", "A first value")
     (program,) = code_blocks(ROOT / "README.md", "A first value", "python")

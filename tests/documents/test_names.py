@@ -103,6 +103,7 @@ def faults_of_page(text: str) -> Iterator[str]:
             yield f"the code has no {first}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", PAGES)
 def test_page_names_only_what_exists(page: str) -> None:
     assert list(faults_of_page((ROOT / page).read_text(encoding="utf-8"))) == []

@@ -101,6 +101,7 @@ def changed_error(**changes: Any) -> Callable[[Patch], None]:
     return lambda patch: patch.setitem(ERROR_STATUSES, "no_leader", error)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("part", "plant", "expected"),
     [
@@ -149,6 +150,7 @@ def test_change_of_a_table_is_judged(
     assert_found(before, part(), expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [

@@ -89,7 +89,7 @@ FIRST_BYTES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("first", FIRST_BYTES.values(), ids=FIRST_BYTES.keys())
 @pytest.mark.parametrize("ending", ["wait", "hang up", "reset"])
 async def test_listener_survives_any_first_bytes(first: bytes, ending: str) -> None:

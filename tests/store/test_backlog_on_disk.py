@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from kvp2p.core.data.archive_row import ARCHIVE_KEY, ArchiveRow
 from kvp2p.core.data.operations import Put
 from kvp2p.core.data.system_rows import encode_value
@@ -23,6 +25,7 @@ def rewrite_one_key(store: LmdbStore, times: int) -> None:
         write(store, Put(SYSTEM_NAMESPACE, b"k", bytes(VALUE_BYTES)))
 
 
+@pytest.mark.long
 def test_backlog_stops_growing_before_the_disk_is_full(tmp_path: Path) -> None:
     LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True).close()
     disk = STORE_RESERVE_BYTES + 3 * BACKLOG_BYTES_MIN

@@ -77,7 +77,7 @@ def compact_in_a_process(
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_space_of_deleted_keys_is_given_back(tmp_path: Path) -> None:
     space, keys = NAMESPACES[0], [b"%05d" % number for number in range(6_000)]
     with LmdbStore.create(tmp_path, IDENTITY, bootstrapped=True) as store:
@@ -102,6 +102,7 @@ def test_space_of_deleted_keys_is_given_back(tmp_path: Path) -> None:
         assert [replica.get("things", key) for key in keys[:3]] == [keys[0] * 200, b"again", None]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_compacted_store_has_the_same_entries_owner_and_lock_file(
     directory: Path, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
@@ -121,7 +122,7 @@ def test_compacted_store_has_the_same_entries_owner_and_lock_file(
     assert check_store(directory) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compaction_and_readers_exclude_each_other(directory: Path) -> None:
     refusal = "another program has the store in .* open"
     with LmdbStore.open(directory), pytest.raises(StoreLocked, match=refusal):
@@ -138,7 +139,7 @@ def test_compaction_and_readers_exclude_each_other(directory: Path) -> None:
     assert done.history_bytes, "the refused call has dropped nothing"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "moment", ["progress = die", "Path.replace = die", "compaction.sync_directory = die"]
 )
@@ -149,7 +150,7 @@ def test_killed_compaction_loses_nothing_and_leaves_nothing(directory: Path, mom
     assert (entries(directory), names(directory)) == (before, FILES)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_new_file_is_synced_before_it_is_renamed(directory: Path, disk_shim: Path) -> None:
     trace = directory.with_name("trace")
     environment = shim_environment(disk_shim, "/compacted.mdb", trace=trace)
@@ -159,7 +160,7 @@ def test_new_file_is_synced_before_it_is_renamed(directory: Path, disk_shim: Pat
     assert [(call.number, call.is_synced) for call in calls[last_sync + 1 :]] == [(WRITE, True)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compaction_without_room_changes_nothing(directory: Path) -> None:
     before = entries(directory)
     limit = "resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, 50_000))"

@@ -42,7 +42,7 @@ def test_recorded_batches_change_the_tail_in_every_way() -> None:
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_batch_is_synced_before_it_is_acknowledged(recording: Recording) -> None:
     """LMDB writes and syncs the data, and then writes the meta page. The trace must show this."""
     batches: list[list[str]] = [[]]
@@ -80,7 +80,7 @@ def test_every_crash_image_has_all_acknowledged_batches_and_no_damage(
     assert len(crash_points) > count // 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_crash_images_of_a_disk_that_ignores_syncs_are_found_bad(
     recording: Recording, tmp_path: Path
 ) -> None:

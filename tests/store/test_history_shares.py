@@ -181,6 +181,7 @@ def test_pull_that_skips_rows_of_a_busy_namespace_shortens_only_its_history() ->
     assert values_at(follower, BUSY, first) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("busy", "other"), [(0, 0), (200, 0), (200, 10), (200, 200), (30, 60)])
 @pytest.mark.parametrize(("excess", "can_be_undone"), [(0, True), (2, False)])
 def test_change_that_fits_the_room_can_be_undone_and_a_larger_one_cannot(
@@ -248,7 +249,7 @@ def test_salvage_counts_a_damaged_share_again_and_claims_no_state_that_it_may_la
             assert StoreCheck().go_on(txn).damage == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_earlier_state_is_exact_or_refused_beside_a_busy_namespace_and_across_finalize(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -414,7 +414,7 @@ with LmdbStore.open(directory, free=lambda: free.pop()) as store:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("free", "error"), [(DISK_FULL_BYTES - 1, "StoreFull"), (1 << 30, "StoreError")]
 )

@@ -61,6 +61,7 @@ def assert_answers(
             assert tables.last_before(LOG, key) == max(earlier, default=None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_damaged_key_misleads_no_read_and_no_write(store: LmdbStore, seed: int) -> None:
     random = Random(seed)

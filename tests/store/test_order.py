@@ -26,6 +26,8 @@ from kvp2p.store.tables.layout import (
 from kvp2p.store.write_transaction import StoreWriteTransaction
 from tests.simulator.world.memory_store import MemoryStore
 
+pytestmark = pytest.mark.long
+
 Store = LmdbStore | MemoryStore
 MakeRow = Callable[..., bytes]
 
@@ -76,7 +78,6 @@ def check_layout(
     assert dict(tables.scan(EXPIRY)) == expiring
 
 
-@pytest.mark.slow
 @settings(max_examples=150, database=None)
 @given(steps=steps, probe=row_keys)
 @pytest.mark.parametrize("kind", ["lmdb", "memory"])

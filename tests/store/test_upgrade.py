@@ -129,7 +129,7 @@ READS: list[Callable[[Replica], object]] = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_open_replica_reads_on_until_the_format_would_mislead_it(node: Path) -> None:
     with Replica(node) as replica:
         watch = replica.watch("space", skip_existing=True)

@@ -13,6 +13,8 @@ from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.upgrade import begin_due_upgrade
 from tests.releases import saved_files
 
+pytestmark = pytest.mark.long
+
 
 def count_waiting(store: LmdbStore) -> int:
     with store.read() as txn:
@@ -29,7 +31,6 @@ def read_during_a_write(directory: str) -> None:
         assert counted.result() == 0
 
 
-@pytest.mark.slow
 def test_reader_that_opens_new_tables_does_not_stop_the_writer(tmp_path: Path) -> None:
     # In a process of its own, because a deadlock would also stop the timer of this test.
     command = [sys.executable, "-m", "tests.store.test_upgrade_with_threads", str(tmp_path)]

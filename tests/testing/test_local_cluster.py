@@ -129,6 +129,7 @@ def test_delay_and_thin_line_slow_down_a_write_through_a_follower(cluster: Local
         assert seconds_of_a_put() >= 0.38  # 0.4 s, less the time of the last piece
 
 
+@pytest.mark.long
 def test_inner_block_restores_the_fault_of_the_outer_one(cluster: LocalCluster) -> None:
     with cluster.pause("e1"):
         with cluster.pause("e1"):
@@ -140,6 +141,7 @@ def test_inner_block_restores_the_fault_of_the_outer_one(cluster: LocalCluster) 
     assert cluster.client("e1").status().clock_offset_ms == 0
 
 
+@pytest.mark.long
 def test_paused_node_is_silent_and_killed_one_refuses_until_heal(cluster: LocalCluster) -> None:
     name = a_follower(cluster)
     cluster.pause(name)
@@ -207,6 +209,7 @@ def test_each_kind_of_write_gets_its_hour_after_the_only_clock_was_corrected() -
         assert [key for key in keys if client.get("menu", key, linearizable=True) is None] == []
 
 
+@pytest.mark.long
 def test_fault_that_would_have_no_effect_is_refused(cluster: LocalCluster) -> None:
     for nodes in ((), (*cluster.members, *cluster.edges)):
         with pytest.raises(ConfigError, match="name some of the nodes, but not all"):

@@ -68,7 +68,7 @@ def test_backup_goes_through_a_pipe_into_restore(directory: str) -> None:
         assert {key: replica.get("things", key) for key in VALUES} == VALUES
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_backup_fails_if_its_reader_leaves_early(directory: str) -> None:
     with subprocess.Popen(
         [*KVP2P, "backup", directory, "-"], stdout=subprocess.PIPE, stderr=subprocess.PIPE

@@ -126,6 +126,7 @@ DAMAGE: dict[str, Callable[[dict[str, bytes], str], object]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_damaged_segment_fails_the_restore_and_names_the_last_good_time(damage: str) -> None:
     world = with_two_snapshots()
@@ -137,6 +138,7 @@ def test_damaged_segment_fails_the_restore_and_names_the_last_good_time(damage: 
     assert world.restored(version_ms(good.position)) == rows
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["parts", "snapshots"])
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_damaged_snapshot_is_replaced_by_an_older_one_and_its_log(damage: str, kind: str) -> None:

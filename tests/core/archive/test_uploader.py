@@ -463,6 +463,7 @@ def test_idle_cluster_keeps_its_only_snapshot_for_ever() -> None:
     assert world.restored() == world.rows()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["no leader", "own clock ahead", "retention raised"])
 def test_nothing_is_removed_unless_the_leader_commits_it(fault: str) -> None:
     world = started(retention_s=HOUR_S, replay_bytes_min=1, check_ms=60_000)

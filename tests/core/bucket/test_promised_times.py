@@ -30,6 +30,7 @@ def promised_until_ms(log: Log) -> int:
         return values_kept_until_ms(txn, log.clock_ms)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stops", [True, False])
 def test_object_of_a_backup_outlives_the_retention_that_has_promised_it(stops: bool) -> None:
     log = (world := World()).log

@@ -151,6 +151,7 @@ def test_endless_waits_for_new_writes_close_no_link() -> None:
     assert Waiter(world).wait(position_of(world)) == {}
 
 
+@pytest.mark.long
 def test_calls_for_all_edges_are_spaced_by_the_number_of_links() -> None:
     world = World()
     for number in range(50):

@@ -64,6 +64,7 @@ def test_edge_gets_old_and_new_writes_of_its_namespaces_only() -> None:
     assert not any(encode(message).count(SECRETS) for message in edge.received)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_write_crosses_the_uplink_of_a_site_once_and_reaches_each_edge_once(seed: int) -> None:
     world = World(3, seed)
@@ -78,6 +79,7 @@ def test_write_crosses_the_uplink_of_a_site_once_and_reaches_each_edge_once(seed
     assert all(edge.has_same_rows() for edge in edges)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 def test_site_is_current_within_five_seconds_after_its_root_and_its_member_die(
@@ -94,6 +96,7 @@ def test_site_is_current_within_five_seconds_after_its_root_and_its_member_die(
     assert len(world.roots(others)) == 1
 
 
+@pytest.mark.long
 def test_site_that_is_cut_off_converges_by_itself_and_reports_its_lag() -> None:
     world = World()
     edges = world.add_site(3)
@@ -116,6 +119,7 @@ def test_site_that_is_cut_off_converges_by_itself_and_reports_its_lag() -> None:
     world.run_until(lambda: all(edge.value(b"later") for edge in edges), 20)
 
 
+@pytest.mark.long
 def test_edge_asks_a_member_when_no_neighbour_has_kept_its_deltas() -> None:
     world = World()
     first, second = world.add_site(2)
@@ -324,6 +328,7 @@ def test_late_answer_to_an_earlier_graft_does_not_stop_an_edge_of_an_idle_cluste
     assert (edge.lag_ms(), len(edge.noticed("snapshot_finished"))) == (0, 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("message", [Graft(None), Announce(FAR, None, 0), More(), Lacks()])
 def test_neighbour_that_floods_loses_its_link(message: EdgeMessage) -> None:
     world = World()
@@ -424,6 +429,7 @@ def test_delta_of_another_epoch_changes_nothing() -> None:
     assert victim.machine.state.head < FAR
 
 
+@pytest.mark.long
 def test_flood_of_reports_does_not_cost_the_relay_its_upstream() -> None:
     world = World()
     root, *liars = world.add_site(3)
@@ -520,6 +526,7 @@ def test_edge_leaves_a_relay_that_passes_on_each_heartbeat_late(delay_s: int) ->
     assert (victim.upstream, victim.lag_ms()) == ("member", 0)
 
 
+@pytest.mark.long
 def test_edge_leaves_a_relay_that_passes_on_each_write_late() -> None:
     world = World()
     liar, victim = world.add_site(2)
@@ -555,6 +562,7 @@ def test_edge_leaves_a_late_relay_that_was_once_its_only_way_to_a_member() -> No
     assert (victim.upstream, victim.lag_ms()) == ("member", 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again(seed: int) -> None:
     world = World(seed=seed)
@@ -569,6 +577,7 @@ def test_slow_uplink_does_not_make_all_edges_dial_a_member_again_and_again(seed:
     assert len(world.roots(edges)) == 1
 
 
+@pytest.mark.long
 def test_edges_spread_over_the_members_when_all_return_and_when_a_member_dies() -> None:
     world = World(3)
     edges = [world.add_edge(f"e{index}") for index in range(30)]

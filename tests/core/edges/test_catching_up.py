@@ -73,6 +73,7 @@ def closed_shop(count: int = 1) -> tuple[World, list[EdgeNode]]:
     return world, world.add_site(count)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pushes", range(1, 5))
 def test_edge_is_catching_up_across_a_break_and_a_restart(pushes: int) -> None:
     world, [edge] = closed_shop()
@@ -106,6 +107,7 @@ def test_watcher_skips_the_old_states_of_an_edge_that_has_already_caught_up() ->
     assert program.look() == [b"old", b"good"]
 
 
+@pytest.mark.long
 def test_edge_that_is_offline_or_lacks_only_young_writes_is_not_catching_up() -> None:
     world, [edge] = closed_shop()
     world.run(60)
@@ -118,6 +120,7 @@ def test_edge_that_is_offline_or_lacks_only_young_writes_is_not_catching_up() ->
     assert Program(edge).used == [b"bad"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pushes", [2, 9, 16])
 def test_edge_learns_its_target_from_a_neighbour_that_has_restarted_offline(pushes: int) -> None:
     world, [root, late] = closed_shop(2)
@@ -139,6 +142,7 @@ def test_edge_learns_its_target_from_a_neighbour_that_has_restarted_offline(push
     assert program.look() == [b"old", b"good"]
 
 
+@pytest.mark.long
 def test_edge_behind_a_relay_that_is_catching_up_has_the_same_target() -> None:
     world, edges = closed_shop(2)
     program = Program(edges[1])
@@ -184,6 +188,7 @@ def test_edge_of_a_member_that_is_catching_up_is_catching_up_too() -> None:
     assert (edge.value(b"app/mode"), is_catching_up(edge)) == (b"bad", True)
 
 
+@pytest.mark.long
 def test_line_that_is_always_behind_still_brings_new_states() -> None:
     world, [edge] = closed_shop()
     program = Program(edge)
@@ -261,6 +266,7 @@ def test_watcher_skips_the_states_that_pass_while_values_of_the_night_arrive(arr
     assert program.look() == [b"old", b"good"]
 
 
+@pytest.mark.long
 def test_watcher_skips_its_target_if_the_edge_has_reached_a_later_one() -> None:
     world, [edge] = closed_shop()
     program = Program(edge)

@@ -8,6 +8,7 @@ from kvp2p.core.edges.signatures import PrivateKey, Purpose, context
 from tests.core.edges.world import CLUSTER, World
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("url", "is_valid"),
     [

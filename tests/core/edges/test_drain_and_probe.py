@@ -63,6 +63,7 @@ def answer(member: MemberNode) -> None:
 # --- probes
 
 
+@pytest.mark.long
 @ROOT_AND_LEAF
 @pytest.mark.parametrize("idle_s", [1, 1.5, 2.2, 10, 50])
 @pytest.mark.parametrize(("fault", "members"), [("nat", 1), ("nat", 3), ("vanished", 3)])
@@ -87,6 +88,7 @@ def test_write_is_refused_if_no_member_answers_after_an_idle_time() -> None:
     assert edge.outcome(edge.write(PUT)).code == "no_leader"
 
 
+@pytest.mark.long
 @ROOT_AND_LEAF
 def test_busy_edge_and_idle_edge_send_no_probe(writer: int) -> None:
     world, edge, member = linked(writer)
@@ -184,6 +186,7 @@ def test_draining_link_ends_with_the_reason_for_which_the_edge_no_longer_believe
 # --- the member closes a link
 
 
+@pytest.mark.long
 @ROOT_AND_LEAF
 @pytest.mark.parametrize("cause", ["rights", "new key", "stop"])
 def test_member_answers_the_writes_that_it_took_and_the_edge_sends_the_others_again(
@@ -236,6 +239,7 @@ def test_member_does_not_wait_for_ever_and_then_claims_no_drained_link() -> None
     assert (edge.outcome(request).ending, submissions(world)) == (Ending.UNKNOWN, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", ["removed", "replaced", "write-only", "other namespace", "more"])
 def test_value_of_a_counter_reaches_only_an_edge_that_may_still_read_it(change: str) -> None:
     world, edge, member = linked()

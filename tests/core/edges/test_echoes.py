@@ -38,6 +38,7 @@ def new_site(count: int, members: int = 1) -> tuple[World, list[EdgeNode]]:
     return world, world.add_site(count)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("count", "writer", "members"), [(1, 0, 1), (3, 0, 1), (3, 2, 1), (4, 3, 3)]
 )
@@ -120,6 +121,7 @@ def test_large_write_of_another_client_is_no_echo() -> None:
     assert len(till.got(Echo)) == 1
 
 
+@pytest.mark.long
 def test_only_the_last_edges_that_have_sent_the_same_bytes_get_an_echo() -> None:
     world = World()
     tills = [

@@ -326,6 +326,7 @@ def test_large_site_is_known_in_part() -> None:
     assert edge.upstream == "member"
 
 
+@pytest.mark.long
 def test_edges_renew_their_certificates_each_hour() -> None:
     world = World()
     edges = world.add_site(2)
@@ -474,6 +475,7 @@ def test_report_with_the_clock_from_before_it_was_set_back_hides_no_later_one(ba
     assert world.now().mono_ns - world.member.machine.contacts["till"].heard_ns < 10**9
 
 
+@pytest.mark.long
 def test_relay_that_drops_reports_cannot_have_its_neighbour_forgotten() -> None:
     world = World()
     relay, edge = world.add_site(2)

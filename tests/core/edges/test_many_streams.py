@@ -145,6 +145,7 @@ CHANGES: dict[str, tuple[Callable[[Chain], object], list[int]]] = {
 }
 
 
+@pytest.mark.long
 def test_change_costs_the_same_with_ten_times_the_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     costs = []
     for count in (9, 90):
@@ -176,6 +177,7 @@ def _counting(work: Work, function: Callable[..., object]) -> Callable[..., obje
     return counted
 
 
+@pytest.mark.long
 def test_common_write_is_read_once_and_a_write_of_one_shop_passes_it() -> None:
     chain = Chain()
     chain.world.put(b"price")
@@ -190,6 +192,7 @@ def test_common_write_is_read_once_and_a_write_of_one_shop_passes_it() -> None:
     assert chain.work["row"] == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("title", ["private", "inbox"])
 def test_waiting_stream_gets_no_write_to_a_namespace_that_it_has_lost(title: str) -> None:
     chain = Chain(4 * TURN_DELTAS, write_only=("inbox",))
@@ -213,6 +216,7 @@ def test_delta_leaves_out_a_row_that_was_read_for_another_stream() -> None:
     assert (changes.upto, changes.writes) == (upto, ())
 
 
+@pytest.mark.long
 def test_heartbeats_take_turns_and_pass_a_burst() -> None:
     chain = Chain()
     fill(chain.world, 1_000)
@@ -224,6 +228,7 @@ def test_heartbeats_take_turns_and_pass_a_burst() -> None:
     assert {link for link, _ in first + chain.turn()} == set(range(SHOPS))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kept_bytes_max", [0, 10**9])
 def test_each_stream_gets_its_writes_once_and_in_order(
     monkeypatch: pytest.MonkeyPatch, kept_bytes_max: int

@@ -68,6 +68,7 @@ def parts_of(edge: EdgeNode) -> list[RangeDelta]:
     return [decode_signed(part.signed, RangeDelta) for part in edge.got(Part)]
 
 
+@pytest.mark.long
 def test_edge_gets_only_the_changed_rows() -> None:
     world, (till,) = closed_shop()
     change(world, 50)
@@ -80,6 +81,7 @@ def test_edge_gets_only_the_changed_rows() -> None:
     world.run_until(lambda: till.value(b"00777") == listed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 40])
 def test_purged_or_new_key_costs_only_the_keys_of_its_run(count: int) -> None:
     world, (till,) = closed_shop()
@@ -92,6 +94,7 @@ def test_purged_or_new_key_costs_only_the_keys_of_its_run(count: int) -> None:
     assert part_bytes(till) < 2 * count * 400 + 2_000
 
 
+@pytest.mark.long
 def test_edge_gets_all_rows_once_if_all_have_changed() -> None:
     world, (till,) = closed_shop()
     fill(world, ROWS - 10)
@@ -115,6 +118,7 @@ def test_old_rows_of_a_new_namespace_are_not_left_out() -> None:
     assert part_bytes(till) < (600 + 128) * ROW_BYTES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [b"00300", b"04990"])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_old_row_that_differs_fails_the_patch_and_is_fetched(key: bytes, is_lost: bool) -> None:
@@ -131,6 +135,7 @@ def test_old_row_that_differs_fails_the_patch_and_is_fetched(key: bytes, is_lost
     assert [request.known for request in world.member.got(PartRequest)].count(None) in (1, 2, 3)
 
 
+@pytest.mark.long
 def test_write_that_passes_a_patch_is_kept_and_the_next_part_is_not_older() -> None:
     world, (till,) = closed_shop()
     change(world, 50)
@@ -160,6 +165,7 @@ def test_write_that_passes_a_patch_is_kept_and_the_next_part_is_not_older() -> N
     assert patch.position > first.position
 
 
+@pytest.mark.long
 def test_system_rows_are_never_in_a_patch() -> None:
     world, (till,) = closed_shop()
     world.add_token("new")
@@ -172,6 +178,7 @@ def test_system_rows_are_never_in_a_patch() -> None:
     assert all(part.patch for part in others)
 
 
+@pytest.mark.long
 def test_edges_that_open_together_share_their_patches() -> None:
     world, edges = closed_shop(3)
     change(world, 50)
@@ -182,6 +189,7 @@ def test_edges_that_open_together_share_their_patches() -> None:
     assert len(world.member.got(PartRequest)) <= 4
 
 
+@pytest.mark.long
 def test_patch_for_other_runs_removes_no_row() -> None:
     world, (till,) = closed_shop()
     change(world, 50)
@@ -200,6 +208,7 @@ def test_patch_for_other_runs_removes_no_row() -> None:
     finish(till)
 
 
+@pytest.mark.long
 def test_snapshot_goes_on_with_patches_after_a_restart() -> None:
     world, (till,) = closed_shop()
     change(world, 50)

@@ -74,6 +74,7 @@ def assert_gets_repaired(world: World, edge: EdgeNode) -> None:
     assert edge.has_same_rows()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_edge_repairs_what_a_scrub_finds(kind: str) -> None:
     world, edge = damaged_edge(DAMAGE[kind])
@@ -159,6 +160,7 @@ def rename_row(store: MemoryStore, old: bytes, new: bytes) -> None:
         txn.tables.delete(ROWS, MENU + old)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_edges_that_have_copied_a_damaged_key_find_it_by_the_state_hash(*, is_busy: bool) -> None:
     world = World()

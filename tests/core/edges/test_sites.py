@@ -205,6 +205,7 @@ def has_all_values(edge: EdgeNode) -> bool:
     return not edge.machine.unready_reason() and edge.has_same_rows() and bool(edge.value(b"3"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("replaced", [0, 2], ids=["root", "leaf"])
 def test_neighbours_give_a_replaced_edge_the_large_values(replaced: int) -> None:
     world = World()
@@ -215,6 +216,7 @@ def test_neighbours_give_a_replaced_edge_the_large_values(replaced: int) -> None
     assert not world.member.got(SliceRequest)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lie", ["silence", "refusal", "forgery", "absence"])
 def test_useless_neighbours_delay_a_replaced_edge_only_once(lie: str) -> None:
     def change(_: Node, message: EdgeMessage) -> EdgeMessage | None:
@@ -234,6 +236,7 @@ def test_useless_neighbours_delay_a_replaced_edge_only_once(lie: str) -> None:
     world.run_until(lambda: has_all_values(new), 30)
 
 
+@pytest.mark.long
 def test_relay_that_stalls_a_replaced_edge_does_so_only_once() -> None:
     world = World()
     root, other, old = site_with_large_values(world)

@@ -182,6 +182,7 @@ def test_snapshot_gives_a_relay_that_stalls_deltas_no_new_time() -> None:
     assert edge.value(b"k") == b"v"
 
 
+@pytest.mark.long
 def test_relay_passes_on_no_claim_of_a_slow_line_that_it_has_stopped_believing() -> None:
     world = World()
     root, relay, edge = world.add_site(3)

@@ -215,6 +215,7 @@ def test_link_that_brings_nothing_during_a_write_is_closed() -> None:
     assert edge.outcome(edge.write(PUT)).ending is Ending.ACKED
 
 
+@pytest.mark.long
 def test_deadline_stays_useful_on_a_link_that_is_old() -> None:
     world, edge = writable()
     world.run(1_500)

@@ -304,6 +304,7 @@ def test_node_that_rejoins_keeps_the_rows_that_it_loses_in_its_journal() -> None
     assert journal_of(c) == []
 
 
+@pytest.mark.long
 def test_node_that_rejoins_does_not_bring_the_wrong_clock_of_its_epoch() -> None:
     cluster, (a, b, c) = split()
     cluster.isolate(c)

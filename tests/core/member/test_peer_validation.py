@@ -98,6 +98,7 @@ def random_message(random: Random, node: Node) -> Message:
     return random.choice(messages)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_no_order_of_invented_messages_breaks_the_machine(seed: int) -> None:
     random, b = Random(seed), played_leader()

@@ -74,6 +74,7 @@ operations = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=25)
 @given(
     st.lists(st.lists(operations, min_size=1, max_size=3), max_size=8),

@@ -326,6 +326,7 @@ def test_snapshot_keeps_a_chunk_that_is_staged_for_a_write() -> None:
     assert chunk_id(SMALL) not in chunks_in(store), "no row lists it"
 
 
+@pytest.mark.long
 def test_snapshot_part_with_many_tiny_chunks_fits_into_a_message() -> None:
     store = store_with_space()
     for number in range(1, 2_001):

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from itertools import product
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -97,6 +98,7 @@ def test_join_all_caches_a_limited_number_of_rows() -> None:
         joiner.finish()
 
 
+@pytest.mark.long
 @settings(max_examples=50)
 @given(st.lists(keyed_rows(), max_size=10), st.randoms(use_true_random=False))
 def test_rows_in_any_order_and_number_give_the_same_state(

@@ -162,6 +162,7 @@ def test_namespace_with_half_the_quota_cannot_block_its_account_with_tombstones(
     log.write(Put(MORE, b"new", b""))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_judge_agrees_with_a_model_whatever_part_of_the_tail_is_applied(seed: int) -> None:
     random, log = Random(seed), shop(keys=8, bytes=900)

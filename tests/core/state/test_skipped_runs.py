@@ -99,6 +99,7 @@ def test_snapshot_with_runs_makes_any_older_store_equal(
         assert txn.state_hash == recounted_hash(source)
 
 
+@pytest.mark.long
 def test_node_beyond_the_log_receives_only_the_runs_that_differ() -> None:
     cluster, settings = Cluster(), ReplicaSettings(log_positions_max=1)
     a, b = cluster.add_voters("a", "b", settings=settings)

@@ -10,6 +10,7 @@ from tests.core.transcripts.runner import TRANSCRIPTS, replay
 FOLDER = Path(__file__).parent
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_machines_give_the_output_of_the_transcript(path: Path) -> None:
     assert replay(path) == path.read_text(), (

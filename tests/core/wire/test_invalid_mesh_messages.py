@@ -486,6 +486,7 @@ INVALID: dict[str, tuple[list[Any], str]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("message", "error"), INVALID.values(), ids=INVALID.keys())
 def test_invalid_field_is_rejected_with_its_name(message: list[Any], error: str) -> None:
     good = cbor2.loads(encode_message(Pull(AT, 1)))

@@ -117,7 +117,7 @@ anything = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.integers(0, 40), st.lists(anything, max_size=8))
 @settings(max_examples=100)
 def test_arbitrary_fields_are_rejected_or_encode_to_the_same_bytes(

@@ -22,6 +22,7 @@ def test_saved_inputs_break_the_target_no_more(name: str) -> None:
     } == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["join", "connection", "certificate", "delta", "repeated"])
 def test_first_inputs_do_not_break_the_target(name: str) -> None:
     target = TARGETS[name]

@@ -56,6 +56,7 @@ async def test_edge_that_follows_another_epoch_is_not_current(short_tmp_path: Pa
         assert "another epoch" in edge["problems"][0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("key", "advice"), [("unknown", "edge remove"), ("old", "block")])
 async def test_edge_that_a_removed_member_feeds_is_not_current(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str, advice: str
@@ -184,6 +185,7 @@ async def test_list_shows_the_newest_report_over_all_members(short_tmp_path: Pat
         assert (await mesh.rest.client.get(f"{EDGES}?limit=-1")).status_code == 400
 
 
+@pytest.mark.long
 async def test_edge_is_current_only_with_a_report_that_has_its_last_write(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

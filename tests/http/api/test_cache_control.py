@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.http.api.cloudflare_rest.rig import serving_rest
 from tests.http.api.every_route import KEY, every_route
 from tests.http.api.served_api import serving_api
 
 
+@pytest.mark.long
 async def test_each_get_has_one_rule_for_caches(short_tmp_path: Path) -> None:
     wrong = []
     async with serving_rest(short_tmp_path) as rest:

@@ -167,6 +167,7 @@ async def test_both_routes_give_a_child_the_limits_of_its_parent(short_tmp_path:
         assert list(await listed(served)) == ["first admin token"]
 
 
+@pytest.mark.long
 async def test_revocation_takes_along_all_descendants_also_those_created_meanwhile(
     short_tmp_path: Path,
 ) -> None:

@@ -30,6 +30,7 @@ def code_of(answer: httpx.Response) -> str:
     return str(answer.json()["error"]["code"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["native", "cloudflare"])
 async def test_clients_cannot_tell_a_hidden_namespace_from_one_that_is_gone(
     short_tmp_path: Path, protocol: str

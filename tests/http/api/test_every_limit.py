@@ -149,6 +149,7 @@ async def test_bytes_that_are_announced_but_never_sent_are_given_back(
         await until(lambda: not rules.has_used_its_bytes(limited))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "value_bytes",
     [10_000, pytest.param(300_000, marks=pytest.mark.long)],
@@ -236,6 +237,7 @@ async def test_reads_that_begin_together_do_not_all_get_their_bytes(
         assert sorted(statuses) == [200, 429, 429, 429]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", ["requests", "addresses", "lifetime", "revocation"])
 async def test_repeated_get_escapes_no_limit(short_tmp_path: Path, limit: str) -> None:
     async with with_stopped_clock(short_tmp_path) as rest:

@@ -53,7 +53,7 @@ async def test_document_has_each_route_and_method_and_no_other(short_tmp_path: P
     assert {re.sub(r"^(HEAD|OPTIONS)", "GET", line) for line in served} <= described
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_each_native_form_accepts_exactly_its_query_parameters(short_tmp_path: Path) -> None:
     words = found_in_code(r'\bb"([a-z]\w+)"', "gateway/native/*.py", "gateway/request/query.py")
     words |= {name for name in names_in(*FORMS) if name[0].islower()}
@@ -84,7 +84,7 @@ async def test_parameter_that_is_false_selects_no_other_form(short_tmp_path: Pat
         assert (await client.get("/v1/words?watch=false&prefix=x")).json()["keys"] == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_each_route_of_administration_rejects_other_query_parameters(
     short_tmp_path: Path,
 ) -> None:

@@ -92,6 +92,7 @@ async def test_each_failed_attempt_of_a_stranger_or_a_reader_counts_as_a_refusal
         assert events <= {"readiness_changed"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bytes_max", [4_096, 1 << 20])
 async def test_strangers_cannot_fill_the_audit_log(short_tmp_path: Path, bytes_max: int) -> None:
     async with serving_rest(short_tmp_path, {**FULL_STOPS, "audit.bytes_max": bytes_max}) as rest:
@@ -283,7 +284,7 @@ async def test_clients_that_leave_within_their_body_end_nothing_and_log_no_trace
     assert [record for record in caplog.records if record.exc_info] == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_token_that_may_evaluate_reads_no_rule_by_any_route(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         writer = rest.node.writer

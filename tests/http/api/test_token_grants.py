@@ -59,6 +59,7 @@ async def test_token_gains_rights_and_keeps_its_other_rights_and_limits(
         assert await may(rest, till, *requests) == [True, True, True, True, False]
 
 
+@pytest.mark.long
 async def test_only_a_caller_who_could_create_the_token_adds_rights(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         later = int(time.time()) + 3_600

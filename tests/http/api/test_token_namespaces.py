@@ -76,6 +76,7 @@ async def test_token_reads_one_namespace_and_only_writes_another(short_tmp_path:
         assert "read: words; write: other" in [grant["scope"] for grant in grants]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

@@ -30,7 +30,7 @@ def _no_wait_for_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_client, "QUERY_TIMEOUT_MS", 1)  # the fake node has none: 503
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_every_route_serves_only_the_keys_of_a_token(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         whole = await new_token(rest, "read", "write")
@@ -51,7 +51,7 @@ async def test_every_route_serves_only_the_keys_of_a_token(short_tmp_path: Path)
         assert served >= 47, "the requests of this test are no longer valid"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_token_for_metrics_can_use_no_other_route(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         token = await new_token(rest, "metrics")

@@ -27,7 +27,7 @@ def written_keys(rest: Rest) -> set[bytes]:
     return {operation.key for operation in operations if isinstance(operation, Put | Delete)}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_every_route_reads_all_keys_and_writes_only_below_the_prefix(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

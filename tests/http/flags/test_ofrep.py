@@ -275,7 +275,7 @@ async def test_invalid_flag_does_not_fail_the_puts_beside_it(short_tmp_path: Pat
         assert [(await wire.reply()).status for _ in range(3)] == [200, 400, 200]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_slow_flags_let_other_requests_run_and_end_at_their_limits(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ async def ask(wire: Wire, data: bytes) -> Reply:
     return await wire.reply(is_head=data.startswith(b"HEAD"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("read", READS)
 async def test_read_gets_503_after_a_wait_and_the_value_if_it_arrives_meanwhile(
     read: str, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -69,6 +69,7 @@ async def test_atomic_write_at_its_limits_is_stored(short_tmp_path: Path) -> Non
         assert (await r.ask("POST", "/v1/words", bytes(ATOMIC_BODY_BYTES_MAX + 1))).status == 413
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("operation", "code"),
     [

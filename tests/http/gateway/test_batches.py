@@ -151,6 +151,7 @@ async def test_each_key_counts_for_the_rate_of_its_token(short_tmp_path: Path) -
     assert reply.headers["retry-after"] == "1"
 
 
+@pytest.mark.long
 async def test_token_has_a_share_of_the_open_batches(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.add_token("other", Permission.WRITE)

@@ -184,6 +184,7 @@ REJECTED: list[tuple[str, str, int, str]] = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("method", "target", "status", "text"), REJECTED)
 async def test_invalid_request_gets_the_error_text_of_cloudflare(
     short_tmp_path: Path, method: str, target: str, status: int, text: str
@@ -435,7 +436,7 @@ async def test_invalid_bulk_get_gets_the_error_text_of_cloudflare(
         assert error_text(await bulk(r, **asked)) == (status, text)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_bulk_get_streams_large_values_up_to_25_mib(
     short_tmp_path: Path,
 ) -> None:

@@ -67,6 +67,7 @@ def next_version(r: Rig) -> Headers:
     return {"KV-Min-Version": hex_version(r.writer.stamp)}
 
 
+@pytest.mark.long
 @each_way
 @each_read
 async def test_linearizable_read_shows_a_write_that_arrives_during_its_wait(
@@ -80,6 +81,7 @@ async def test_linearizable_read_shows_a_write_that_arrives_during_its_wait(
         assert len(r.node.submitted) == 1
 
 
+@pytest.mark.long
 @each_way
 @each_read
 async def test_read_waits_for_its_version_only_if_the_node_lacks_it(

@@ -359,7 +359,7 @@ async def test_large_value_needs_the_permission_to_read(short_tmp_path: Path) ->
         assert (await wire.ask(request("GET", "/v1/words/k", token="nobody"))).status == 401
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("no_slow_requests")
 async def test_repeated_get_of_a_large_value_skips_the_general_path(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:

@@ -61,7 +61,7 @@ BAD = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("text", BAD, ids=lambda text: text[:20])
 @pytest.mark.parametrize("header", ["KV-Expires-In", "KV-Expires-At"])
 async def test_invalid_expiry_is_rejected_before_anything_is_sent(

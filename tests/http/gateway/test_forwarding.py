@@ -102,6 +102,7 @@ async def test_chunked_body_is_passed_on_and_head_has_no_body(short_tmp_path: Pa
         assert (await wire.ask(GET)).body == b"v"
 
 
+@pytest.mark.long
 async def test_large_bodies_are_streamed_at_the_pace_of_their_reader(short_tmp_path: Path) -> None:
     body = bytes(range(256)) * (MIB // 8) + b"end"
     async with with_api(short_tmp_path) as (r, api), await r.connect() as wire:

@@ -117,6 +117,7 @@ def test_parser_rejects_more_levels_than_the_stack_holds() -> None:
         strict_json(b"[" * levels + b"]" * levels)
 
 
+@pytest.mark.long
 def test_deeply_nested_metadata_raises_only_value_error() -> None:
     for depth in (limit + offset for limit in LEVELS_MAX for offset in range(-100, 100)):
         text = b"[" * depth + b"]" * depth

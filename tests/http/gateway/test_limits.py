@@ -33,7 +33,7 @@ from tests.waiting import until
 IMPATIENT = HttpSettings(head_timeout_ms=200, body_timeout_ms=300, idle_timeout_ms=400)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_client_with_many_requests_does_not_block_other_clients(
     short_tmp_path: Path,
 ) -> None:
@@ -195,7 +195,7 @@ async def test_slow_reader_gets_no_timeout_for_requests_that_wait_in_the_kernel(
         assert r.gateway.context.counters.connections_timed_out == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_thousand_idle_connections_do_not_block_another(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put(b"k", b"v")

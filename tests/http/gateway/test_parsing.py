@@ -22,7 +22,7 @@ async def serves_others(r: Rig) -> bool:
     return (await r.ask("GET", "/healthz", token=None)).status == 200
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "message",
     [
@@ -60,7 +60,7 @@ async def test_request_may_arrive_byte_by_byte(short_tmp_path: Path) -> None:
 SMUGGLED = request("DELETE", "/v1/words/victim")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("message", "status", "code"),
     [

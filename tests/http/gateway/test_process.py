@@ -83,7 +83,7 @@ def read(port: int) -> bytes:
         return connection.getresponse().read()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_gateway_reads_without_a_node_and_ends_on_sigterm(directory: Path) -> None:
     (port,) = choose_ports(1)
     with gateway_process(directory, port) as (process, parent):
@@ -93,7 +93,7 @@ def test_gateway_reads_without_a_node_and_ends_on_sigterm(directory: Path) -> No
         os.close(parent)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_gateway_keeps_serving_a_shared_port_after_another_ends(directory: Path) -> None:
     (port,) = choose_ports(1)
     with (
@@ -108,7 +108,7 @@ def test_gateway_keeps_serving_a_shared_port_after_another_ends(directory: Path)
         os.close(parent)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_gateway_ends_when_its_supervisor_is_gone(directory: Path) -> None:
     (port,) = choose_ports(1)
     with gateway_process(directory, port) as (process, parent):

@@ -161,6 +161,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("raw", "key"), KEYS)
 async def test_path_is_decoded_once_and_not_normalised(
     short_tmp_path: Path, raw: str, key: bytes | None

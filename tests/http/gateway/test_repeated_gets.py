@@ -330,6 +330,7 @@ async def test_random_gets_have_the_responses_and_counts_of_the_general_path(
     assert skipped.total() > 300  # or else the comparison proves little
 
 
+@pytest.mark.long
 async def test_each_get_is_logged_if_reads_are_logged(short_tmp_path: Path) -> None:
     async with two_gateways(short_tmp_path, 1, "all") as world:
         statuses, skipped = await compare(world, 300)
@@ -405,6 +406,7 @@ async def test_url_token_opens_only_its_key_however_often_it_is_used(short_tmp_p
         assert [(await wire.ask(gets[at])).status for at in (0, 0, 1)] == [404, 404, 403]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "header",
     [

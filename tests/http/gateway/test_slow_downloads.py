@@ -149,7 +149,7 @@ async def test_slow_download_of_a_lost_value_is_reset_and_never_mixed(
     assert "value_damaged" not in log
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_gateway_ends_the_transactions_of_slow_downloads_so_the_file_stops_growing(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,7 +184,7 @@ async def test_downloads_share_transactions_and_the_oldest_give_theirs_up(
             assert (await wire.reply()).body == VALUE
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_crowd_of_downloads_keeps_no_chunks_and_leaves_room_for_other_reads(
     short_tmp_path: Path,
 ) -> None:
@@ -275,7 +275,7 @@ async def test_download_below_the_least_rate_is_reset(short_tmp_path: Path) -> N
         assert open_transactions(r) == r.gateway.downloads.open_count == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 async def test_ranges_over_tls_are_right_wherever_the_download_must_wait(
     short_tmp_path: Path, is_encrypted: bool

@@ -34,6 +34,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return are_slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("method", "path", "body", "token", "status"),
     [

@@ -52,6 +52,7 @@ def lag_behind_a_swap(r: Rig) -> None:
     r.node.answer = answer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("write", WRITES)
 async def test_write_by_an_outdated_title_is_refused_and_its_retry_finds_the_new_namespace(
     short_tmp_path: Path, write: str

@@ -48,7 +48,7 @@ SIZES = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("value_bytes", SIZES)
 @pytest.mark.parametrize("is_chunked", [False, True])
 async def test_large_value_is_stored_in_chunks_and_read_back(
@@ -124,7 +124,7 @@ async def test_value_that_is_much_too_large_ends_the_connection_without_an_error
     assert "connection_failed" not in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_chunked", [False, pytest.param(True, marks=pytest.mark.long)])
 async def test_value_at_the_limit_is_stored_and_a_larger_one_is_413(
     short_tmp_path: Path, is_chunked: bool
@@ -365,7 +365,7 @@ async def test_malformed_large_body_is_rejected_and_leaves_no_chunks(short_tmp_p
         assert not r.node.submitted
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("outcome", "status", "code"),
     [
@@ -852,7 +852,7 @@ async def test_upload_finishes_while_the_gateway_drains(short_tmp_path: Path) ->
         assert len(submitted(r)) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_small_requests_work_during_uploads(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as large, await r.connect() as small:
         message = request("PUT", "/v1/words/k", os.urandom(20 * MIB))

@@ -188,7 +188,7 @@ async def test_heartbeat_has_the_position_and_the_lag(
     assert event.data["lag_s"] >= 12
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_slow_reader_misses_nothing_and_one_that_stops_is_cut_off(
     short_tmp_path: Path,
 ) -> None:

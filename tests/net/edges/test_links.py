@@ -285,6 +285,7 @@ async def is_answered(stream: trio.SocketStream) -> bool:
     return False
 
 
+@pytest.mark.long
 async def test_flood_of_tunnels_leaves_places_at_the_member_also_for_their_relay() -> None:
     async with patient_member() as member, ends(1) as (relay,):
         relay.ways = [(member.url, False)]
@@ -294,6 +295,7 @@ async def test_flood_of_tunnels_leaves_places_at_the_member_also_for_their_relay
             assert await is_answered(await open_way(relay.url, is_tunnel=True))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", [b"", b"G"])
 async def test_flood_from_one_address_leaves_places_at_members_and_edges(
     first: bytes, monkeypatch: pytest.MonkeyPatch
@@ -309,6 +311,7 @@ async def test_flood_from_one_address_leaves_places_at_members_and_edges(
                 assert await is_answered(early)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.0.1.{}"])
 async def test_flood_from_any_addresses_takes_no_place_of_a_member(address: str) -> None:
     other = Node("b", security=Security("b"))

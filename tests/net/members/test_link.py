@@ -409,7 +409,7 @@ def test_progress_of_a_large_message_keeps_the_link_open() -> None:
     in_mock_time(main)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_pings_keep_idle_links_open_and_measure_the_round_trip() -> None:
     async def main() -> None:
         async with links(SETTINGS) as (a, b, _, _):

@@ -82,7 +82,7 @@ async def test_target_added_before_the_start_is_dialled() -> None:
         await a.host.until_up(B)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("repeat", range(15))
 @pytest.mark.parametrize("are_seeds", [False, True])
 async def test_simultaneous_dials_keep_the_link_dialled_by_the_smaller_id(

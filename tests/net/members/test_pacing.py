@@ -138,6 +138,7 @@ def test_part_of_a_repair_keeps_its_place_among_the_entries() -> None:
     assert lane_of(SnapshotPart(FIRST_REPAIR, None, None, (), VERSION_ZERO)) is Lane.DATA
 
 
+@pytest.mark.long
 def test_payload_ends_inside_a_message_while_more_is_waiting() -> None:
     for size in range(200, 400):  # with some of these, a message ends where a payload is full
         sender = Sender()

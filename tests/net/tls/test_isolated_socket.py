@@ -86,6 +86,7 @@ def assert_open(healthy: ssl.SSLSocket) -> None:
         healthy.recv(16_384)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("side", [0, 1], ids=["server", "client"])
 def test_calls_on_a_reset_connection_do_not_end_another_one(dial: Dial, side: int) -> None:
     healthy, _ = connected(dial)

@@ -89,6 +89,7 @@ def test_line_says_who_did_what_with_which_outcome(tmp_path: Path) -> None:
     assert (tmp_path / "audit.log").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.long
 @given(
     st.binary(max_size=KEY_BYTES_MAX),
     st.text(max_size=600),

@@ -174,6 +174,7 @@ async def test_files_stay_within_the_limit_and_a_restart_and_a_scan_keep_the_hot
         assert node.disk_bytes() <= 50_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("chunks_allowed", "lost_max"), [(0, 0), (1, 30)])
 async def test_misses_that_hang_do_not_flush_the_cache(
     node: Node, chunks_allowed: int, lost_max: int

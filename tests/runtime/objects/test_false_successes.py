@@ -55,7 +55,7 @@ def test_error_in_the_body_does_not_end_a_listing(server: LyingS3, lie: str) -> 
     assert not server.lies[lie]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_value_survives_the_clean_up_after_a_restore_whose_copy_has_failed(server: LyingS3) -> None:
     value = os.urandom(20_000)
     with running_cluster(1) as cluster:

@@ -46,6 +46,7 @@ def test_sound_cluster_has_no_fault_and_no_warning() -> None:
     assert shown() == (State.WELL, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", PARTS)
 def test_fault_of_a_node_is_in_the_text_the_exit_code_and_an_alert(part: str) -> None:
     assert shown(**FAULTS[part]) == (State.NOT_WELL, ["Fault"])

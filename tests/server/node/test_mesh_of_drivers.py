@@ -200,6 +200,7 @@ async def test_lost_entry_is_pulled_from_the_leader(tmp_path: Path) -> None:
     assert (outcome.ending, outcome.visible) == (Ending.ACKED, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ahead", [B, C])
 async def test_followers_become_equal_after_the_leader_ended_during_writes(
     tmp_path: Path, ahead: NodeId

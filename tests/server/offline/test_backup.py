@@ -449,7 +449,7 @@ def manifest_positions(backup: Path, padding_step: int) -> list[int]:
     return [*range(text_end), *range(text_end, end, padding_step)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @every_padding_byte
 def test_damaged_byte_of_the_manifest_is_refused_or_harmless(
     node: Created, backup: Path, tmp_path: Path, padding_step: int

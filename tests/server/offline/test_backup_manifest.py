@@ -53,6 +53,7 @@ def test_error_names_a_missing_field(name: str) -> None:
     assert message.endswith("Use another backup")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "value", [None, True, -1, 1.0, 1e400, 10**30, "", "x\n", "é" * 32, [], [1], {}, {"a": {}}]
 )

@@ -323,6 +323,7 @@ with Replica(sys.argv[1]) as replica, replica.store.read():
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ends_in_time", [False, True])
 def test_encryption_beside_an_old_reader_is_finished_only_if_no_secret_is_left(
     directory: Path, setting: str, *, ends_in_time: bool

@@ -9,6 +9,8 @@ import pytest
 from kvp2p.server.offline.data_directory import create_cluster
 from tests.programs import run_program
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import json, sys
 from pathlib import Path
@@ -42,7 +44,6 @@ UNWANTED = {
 }
 
 
-@pytest.mark.slow
 def test_supervisor_imports_only_modules_that_node_and_gateway_need(tmp_path: Path) -> None:
     directory = create_cluster(tmp_path / "n1", "n1").directory
     # The supervisor creates its sockets in its working directory.

@@ -32,7 +32,7 @@ def make_node(directory: Path) -> Path:
     return create_cluster(directory, "n1", free_ports()).directory
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_directory_without_a_node_is_refused_with_a_hint_to_init(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     status, output = serve(tmp_path / "empty")
@@ -42,7 +42,7 @@ def test_directory_without_a_node_is_refused_with_a_hint_to_init(tmp_path: Path)
     assert (status, "has no store" in output) == (3, True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -> None:
     directory = make_node(tmp_path / "d")
     lock = lock_directory(directory / "lock")
@@ -124,7 +124,7 @@ def test_node_that_is_started_during_a_compaction_waits_for_its_end(short_tmp_pa
     assert node.returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("is_edge", "is_moved"), [(False, False), (True, False), (False, True)])
 def test_node_without_directory_ends(short_tmp_path: Path, is_edge: bool, is_moved: bool) -> None:
     directory, log = short_tmp_path / "d", short_tmp_path / "log"

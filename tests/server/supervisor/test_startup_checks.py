@@ -57,6 +57,7 @@ def config_on(directory: Path, ports: list[int], host: str = "127.0.0.1") -> Nod
     return NodeConfig(directory=directory, host=host, data_port=ports[0], mesh_port=ports[1])
 
 
+@pytest.mark.long
 def test_locked_directory_is_refused_with_the_process_id_of_its_node(tmp_path: Path) -> None:
     holder = start_holder(tmp_path / "lock")
     try:
@@ -70,7 +71,7 @@ def test_locked_directory_is_refused_with_the_process_id_of_its_node(tmp_path: P
     assert (tmp_path / "lock").read_text() == f"{os.getpid()}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_lock_waits_for_the_children_of_an_ended_supervisor(tmp_path: Path) -> None:
     holder = start_holder(tmp_path / "lock", child_seconds=0.5)
     holder.kill()
@@ -192,7 +193,7 @@ ctypes.CDLL(None).malloc_stats()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_threads_share_one_malloc_arena() -> None:
     def arenas(how_many: str) -> int:
         command = [sys.executable, "-c", ALLOCATING_THREADS, how_many]

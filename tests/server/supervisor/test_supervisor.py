@@ -92,7 +92,7 @@ def running(
         assert wait_until(lambda: not group_members(supervisor.process.pid, directory))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_child_that_was_not_needed_starts_again_for_the_next_request(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "on demand") as supervisor:
         assert supervisor.wait_until_ready()["api"] is None
@@ -119,7 +119,7 @@ def test_pids_file_lists_all_child_processes(short_tmp_path: Path) -> None:
         }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_gateways_and_api_drain_before_the_node(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "obedient") as supervisor:
         supervisor.wait_until_ready()
@@ -140,7 +140,7 @@ def test_child_that_does_not_drain_is_killed_after_five_seconds(short_tmp_path: 
         assert supervisor.log("drain_took_too_long")[0]["left"] == ["gateway-1"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_second_signal_kills_all_children_at_once(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "busy") as supervisor:
         supervisor.wait_until_ready()
@@ -152,7 +152,7 @@ def test_second_signal_kills_all_children_at_once(short_tmp_path: Path) -> None:
         assert not supervisor.log("drain_took_too_long")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
 def test_signal_to_the_whole_process_group_drains(
     short_tmp_path: Path, number: signal.Signals
@@ -166,7 +166,7 @@ def test_signal_to_the_whole_process_group_drains(
         assert not supervisor.log("ending_at_once")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_signals_that_do_not_stop_a_node_are_logged_and_ignored(short_tmp_path: Path) -> None:
     numbers = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
     with running(short_tmp_path, "obedient") as supervisor:
@@ -182,7 +182,7 @@ def test_signals_that_do_not_stop_a_node_are_logged_and_ignored(short_tmp_path: 
         assert not supervisor.log("child_died")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_closed_terminal_drains_the_node(short_tmp_path: Path) -> None:
     keyboard, terminal = pty.openpty()
     with running(short_tmp_path, "obedient", terminal) as supervisor:
@@ -224,7 +224,7 @@ def test_supervisor_calls_prepare_before_each_start(short_tmp_path: Path) -> Non
         assert all(line.startswith("failing") for line in events[1::2])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_child_that_cannot_start_is_tried_with_doubling_delays_and_then_ends_the_node(
     short_tmp_path: Path,
 ) -> None:
@@ -265,7 +265,7 @@ def test_failed_forks_end_a_starting_node_but_not_a_running_one(short_tmp_path: 
         assert "Traceback" not in supervisor.log_file.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_child_with_a_fatal_error_ends_the_node(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "fatal") as supervisor:
         assert supervisor.process.wait(WAIT_S) == 3
@@ -300,7 +300,7 @@ def test_restarted_child_ends_with_the_supervisor_too(short_tmp_path: Path) -> N
         assert wait_until(lambda: not group_members(supervisor.process.pid, short_tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_systemd_is_notified_when_the_node_is_ready_and_stopping(short_tmp_path: Path) -> None:
     with ExitStack() as stack:
         manager = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))

@@ -18,7 +18,7 @@ from tests.simulator.tests.bug_runs import claim_of, shows_bug
 from tests.simulator.world.cluster import ClusterPlan
 from tests.tiers import sample
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SECONDS = 30.0
 SETTINGS = UploaderSettings(check_ms=2_000, removal_delay_ms=0, replay_bytes_min=300_000)
@@ -47,7 +47,6 @@ def test_faults_of_the_bucket_leave_no_gap_and_no_wrong_restore() -> None:
     assert report.fired.keys() & weather_kinds("archive")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", sample(PLANTED_ARCHIVE_BUGS, in_ci=["segment lacks a chunk"]))
 def test_planted_bug_of_the_archive_breaks_its_promise(name: str) -> None:
     bug = PLANTED_ARCHIVE_BUGS[name]

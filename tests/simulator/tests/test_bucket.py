@@ -13,7 +13,7 @@ from tests.simulator.tests.bug_runs import claim_of, shows_bug
 from tests.simulator.world.cluster import ClusterPlan
 from tests.tiers import sample
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def short_run(seed: int, bug: type = HousekeepingHost, fault: str = "calm") -> Report:
@@ -34,7 +34,6 @@ def test_forced_leader_copies_moves_and_removes_objects_and_breaks_no_promise() 
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", sample(PLANTED_BUCKET_BUGS, in_ci=["move drops the expiry"]))
 def test_planted_bug_of_the_bucket_breaks_its_promise(name: str) -> None:
     bug = PLANTED_BUCKET_BUGS[name]

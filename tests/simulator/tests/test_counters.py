@@ -19,7 +19,7 @@ from tests.simulator.tests.simulated_cluster import NAMESPACE, SimulatedCluster
 from tests.simulator.world.host import Host
 from tests.simulator.world.virtual_time import MS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 INCREMENT = (structs.replace(increment(), namespace=NAMESPACE),)
 
 
@@ -71,7 +71,6 @@ def count_amid_faults(seed: int, host_type: type[Host] = Host) -> list[str]:
     return broken
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_no_increment_is_lost_or_counted_twice(seed: int) -> None:
     assert count_amid_faults(seed) == []

@@ -27,6 +27,7 @@ def seconds_until_writes_work(sim: SimulatedCluster, host: Host) -> float:
     return (sim.cluster.schedule.now_ns - began_ns) / SECOND
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("voters", "step"),  # of all minorities of the voters, lose each `step`-th one
     [

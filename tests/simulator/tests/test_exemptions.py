@@ -39,7 +39,7 @@ def test_plan_names_the_exemptions_that_restrict_it() -> None:
     assert restricted.exemptions == {Exemption.WRONG_ROWS_MEET_NO_ARCHIVE}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("table", "has_peer", "ending"),
     [(LOG, False, Ending.ACKED), (ROWS, False, Ending.REFUSED), (ROWS, True, Ending.ACKED)],

@@ -412,6 +412,7 @@ def test_replica_stops_pulling_a_value_that_was_replaced() -> None:
     assert all(len(state.chunks) == 20 for state in sim.cluster.store_states()), "the history"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_bug", [False, True])
 def test_run_notices_a_history_that_takes_replaced_keys_for_new_ones(
     has_bug: bool, monkeypatch: pytest.MonkeyPatch

@@ -8,6 +8,7 @@ from tests.simulator.observers.monitor import Monitor
 from tests.simulator.tests.simulated_cluster import SimulatedCluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("next_fault", [None, "pause", "full disk"])
 def test_node_is_down_all_the_time_unless_it_runs_between_two_looks(next_fault: str | None) -> None:
     sim = SimulatedCluster(voters=3)

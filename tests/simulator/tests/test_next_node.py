@@ -6,6 +6,8 @@ from kvp2p.core.data.operations import Ending, Outcome, Put
 from kvp2p.core.member.writes.write_queue import LOAD_OPS_MIN
 from tests.simulator.tests.simulated_cluster import NAMESPACE, SYNC_MS, SimulatedCluster
 
+pytestmark = pytest.mark.long
+
 DELAY_MS = 1.0
 
 

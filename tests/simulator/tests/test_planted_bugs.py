@@ -280,7 +280,7 @@ def is_good_without_a_bug(seed: int, plan: RunPlan) -> bool:
     return not Simulation(seed, plan=plan).run().violations
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_breaks_a_promise_only_with_its_bug(name: str) -> None:
     scenario, checker, is_alone = SCENARIOS[name]

@@ -212,6 +212,7 @@ def test_values_expire_in_time_although_the_leaders_clock_is_set_back() -> None:
     sim.assert_recovered()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("voters", [1, 3])
 def test_values_expire_on_all_nodes_only_when_most_clocks_are_set_forward(voters: int) -> None:
     sim = cluster_of(voters=voters)
@@ -250,7 +251,7 @@ def test_value_gets_its_lifetime_after_the_only_clock_is_set_forward() -> None:
     sim.assert_recovered()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_drifting_clock_hides_no_value_before_the_leader_does() -> None:
     """The two fastest clocks belong to followers.
 

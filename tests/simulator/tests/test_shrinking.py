@@ -31,7 +31,7 @@ def test_shrinking_keeps_everything_if_the_failure_needs_it() -> None:
     assert needed(range(5), lambda kept: len(kept) == 5) == set(range(5))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_omitted_strike_does_not_change_what_happens_before(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -123,6 +123,7 @@ def good_report() -> Report:
     return replace(report, violations=(), history=(), fired={WRITES: 1})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("option", "violation", "runs", "status", "text"),
     [
@@ -168,6 +169,7 @@ def test_weeks_are_reported_with_their_faults_and_violations(
     assert "2, 1 of them failed" in output
 
 
+@pytest.mark.long
 def test_grade_counts_neither_an_exception_nor_a_milder_verdict(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -58,6 +58,7 @@ def explain(report: Report) -> str:
     return f"seed {report.seed}\n{violations}\n{events}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("names", "nodes"),
     [
@@ -82,7 +83,7 @@ def test_cluster_keeps_all_promises_with_these_features_and_faults(
     assert not any(damage_of(host) for host in simulation.cluster.hosts)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", sample(range(3), in_ci=[0]))
 def test_majority_recovers_while_a_minority_stays_broken(seed: int) -> None:
     plan = replace(PLAN, cluster=ClusterPlan(nodes=3, voters=3), features=("broken_minority",))
@@ -100,7 +101,7 @@ def damage_of(host: Host) -> list[Damage]:
         return StoreCheck().go_on(reader).damage
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_seeds_draw_every_feature_fault_and_cluster_size() -> None:
     plans = [draw_plan(Seeds(seed)) for seed in range(2_000)]
     assert {name for plan in plans for name in plan.names} == {*NAMES} - {*HABITS}
@@ -134,6 +135,7 @@ def test_different_seeds_give_different_runs() -> None:
     assert clusters[0].trace.digest() != clusters[1].trace.digest()
 
 
+@pytest.mark.long
 def test_additional_fault_does_not_change_the_others() -> None:
     plan = replace(PLAN, faults=(FaultPlan("crash_leader", 3.0), FaultPlan("disk_full", 2.0)))
     more = replace(plan, faults=(*plan.faults, FaultPlan("clock", 1_000.0)))

@@ -213,6 +213,7 @@ def what(damage: list[Damage]) -> list[tuple[str, NamespaceId | None, bytes | No
     return [(found.what, found.namespace, found.key) for found in damage]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", DAMAGES)
 def test_check_reports_each_kind_of_damage_with_its_key(store: LmdbStore, name: str) -> None:
     assert check_store(store.directory) == []

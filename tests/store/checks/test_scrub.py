@@ -133,6 +133,7 @@ def test_scrub_reports_a_limited_number_of_damaged_places_and_counts_the_rest(
     assert (len(found), done.damaged >= SCRUB_DAMAGE_MAX + 6) == (SCRUB_DAMAGE_MAX, True)
 
 
+@pytest.mark.long
 def test_only_a_consistent_scrub_compares_totals_that_change(
     tmp_path: Path,
 ) -> None:

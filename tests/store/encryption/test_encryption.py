@@ -121,6 +121,7 @@ def test_contents_are_the_same_before_during_and_after_the_encryption(
     assert contents(store) == before
 
 
+@pytest.mark.long
 def test_writes_during_the_encryption_have_the_same_effect_as_in_a_plain_store(
     store: LmdbStore, master: MasterKey, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +162,7 @@ def test_every_value_in_the_file_is_encrypted_with_the_newest_key(
         assert (ring.current, list(ring.wrapped)) == (number, [number])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rows", "repeats_max", "slice_bytes"),
     [
@@ -247,6 +249,7 @@ def test_old_read_transaction_still_reads_values_of_the_removed_key(
 # --- Replica
 
 
+@pytest.mark.long
 def test_replica_reads_plain_converted_and_new_values(
     tmp_path: Path, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -51,7 +51,7 @@ def values_at(store: MemoryStore, at: Version, now_s: float = 0) -> dict[bytes, 
     return {state.key: state.then[48:] for state in past(store, at, now_s) if state.then}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_earlier_state_is_exact_or_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "HISTORY_LINKS_MAX", 4)
     counts: Counter[bool] = Counter()

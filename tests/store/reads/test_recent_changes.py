@@ -59,6 +59,7 @@ def write_at_random(log: Log, random: Random) -> dict[Version, Written]:
     return writes
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("each_source")
 @pytest.mark.parametrize("rows_max", [1, 100, 5_000])
 def test_each_write_is_listed_once_and_whole_or_is_marked_as_beyond_the_history(

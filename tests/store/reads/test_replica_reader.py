@@ -81,6 +81,7 @@ def walk(replica: Replica, limit: int, prefix: bytes = b"") -> Iterator[Page]:
     raise AssertionError("the list does not end")
 
 
+@pytest.mark.long
 def test_package_imports_lmdb_only_when_replica_is_used() -> None:
     code = (
         "import sys, kvp2p; assert 'lmdb' not in sys.modules; "

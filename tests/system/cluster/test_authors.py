@@ -12,7 +12,7 @@ from scripts.programs.jwt_signer import JwtSigner
 from tests.system.cluster.rig import exchange, kvp2p_at, running_cluster
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(120)]
 
 
 def test_history_names_the_job_after_its_token_is_gone(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from tests.system.cluster.rig import (
 )
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(120)]
 ROOT = Path(__file__).parents[3]
 NODES = ("n1", "n2", "n3")
 
@@ -60,7 +60,6 @@ def test_join_token_works_once(cluster: Cluster, tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.long
 async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Cluster) -> None:
     before = {name: certificate_of(cluster, name) for name in NODES}
     terms = cluster.node("n1").status()["term"]
@@ -79,7 +78,6 @@ async def test_rotation_renews_all_certificates_and_ends_no_request(cluster: Clu
     await until_equal(cluster)
 
 
-@pytest.mark.long
 def test_gateways_of_a_node_resume_the_same_tls_sessions(cluster: Cluster) -> None:
     node = cluster.node("n1")
     session = None
@@ -110,7 +108,6 @@ def test_machine_that_joined_but_never_started_is_shown_and_can_be_removed(
     assert node not in kvp2p_at(cluster.node("n1"), "status").stderr
 
 
-@pytest.mark.long
 def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     """It still has its certificate and its key, and tries to continue."""
     node = cluster.add_member()
@@ -140,7 +137,6 @@ def test_removed_node_gets_nothing_but_the_news(cluster: Cluster) -> None:
     cluster.remove(node)
 
 
-@pytest.mark.long
 def test_traffic_contains_no_value_token_or_key() -> None:
     program = (sys.executable, "-m", "tests.system.cluster.captured_cluster")
     found = json.loads(output_of(["unshare", "--map-root-user", "--net", *program], cwd=ROOT))

@@ -33,6 +33,8 @@ from tests.system.cluster.rig import (
 )
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.long
+
 HOUR_MS = 3_600_000
 # The addresses depend on which node has dialled the other.
 REPORT = re.compile(r"two (machines|processes at .*) run n1.*; stop one")
@@ -52,8 +54,6 @@ def reports_no_copy(cluster: Cluster) -> bool:
     return not any(node.status()["copied_nodes"] for node in cluster.members)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_node_without_a_link_to_the_leader_reads_and_writes_through_a_peer(
     cluster: Cluster,
@@ -91,9 +91,7 @@ def n3_answers_despite_cuts(cluster: Cluster) -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.deadline_s(120)
-@pytest.mark.long
 @pytest.mark.usefixtures("n3_answers_despite_cuts")
 async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_links_are_mended(
     cluster: Cluster,
@@ -148,8 +146,6 @@ async def test_nodes_without_the_leader_serve_reads_and_refuse_writes_until_link
         assert isinstance(await nodes["n3"].put("cut", "key", b"n3"), Acked)
 
 
-@pytest.mark.slow
-@pytest.mark.long
 def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voters(
     cluster: Cluster,
 ) -> None:
@@ -165,7 +161,6 @@ def test_status_travels_through_a_peer_and_reports_the_missing_link_of_two_voter
     )
 
 
-@pytest.mark.slow
 def test_commands_for_links_print_the_faults_that_they_leave(cluster: Cluster) -> None:
     mend(cluster)
     assert script(cluster, "partition", "n1,n2", "n3").stdout == "n1,n2 | n3\n"
@@ -199,7 +194,6 @@ def test_faults_outlive_the_proxy_and_start_runs_a_new_one(cluster: Cluster) -> 
     assert [(link["from"], link["to"]) for link in after["faults"] if link["cut"]] == [("n1", "n2")]
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_cut_shorter_than_the_link_timeout_ends_no_link_and_loses_no_write(
     cluster: Cluster,
@@ -222,7 +216,6 @@ async def test_cut_shorter_than_the_link_timeout_ends_no_link_and_loses_no_write
     assert [log.read_text().count("link_down") for log in logs] == before
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: Cluster) -> None:
     async with clients(cluster, "slow") as nodes:
@@ -241,7 +234,6 @@ async def test_delayed_link_delays_writes_and_a_reset_link_is_replaced(cluster: 
         assert (await until_equal(cluster))[0]["position"] > position
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_replica_that_was_suspended_gets_the_writes_that_it_missed(cluster: Cluster) -> None:
     async with clients(cluster, "replica") as nodes:
@@ -255,7 +247,6 @@ async def test_replica_that_was_suspended_gets_the_writes_that_it_missed(cluster
         assert len((await nodes["n3"].list_keys("replica")).keys) == 100
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_suspended_leader_is_replaced_and_applies_no_write_after_its_deadline(
     cluster: Cluster,
@@ -274,7 +265,6 @@ async def test_suspended_leader_is_replaced_and_applies_no_write_after_its_deadl
         assert isinstance(await nodes["n1"].put("leader", "key", b"after"), Acked)
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_versions_keep_growing_while_clocks_step_by_an_hour(cluster: Cluster) -> None:
     versions: dict[str, list[str]] = {"n2": [], "n3": []}
@@ -313,7 +303,6 @@ async def test_versions_keep_growing_while_clocks_step_by_an_hour(cluster: Clust
         await until_equal(cluster)
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_leader_whose_clock_is_a_day_ahead_accepts_writes_and_peers_log_the_skew(
     cluster: Cluster,
@@ -340,7 +329,6 @@ async def test_leader_whose_clock_is_a_day_ahead_accepts_writes_and_peers_log_th
         await until_equal(cluster)
 
 
-@pytest.mark.long
 def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
     cluster: Cluster,
 ) -> None:
@@ -353,7 +341,6 @@ def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
     assert cluster.node("n3").status()["clock_offset_ms"] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -365,7 +352,6 @@ def test_clock_that_is_shifted_while_its_node_is_down_is_wrong_after_the_start(
         (("link", "n1", "n2", "--delay-ms", "-1"), "not in the range 0<=x<=60000"),
     ],
 )
-@pytest.mark.long
 def test_command_for_an_impossible_fault_changes_nothing(
     cluster: Cluster, arguments: tuple[str, ...], message: str
 ) -> None:
@@ -384,7 +370,6 @@ def start_copy(cluster: Cluster, name: str) -> Node:
     return copy
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(120)
 async def test_copy_of_the_leader_refuses_writes_while_the_leader_serves_them(
     cluster: Cluster,

@@ -15,7 +15,7 @@ from scripts.programs.other_commits import checkout_of, has_history
 from tests.system.cluster.rig import kvp2p_at, running_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 HISTORY_BYTES = 1_000_000
 SETTINGS = {"store.history_bytes_max": HISTORY_BYTES}
 
@@ -78,7 +78,6 @@ def test_quiet_namespace_can_be_undone_after_another_has_filled_the_history() ->
         assert b'title="a \\"title\\" with \\\\"' in node.ask("GET", "/metrics").body
 
 
-@pytest.mark.long
 @pytest.mark.deadline_s(900)  # the first use of a release installs its libraries
 def test_encrypted_store_of_the_last_release_keeps_its_history_through_an_upgrade(
     tmp_path: Path,

@@ -17,7 +17,7 @@ from scripts.programs.third_party.installing import NPM, installed
 from tests.system.cluster.rig import SECONDS_MAX, running_cluster
 from tests.system.conformance.running import HERE, Place, running_workerd
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 LINEARIZABLE = {"KV-Consistency": "linearizable"}
 # The steps of login.js and their results. Five steps and three nodes make every combination.
@@ -80,7 +80,6 @@ def test_each_login_succeeds_at_edges(cluster: Cluster, tmp_path: Path) -> None:
             log_in_and_out(ask, f"edge-{number}")
 
 
-@pytest.mark.long
 def test_node_that_is_cut_off_fails_a_linearizable_read_instead_of_missing_the_state(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -96,7 +95,6 @@ def test_node_that_is_cut_off_fails_a_linearizable_read_instead_of_missing_the_s
         cluster.wait_until_current()
 
 
-@pytest.mark.long
 def test_lost_version_is_an_error_and_not_a_missing_key(cluster: Cluster, tmp_path: Path) -> None:
     lost = make_version(1_000, Stamp(1), FIRST_EPOCH).hex()
     with round_robin([cluster.leader()], tmp_path, {"KV-Min-Version": lost}) as ask:

@@ -34,7 +34,7 @@ from tests.system.conformance.recipes import (
 from tests.system.conformance.running import COMPATIBILITY_DATE, running, wrangler_variables
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 DOCUMENT: Final = ROOT / "kvp2p/docs/guides/use/cloudflare.md"
 
@@ -71,7 +71,6 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.long
 def test_worker_reads_from_a_node_and_is_loaded_again_after_a_change(
     conformance_cluster: Cluster, project: Path
 ) -> None:
@@ -154,7 +153,6 @@ def run_miniflare(cluster: Cluster, project: Path, code: str) -> str:
     return run_shell("node program.mjs", project, environment(cluster))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("package", ["miniflare", "miniflare-4"])
 def test_two_bindings_of_miniflare_write_to_their_own_namespaces(
     conformance_cluster: Cluster, project: Path, package: str
@@ -171,7 +169,6 @@ def test_two_bindings_of_miniflare_write_to_their_own_namespaces(
     assert run_shell(f"kvp2p get {texts} theme", project, variables) == "Farbe"
 
 
-@pytest.mark.long
 def test_binding_that_the_url_of_miniflare_does_not_name_throws(
     conformance_cluster: Cluster, project: Path
 ) -> None:
@@ -184,7 +181,6 @@ def test_binding_that_the_url_of_miniflare_does_not_name_throws(
     assert theme == "dark"
 
 
-@pytest.mark.long
 def test_url_of_miniflare_with_a_namespace_in_its_path_throws_and_shows_the_right_form(
     conformance_cluster: Cluster, project: Path
 ) -> None:
@@ -227,7 +223,6 @@ def test_python_sdk_reads_the_value_that_it_wrote(
     )
 
 
-@pytest.mark.long
 def test_typescript_sdk_reads_the_value_that_it_wrote(
     conformance_cluster: Cluster, project: Path
 ) -> None:
@@ -305,7 +300,6 @@ def test_texts_example_answers_in_the_language_of_the_request(conformance_cluste
             assert worker.get(missing).status_code == 404
 
 
-@pytest.mark.long
 def test_session_of_the_sessions_example_ends_with_the_logout(conformance_cluster: Cluster) -> None:
     with running_example("sessions", conformance_cluster) as worker:
         assert worker.get("/").status_code == 401

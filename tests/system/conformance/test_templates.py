@@ -22,7 +22,7 @@ from tests.system.conformance.running import (
     write_worker,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SECONDS_MAX = 60
 NUMBER = 17
@@ -116,7 +116,6 @@ values.update({KEY!a}, value=b{VALUE!r}, **at)
     recorder.expect(templates.PYTHON_GET, templates.PYTHON_PUT)
 
 
-@pytest.mark.long
 def test_typescript_sdk_sends_its_templates(recorder: Recorder) -> None:
     program = f"""
 import Cloudflare from "cloudflare";
@@ -129,7 +128,6 @@ await values.update({KEY!a}, {{ value: {VALUE!r}, ...at }});
     recorder.expect(templates.TYPESCRIPT_GET, templates.TYPESCRIPT_PUT)
 
 
-@pytest.mark.long
 def test_wrangler_sends_its_templates(recorder: Recorder, tmp_path: Path) -> None:
     program = installed(NPM) / "node_modules" / "wrangler" / "bin" / "wrangler.js"
     for words in (("get", KEY), ("put", KEY, VALUE)):

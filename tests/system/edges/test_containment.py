@@ -12,7 +12,7 @@ from tests.system.cluster.rig import kvp2p_at
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 NO_CHECKS = """
 from kvp2p.core.data.sites import Rights
 from kvp2p.core.data.system_rows import Token
@@ -142,7 +142,6 @@ def test_token_hears_that_it_lacks_a_right_and_gains_it_without_a_new_secret(
     wait_until(lambda: till.ask("GET", "/v1/sales/oslo/1").status == 401)
 
 
-@pytest.mark.long
 def test_sync_reads_all_keys_with_a_token_that_has_a_write_prefix(
     cluster: EdgeCluster, berlin: Node, tmp_path: Path
 ) -> None:

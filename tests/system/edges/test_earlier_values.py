@@ -21,7 +21,7 @@ from tests.system.cluster.rig import exchange, http_client, kvp2p_at
 from tests.system.edges.rig import EdgeCluster
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(120)]
 
 SECRET = "hunter2"
 

@@ -23,7 +23,7 @@ from tests.system.disks.nodes import new_key
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 CACHE_BYTES = 2_000_000
 
 
@@ -76,7 +76,6 @@ def test_value_that_an_edge_writes_is_an_object_and_misses_once(site: Site) -> N
     assert site.second.metric("kvp2p_cache_bytes") >= 600_000
 
 
-@pytest.mark.long
 def test_value_larger_than_the_cache_reaches_a_replica(site: Site) -> None:
     value = put(site, "menu/huge", 2 * CACHE_BYTES)
     with Replica(site.second.directory) as replica:
@@ -84,7 +83,6 @@ def test_value_larger_than_the_cache_reaches_a_replica(site: Site) -> None:
     assert site.second.metric("kvp2p_cache_bytes") <= CACHE_BYTES
 
 
-@pytest.mark.long
 def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
     put(site, "menu/changed", 20_000)
     get(site.second, "menu/changed")
@@ -94,7 +92,6 @@ def test_changed_key_is_fetched_again_before_a_client_asks(site: Site) -> None:
     assert get(site.second, "menu/changed") == (value, "HIT")
 
 
-@pytest.mark.long
 def test_export_from_the_backup_of_an_edge_refuses_a_cached_value(
     site: Site, tmp_path: Path
 ) -> None:
@@ -111,7 +108,6 @@ def set_cached(edge: Node, old: str, new: str) -> None:
     edge.start()
 
 
-@pytest.mark.long
 def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> None:
     edge = site.second
     path = "menu-local/k"
@@ -126,7 +122,6 @@ def test_setting_moves_the_values_of_a_local_namespace_both_ways(site: Site) -> 
     kvp2p_at(edge, "scrub", "--dir", edge.directory)
 
 
-@pytest.mark.long
 def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(site: Site) -> None:
     value = put(site, "menu/read", 100_000)
     put(site, "menu/unread", 100_000)
@@ -145,7 +140,6 @@ def test_site_without_a_member_serves_what_any_cache_has_and_never_answers_404(s
     wait_until(lambda: site.second.ask("GET", "/v1/menu/unread").status == 200)
 
 
-@pytest.mark.long
 def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> None:
     """The thief knows the row of the value, and derives the key as a plain edge does."""
     value = Random(1).randbytes(CHUNK_BYTES + 1)
@@ -187,7 +181,6 @@ def test_thief_of_an_encrypted_edge_cannot_decrypt_its_cache(tmp_path: Path) -> 
             assert replica.get("menu", "picture") == value
 
 
-@pytest.mark.long
 def test_member_refuses_to_start_with_cached_namespaces(tmp_path: Path) -> None:
     create_cluster(tmp_path / "n1", "n1", {**free_ports(), "store.cached_namespaces": ["*"]})
     done = run_program([*SUPERVISOR, tmp_path / "n1"])

@@ -13,7 +13,7 @@ from tests.system.edges.queuing_shop import QueuingShop
 from tests.system.edges.rig import EdgeCluster, edge_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +106,6 @@ def test_queue_waits_until_the_share_of_its_site_is_raised(shop: QueuingShop) ->
     wait_for_reason(cluster, "till", "wait_reason", None)
 
 
-@pytest.mark.long
 def test_queue_waits_for_an_undelete_or_until_the_namespace_is_deleted_forever(
     shop: QueuingShop,
 ) -> None:

@@ -13,7 +13,7 @@ from tests.system.edges.queuing_shop import QueuingShop, logged
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

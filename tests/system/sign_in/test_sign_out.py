@@ -10,7 +10,7 @@ from scripts.programs.cluster.node import Node
 from scripts.programs.jwt_signer import JwtSigner
 from tests.system.cluster.rig import exchange, kvp2p_at, running_cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.deadline_s(120)]
+pytestmark = [pytest.mark.long, pytest.mark.deadline_s(120)]
 
 
 def test_sign_out_revokes_each_token_of_one_person_and_no_other(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.client.rig import KINDS, client_of_kind
 from tests.system.token_sources.conftest import Tenant
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 class Clock:
@@ -111,7 +111,6 @@ def test_edge_that_is_cut_off_gets_the_old_token(tenant: Tenant, clock: Clock) -
     tenant.cluster.wait_until_current()
 
 
-@pytest.mark.long
 def test_node_that_reports_a_lag_causes_no_further_exchange(tenant: Tenant, clock: Clock) -> None:
     tenant.add_rule()
     tenant.cluster.wait_until_current()
@@ -129,7 +128,6 @@ def test_node_that_reports_a_lag_causes_no_further_exchange(tenant: Tenant, cloc
     tenant.cluster.wait_until_current()
 
 
-@pytest.mark.long
 def test_watch_outlives_tokens_of_ten_seconds(tenant: Tenant) -> None:
     tenant.add_rule(lifetime_s=10)
     breaks: list[Unavailable] = []

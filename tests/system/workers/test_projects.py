@@ -14,7 +14,7 @@ from tests.system.delivery.rig import checkout, files_in, write_files
 from tests.system.workers.rig import Machine, Site
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 CODE = b"""
 import greeting from "./greeting.txt";
@@ -84,7 +84,6 @@ def test_dev_runs_a_project_and_keeps_it_running_through_a_bad_edit(
     wait_until(lambda: json.loads(machine.get("/")[1])[0] == "Hello")
 
 
-@pytest.mark.long
 def test_build_names_each_part_that_it_cannot_serve(site: Site, project: Path) -> None:
     configure(project, **FOREIGN)
     output = site.run("worker", "build", project, "--to", "release", status=REFUSED)
@@ -103,7 +102,6 @@ def test_build_names_each_part_that_it_cannot_serve(site: Site, project: Path) -
     assert set(manifest["bindings"]) == {"NOTES", "STAGE", "LIMITS"}
 
 
-@pytest.mark.long
 def test_release_has_no_secret_and_no_ignored_file(site: Site, project: Path) -> None:
     configure(project, assets={"directory": "."})
     (project / "link").symlink_to(".dev.vars")
@@ -118,7 +116,6 @@ def test_release_has_no_secret_and_no_ignored_file(site: Site, project: Path) ->
     assert files_in(project / "release") == files
 
 
-@pytest.mark.long
 def test_file_that_git_ignores_is_no_asset_of_a_project_that_is_its_own_folder_of_assets(
     site: Site, project: Path
 ) -> None:
@@ -137,7 +134,6 @@ def test_file_that_git_ignores_is_no_asset_of_a_project_that_is_its_own_folder_o
     assert assets.keys() == {"public/about.html", "public/built.css"}
 
 
-@pytest.mark.long
 def test_project_with_only_assets_is_served(site: Site, project: Path) -> None:
     assets = {"directory": "public", "not_found_handling": "single-page-application"}
     config = {"name": "page", "compatibility_date": "2026-06-01", "assets": assets}

@@ -125,12 +125,14 @@ def test_30_000_texts_need_under_500_calls(run: Move, cloudflare: StandIn) -> No
     assert re.search(r"\b20\d00 of 30000 keys read, about (29|30) s left", result.err)
 
 
+@pytest.mark.long
 def test_single_reads_stay_below_the_limit(run: Move, cloudflare: StandIn) -> None:
     cloudflare.keys = texts(CALLS_MAX + 50)
     assert run("--exact").document["calls"] > CALLS_MAX
     assert (cloudflare.throttled, run.stored()) == (0, cloudflare.keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_headers", [False, True])
 def test_import_waits_if_other_programs_use_up_the_limit(
     run: Move, cloudflare: StandIn, has_headers: bool
@@ -161,6 +163,7 @@ def test_passing_fault_is_retried_after_a_pause(
     assert (int(cloudflare.now_s), run.stored()) == (wait_s, cloudflare.keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "status", "message"),
     [
@@ -183,6 +186,7 @@ def test_lasting_fault_deletes_nothing(
     assert run.stored() == texts(2)
 
 
+@pytest.mark.long
 def test_memory_does_not_grow_with_the_values(run: Move, cloudflare: StandIn) -> None:
     cloudflare.keys = texts(1)
     run()  # imports all modules
@@ -209,6 +213,7 @@ ODD = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("refuses_binary", [True, False])
 @pytest.mark.parametrize("has_expiry_in_bulk", [True, False])
 def test_values_metadata_and_expiry_are_kept(
@@ -263,6 +268,7 @@ def test_keys_may_end_or_be_renewed_after_the_list(
     assert run.stored() == kept
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["--yes", "--exact"])
 def test_listed_key_that_no_read_finds_is_kept_and_fails_the_cut_over(
     run: Move, cloudflare: StandIn, mode: str
@@ -310,6 +316,7 @@ def test_reads_and_lists_get_a_minute_to_agree(
     assert run.stored() == ({} if mode == "--dry-run" else cloudflare.keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 150])
 def test_continued_pass_reads_the_keys_that_an_interrupted_run_could_not(
     run: Move, cloudflare: StandIn, count: int
@@ -382,6 +389,7 @@ def test_key_that_the_node_refuses_is_read_again(run: Move, cloudflare: StandIn)
     assert (run().document["read_before"], run.stored()) == (100, cloudflare.keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "second", "read_before"),
     [
@@ -459,6 +467,7 @@ def test_import_after_the_cut_over_does_not_revive_a_key(run: Move, cloudflare: 
     assert (run.stored(), run.reserved()) == (texts(1), [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["k00000", "k00110", "own"])
 def test_key_of_another_writer_is_lost_only_with_overwrite(
     run: Move, cloudflare: StandIn, name: str
@@ -472,6 +481,7 @@ def test_key_of_another_writer_is_lost_only_with_overwrite(
     assert run.stored() == cloudflare.keys
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["k00150", "z"], ids=["overwritten", "deleted"])
 def test_write_during_a_run_stops_it_and_the_next(
     run: Move, cloudflare: StandIn, name: str

@@ -52,6 +52,7 @@ def test_sort_on_disk_is_stable(items: list[tuple[str, int]]) -> None:
     assert list(sorted_on_disk(numbered, lambda item: item[0])) == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_flat", [False, True], ids=["array", "flat"])
 def test_keys_are_sent_in_their_order(
     kvp2p: Run, node: Node, tmp_path: Path, is_flat: bool
@@ -114,7 +115,7 @@ def test_full_temporary_disk_stops_the_import_before_its_first_write(
     assert "Set TMPDIR" in result.err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_flat", [False, True], ids=["array", "flat"])
 def test_memory_does_not_grow_with_the_keys(
     kvp2p: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_flat: bool

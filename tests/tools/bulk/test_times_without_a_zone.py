@@ -13,7 +13,7 @@ from tests.programs import KVP2P
 from tests.system.cluster.rig import running_cluster
 from tests.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_time_without_a_zone_is_refused_in_california_with_both_readings() -> None:

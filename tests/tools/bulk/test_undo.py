@@ -271,6 +271,7 @@ def token_for(kv: Client, *permissions: str, **fields: object) -> tuple[str, str
     return "--token", kv.admin("POST", "/tokens", fields)["token"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("others", [0, 1_500], ids=["by name", "by list"])
 def test_import_writes_only_what_differs(
     run_command: Run, kv: Client, space: str, others: int
@@ -314,6 +315,7 @@ def test_import_writes_only_what_differs(
     assert {key for key in before if before[key] != after.get(key)} == set(changed)
 
 
+@pytest.mark.long
 def test_import_compares_what_its_token_may_read(run_command: Run, kv: Client, space: str) -> None:
     file = as_file(**{f"{prefix}{number}": "v" for prefix in "ab" for number in range(200)})
     for options, acked in (
@@ -421,12 +423,14 @@ def test_import_checks_all_flags_before_the_first_write(
     assert list(kv.list(space)) == []
 
 
+@pytest.mark.long
 def test_import_waits_for_the_rate_of_its_token(run_command: Run, kv: Client, space: str) -> None:
     file = as_file(**{f"k{number}": "v" for number in range(2_500)})
     options = token_for(kv, "read", "write", requests_per_second=1_000)
     assert run_command("import", space, "-", *options, stdin=file).status == 0
 
 
+@pytest.mark.long
 def test_undo_and_export_at_a_time_read_pages_of_values(
     run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -562,6 +566,7 @@ def test_undo_leaves_the_state_of_a_rollout_alone(kv: Client, space: str, run_co
     assert [key.name for key in kv.list(space)] == [".kvp2p/rollout"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_applied", [True, False])
 @pytest.mark.parametrize("method", ["put", "delete"])
 def test_import_completes_if_a_write_of_its_mark_gets_no_answer(

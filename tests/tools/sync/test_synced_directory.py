@@ -94,6 +94,7 @@ def test_new_files_and_the_way_back_are_on_the_disk_before_a_file_changes(
     assert len(switches) == 2
 
 
+@pytest.mark.long
 @both_layouts
 @pytest.mark.parametrize("failures", [1, 1_000])
 def test_error_of_the_disk_at_any_step_leaves_a_whole_state(
@@ -188,6 +189,7 @@ def test_foreign_file_that_appears_during_the_switch_is_set_aside(
     assert not old.exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("swapped", "is_in_place"),
     [

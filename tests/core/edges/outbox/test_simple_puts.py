@@ -21,6 +21,8 @@ from kvp2p.core.state.judge import WriteGroup, judge
 from kvp2p.core.state.judge_idempotent import RecordJudge
 from tests.core.edges.world import ACCOUNT, MENU, SECRETS, World
 
+pytestmark = pytest.mark.long
+
 KEY = b"k" * 32
 LONG = b"[" * 12_000  # over the quota. A group may check two such flags, but not three
 WRITES: tuple[tuple[Put | Delete, ...], ...] = (

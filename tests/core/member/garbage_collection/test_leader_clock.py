@@ -196,7 +196,7 @@ def test_no_replica_is_ahead_of_its_leader_whatever_the_delays_of_digests(
             heapq.heappush(arriving, (at_ns + delay_ms * MS, receiver, said_ms))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_followers_with_fast_clocks_do_not_run_ahead_of_their_leader() -> None:
     """Each follower also gets the other's estimate, so the two could push each other ahead."""
     leader, one, other = Machine(), Machine(200), Machine(180)

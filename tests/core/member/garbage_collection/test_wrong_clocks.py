@@ -311,6 +311,7 @@ def boot_alone(node: Node, offset_ms: int) -> None:
     cluster.pass_ms(20_000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("others", ["", "b"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_voter_that_boots_ahead_removes_nothing_and_returns_to_the_right_time(

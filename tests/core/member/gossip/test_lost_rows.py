@@ -64,6 +64,7 @@ def test_majority_that_has_lost_the_same_row_gets_it_from_the_minority() -> None
     assert value_at(c.store, b"plain", SPACE) == b"value"
 
 
+@pytest.mark.long
 def test_peer_that_is_behind_neither_fills_nor_skips_a_lost_row() -> None:
     a, b = filled("ab")
     a.cluster.crash(b)

@@ -119,6 +119,7 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- kinds of damage
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", KEYS)
 @pytest.mark.parametrize("change", CHANGES)
 def test_damaged_row_is_repaired_after_a_scrub(key: bytes, change: str) -> None:
@@ -131,6 +132,7 @@ def test_damaged_row_is_repaired_after_a_scrub(key: bytes, change: str) -> None:
     assert (shown_value(b.store, b"large"), chunks_in(b.store)) == (LARGE, chunks_in(a.store))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_small_slices")
 @pytest.mark.parametrize("damaged", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("key", [*KEYS, b"extra"])
@@ -183,6 +185,7 @@ def test_row_whose_key_has_changed_gets_its_chunks_back() -> None:
     assert (shown_value(b.store, b"large"), chunks_in(b.store)) == (LARGE, chunks_in(a.store))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("content", [b"wrong", None])
 def test_damaged_chunk_is_pulled_again_and_its_key_never_looks_absent(
     content: bytes | None,
@@ -258,6 +261,7 @@ def test_purge_of_missing_rows_ends_in_a_repair() -> None:
 # --- choosing the source of a repair
 
 
+@pytest.mark.long
 def test_two_nodes_with_different_hashes_keep_their_rows_and_report_it() -> None:
     a, b = filled("ab")
     diverge(b, b"plain", lambda _: None)
@@ -326,6 +330,7 @@ def test_only_member_refuses_a_repair() -> None:
 # --- while other things happen
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_small_slices")
 @pytest.mark.parametrize("damaged", [0, 1], ids=["leader", "follower"])
 def test_writes_go_on_between_all_transactions_of_a_repair(damaged: int) -> None:
@@ -363,6 +368,7 @@ def at_batch(kind: type) -> tuple[Node, Node, Node]:
     return a, b, c
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [RecountBatch, HashBatch, RepairBatch])
 @pytest.mark.parametrize("trouble", ["full disk", "lost links", "lost request", "command"])
 def test_repair_goes_on_after_trouble(kind: type, trouble: str) -> None:
@@ -501,6 +507,7 @@ def test_hashes_are_compared_although_no_digest_has_the_position_of_the_store() 
     assert a.machine.repair.hashes.majority() == offset % 2**128
 
 
+@pytest.mark.long
 def test_digest_that_is_older_than_the_remembered_hashes_is_not_compared() -> None:
     a = Cluster().add("a")
     a.connect_peer("z", Digest())

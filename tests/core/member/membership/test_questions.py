@@ -51,6 +51,7 @@ def test_search_for_a_dead_member_asks_each_node_of_a_full_mesh_once() -> None:
     assert (sent(nodes, Question), sent(nodes, MemberAnswer)) == (4, 4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_exactly_the_members_with_a_path_are_found(seed: int) -> None:
     random, names = Random(seed), "abcdefgh"
@@ -135,6 +136,7 @@ def test_question_with_a_full_list_is_not_passed_on() -> None:
     assert (a.sent_to("z", Question), a.sent_to("y", MemberAnswer)) == ([], [MemberAnswer(7, b"")])
 
 
+@pytest.mark.long
 def test_questions_above_the_limit_find_nothing_until_older_ones_are_forgotten() -> None:
     cluster, (a, _) = linked("ab", [("a", "b")])
     answers = [found(cluster, a, "b") for _ in range(QUESTIONS_MAX + 1)]

@@ -126,6 +126,7 @@ def test_key_that_is_created_twice_has_one_owner() -> None:
     assert shown(cluster, b"lock") == {b"second"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps", range(0, 24, 2))
 def test_acknowledged_value_survives_a_leader_that_dies_while_it_is_overwritten(steps: int) -> None:
     cluster, (a, b, c) = started()

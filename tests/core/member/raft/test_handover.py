@@ -164,6 +164,7 @@ def test_only_voter_leads_on_when_its_successor_does_not_catch_up() -> None:
     assert (cluster.leader(), b.voters) == (a, ["a"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fate", ["successor dies", "successor stands still", "leader restarts"])
 @pytest.mark.parametrize("steps", range(16))
 def test_only_voter_refuses_a_move_only_if_it_goes_on_leading(steps: int, fate: str) -> None:

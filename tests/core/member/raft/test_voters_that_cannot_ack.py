@@ -62,6 +62,7 @@ def test_node_with_a_full_disk_replaces_no_voter() -> None:
     assert a.voters == ["abe"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("old", "new"), [("a", "ade"), ("abc", "ade"), ("abc", "abd")])
 def test_change_is_taken_back_if_an_added_voter_does_not_ack(old: str, new: str) -> None:
     cluster, (a, *_, d, e) = started(old, "de")

@@ -512,7 +512,7 @@ async def test_bulk_get_returns_values_with_metadata_and_expiry_and_null_for_mis
         }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_invalid_bulk_get_gets_cloudflares_error_text(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         rest.put(b"binary", b"\xff\xfe")

@@ -3,11 +3,14 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.http.api.sign_in.rig import DISCOVERY, IssuerReply, outcome_of, trusting
 
 ADDRESS: dict[str, Any] = {"email": "a@b", "email_verified": True}
 
 
+@pytest.mark.long
 async def test_address_and_its_confirmation_come_from_one_source(short_tmp_path: Path) -> None:
     cases: list[tuple[dict[str, Any], dict[str, Any], str]] = [
         ({}, ADDRESS, "a@b"),
@@ -29,6 +32,7 @@ async def test_address_and_its_confirmation_come_from_one_source(short_tmp_path:
             assert outcome_of(await member.redeem()).split()[0] == outcome, (own, more)
 
 
+@pytest.mark.long
 async def test_failed_user_info_grants_nothing_and_stops_no_matching_id_token(
     short_tmp_path: Path,
 ) -> None:

@@ -126,6 +126,7 @@ async def test_wait_for_a_slow_issuer_has_an_end(monkeypatch: pytest.MonkeyPatch
     assert (codes_in(outcomes)["ok"], outcomes["overloaded", 10]) == (48, 22)
 
 
+@pytest.mark.long
 async def test_office_gets_in_at_a_cold_member(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

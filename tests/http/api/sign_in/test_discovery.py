@@ -22,6 +22,7 @@ def _no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(issuers, "_PAUSE_S", 0)
 
 
+@pytest.mark.long
 async def test_flood_of_unknown_keys_and_issuers_causes_one_discovery(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

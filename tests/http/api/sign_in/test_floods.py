@@ -41,6 +41,7 @@ async def unfinished_requests(member: Member, tokens: list[str]) -> AsyncIterato
         yield
 
 
+@pytest.mark.long
 async def test_stranger_with_many_requests_does_not_stop_a_sign_in(short_tmp_path: Path) -> None:
     async with running_member(short_tmp_path) as member:
         await member.add()
@@ -63,6 +64,7 @@ async def test_many_tokens_of_a_rule_do_not_stop_its_removal(
             assert code_of(await member.client.delete(f"{TRUST}/ci")) == "ok"
 
 
+@pytest.mark.long
 async def test_invented_codes_stop_no_exchange_of_a_jwt(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -164,6 +164,7 @@ async def test_sign_in_reads_no_row_of_another_token(short_tmp_path):
         assert hashed.call_count == 1
 
 
+@pytest.mark.long
 async def test_rule_works_up_to_the_default_quota_and_status_names_it_beyond(short_tmp_path):
     rights = {
         "permissions": ["read", "write", "evaluate"],
@@ -214,6 +215,7 @@ async def test_status_names_each_kind_of_rule_that_refuses_sign_ins(short_tmp_pa
             assert (remark.startswith(start), reason in remark) == (True, True), remark
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("limit", "value"), [("TOKENS_MAX", 2), ("TOKENS_BYTES_MAX", 1)])
 async def test_pages_have_each_token_once_and_the_titles_of_its_namespaces(
     short_tmp_path, monkeypatch, limit, value

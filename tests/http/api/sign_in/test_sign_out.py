@@ -131,6 +131,7 @@ async def test_interrupted_sign_out_says_how_to_end_the_rest(short_tmp_path, in_
         assert code_of(await member.exchange(jwt_of("guest"), "hers")) == "rule_not_found"
 
 
+@pytest.mark.long
 async def test_many_tokens_of_a_subject_take_few_writes_and_are_decoded_once(short_tmp_path):
     async with running_member(short_tmp_path) as member:
         await member.add()

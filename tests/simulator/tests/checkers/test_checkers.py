@@ -68,6 +68,7 @@ def test_good_history_has_no_violation() -> None:
     assert check(GOOD) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("checker", "text", "history"), BAD, ids=lambda value: getattr(value, "__name__", None)
 )

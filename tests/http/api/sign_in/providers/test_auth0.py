@@ -4,8 +4,12 @@ Sources: Auth0's pages on the properties of key sets and on custom claims; its f
 403; its answers as alerta/alerta has recorded them for its tests.
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with
 from tests.http.api.sign_in.rig import IssuerReply, outcome_of
+
+pytestmark = pytest.mark.long
 
 ISSUER = "https://example.eu.auth0.com/"
 DOCUMENT = {

@@ -5,8 +5,12 @@ for its tests. The error and the keys are from users' reports to googleapis/sign
 joken-elixir/joken_jwks.
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with
 from tests.http.api.sign_in.rig import IssuerReply
+
+pytestmark = pytest.mark.long
 
 ISSUER = "https://accounts.google.com"
 DOCUMENT = {
