@@ -3,9 +3,9 @@
     .kvp2p/rollout, .kvp2p/import/HASH    concern all keys of their namespace
     .kvp2p/import/in/SCOPE.HASH           concerns the keys that begin with SCOPE
 
-Decides: which readers a mark concerns, and which prefix a token or a site needs for it. The name
-alone says that, because the delete of a mark has no value. In all else, a mark is an ordinary key.
-Keeps true: a writer can hold back only the readers of keys that it may write.
+The name alone says which readers a mark concerns, and which prefix a token or a site needs for it,
+because the delete of a mark has no value. So a writer can hold back only the readers of keys that
+it may write. In all else, a mark is an ordinary key.
 """
 
 import re

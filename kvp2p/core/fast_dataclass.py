@@ -1,13 +1,12 @@
 """`@fast_dataclass`: a dataclass whose fields must not change. Only the type checker enforces this.
 
-Decides: how events and effects are declared.
-Keeps true: instances are compared and hashed by their fields. mypy rejects assignments to fields,
-as it does with `frozen=True`.
+Events and effects are declared with it. A node creates about a dozen of them for each write, and as
+frozen dataclasses they would take a tenth of its time. A frozen dataclass sets each field through
+`object.__setattr__`, which takes five times as long as a plain assignment.
 
-A frozen dataclass sets each field through `object.__setattr__`, which takes five times as long as a
-plain assignment. A node creates about a dozen events and effects for each write. When
-they were frozen dataclasses, creating them took a tenth of the node's time. Objects that are
-created rarely (settings, identities) are ordinary frozen dataclasses.
+Instances are compared and hashed by their fields, and mypy rejects assignments to fields, as with
+`frozen=True`. Objects that are created rarely (settings, identities) are ordinary frozen
+dataclasses.
 """
 
 from dataclasses import dataclass

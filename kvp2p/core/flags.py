@@ -1,9 +1,9 @@
-"""Feature flags: the values of a namespace of flags.
+"""Feature flags: checks and parses the values of a namespace of flags.
 
-Decides: which values are valid flags.
-Keeps true: a definition is never served as a plain value, which would show its rule to everyone.
-In and out: a value in; a `Definition` out. The leader checks each write with this module, and
-gateways evaluate the rules (`http/gateway/flags/`).
+A flag is a plain value, or a `Definition` with a rule, in the format of flagd. The leader checks
+each write with this module, and gateways evaluate the rules (`http/gateway/flags/`). A definition
+is never served as a plain value, which would reveal its rule to everyone.
+
 Source: flagd's schemas `flags.json` and `targeting.json`, version 0. There is no `$ref`.
 """
 

@@ -1,11 +1,11 @@
 """The one way to declare a message or a stored record: a msgspec Struct with its limits.
 
-Decides: the two shapes, `ArrayStruct` and `MapStruct`, and the types of fields that many formats
-share. Both shapes suit CBOR, MessagePack and JSON.
-Keeps true: no name of a Python class or field is part of a format, so renaming one changes no
-bytes. `tests/test_declared_formats.py` checks this.
-In and out: msgspec checks types and limits when it decodes, and not when code creates a Struct.
-`wire/DESIGN.md` has examples.
+There are two shapes, `ArrayStruct` and `MapStruct`, and both suit CBOR, MessagePack and JSON. This
+module also has the types of fields that many formats share. msgspec checks types and limits when it
+decodes, and not when code creates a Struct. `wire/DESIGN.md` has examples.
+
+No name of a Python class or field is part of a format, so renaming one changes no bytes.
+`tests/test_declared_formats.py` checks this.
 """
 
 from enum import Enum, auto

@@ -1,11 +1,15 @@
 """Identifiers, versions, and stamps: the readings of a hybrid logical clock.
 
-Decides: the width of each identifier, and the next stamp that a leader issues. Identifiers are
-bytes in the store and on the wire, and lower-case hex in JSON, logs and file names.
-Keeps true
-* The greater of two versions is also the greater byte string. So versions are compared as bytes.
-* I2: each stamp is greater than the last one in the log, even when the leader's clock
-  (`leader_clock.py`) steps back.
+A *version* orders the writes of a cluster. It consists of the leader's term, a stamp, the epoch and
+a nonce. The greater of two versions is also the greater byte string, so they are compared as bytes.
+
+A *stamp* tells when a write was made, but must rise even when the leader's clock
+(`leader_clock.py`) steps back. So it is a hybrid logical clock: milliseconds and a counter. Each
+new stamp is greater than the last one in the log [I2]; `next_stamp` explains the one exception.
+
+Identifiers have fixed widths. They are bytes in the store and on the wire, and lower-case hex in
+JSON, logs and file names.
+
 Source: Kulkarni, Demirbas et al., *Logical Physical Clocks* (2014). In kvp2p, milliseconds and
 counter are one integer. So when the counter is full, the next stamp belongs to the next
 millisecond.

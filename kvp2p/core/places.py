@@ -1,11 +1,11 @@
-"""Places for connections that are not authenticated, shared fairly between their addresses.
+"""Limits the connections that are not authenticated yet, fairly between their addresses.
 
-Decides: which connection ends when all places are taken.
-Keeps true
-* I9: the number of places is limited.
-* An address may use all free places, because many machines may be behind one NAT. But it loses
-  them at once to addresses that have fewer.
-* One machine may have a whole IPv6 network. So networks are compared first, and addresses last.
+Anybody can open such connections, so their number must be limited [I9]. But with a plain limit, one
+machine could lock out all others. So when all *places* are taken, a connection of the address with
+the most places is closed. An address may still use all free places, because many machines may be
+behind one NAT. One machine may have a whole IPv6 network, so networks are compared first, and
+addresses last.
+
 In and out: a new connection with its address and the time in; the connection to close out.
 Source: the buffer stealing of McKenney, "Stochastic Fairness Queueing", 1990.
 """

@@ -1,11 +1,10 @@
-"""System rows about who belongs to the cluster: the certificate authority, the admitted members,
-and the join tokens. Also the secrets with which a node proves that it belongs.
+"""The system rows that say who belongs to the cluster, and the secrets with which a node proves it.
 
-Decides: the keys and values of these rows, and whether a member may have a link.
-Keeps true: a certificate alone opens no link. Its public key must be the one with which the cluster
-has admitted the node. So a removed member, which still knows how to issue certificates, cannot pose
-as another member.
-In and out: typed values in, (key, compact JSON) out, and back. An invalid row counts as missing.
+Members authenticate each other with TLS certificates. But a removed member still knows how to issue
+certificates, so a certificate alone opens no link. The cluster also pins the public key with which
+it has admitted each member. So a removed member cannot pose as another one.
+
+The values of the rows are compact JSON. An invalid row counts as missing.
 
     tls/authority        `Authority`: the certificate authority, see `net/tls/authority.py`.
     admitted/{32 hex}    `AdmittedRow`: a member.
@@ -183,7 +182,7 @@ def join_token_use(
 
 
 class Credentials(Record, frozen=True):
-    """The secrets of a node. `repr` and error texts show no key.
+    """The secrets of a node. `repr` and error texts contain no key.
 
     They are in the table `meta`, and are not replicated. `kvp2p init` creates them, and the node
     renews its certificate. Gateways and the api process read the certificate from the store, too.

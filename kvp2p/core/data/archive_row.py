@@ -1,9 +1,8 @@
 """The system row `archive`: where the archive is, and how far it has got.
 
-Decides: the value of this row.
-Keeps true: one row has the settings and the progress, and each write of it is conditional. So a
-member never records progress for settings that an operator has changed meanwhile.
-In and out: an `ArchiveRow` in, compact JSON out, and back. An invalid row counts as missing.
+One row has both the settings and the progress, and each write of it is a compare-and-set. So a
+member never records progress for settings that an operator has changed meanwhile. The value is an
+`ArchiveRow` in compact JSON. An invalid row counts as missing.
 """
 
 from functools import lru_cache

@@ -1,9 +1,10 @@
 """The system row `bucket`: where values are stored as objects, and the names of these objects.
 
-Decides: the value of this row, and in which folders an object may be.
-Keeps true: B4. Each epoch of each cluster has its own folder. `core/bucket/DESIGN.md` has the
-rules B1 to B11.
-In and out: a `BucketRow` in, compact JSON out, and back. An invalid row counts as missing.
+The value is a `BucketRow` in compact JSON. An invalid row counts as missing.
+`core/bucket/DESIGN.md` explains the bucket and its rules.
+
+Each epoch of each cluster has its own folder, so that it never deletes an object that another one
+still needs [B4]:
 
     {cluster}-{epoch}/objects/{first 7 digits of the id}/{id}      all in hex
     {cluster}-{epoch}/unused/{counted time}-{random}-{number}      a list of unused objects

@@ -1,9 +1,11 @@
 """What members store about edges, and what an edge stores about itself.
 
-Decides: the keys and values of these system rows, and which namespaces a pattern matches.
-Keeps true: a change that removes, moves or replaces an edge also revokes its certificates, in the
-same write. So its neighbours learn of it before they pass on a later row.
-In and out: typed values in, writes and (key, compact JSON) out. An invalid row counts as missing.
+An edge proves its rights to its neighbours with a certificate, and they cannot ask a member whether
+that still holds. So a write that removes, moves or replaces an edge also adds a *revocation*, a row
+that all edges get. Its neighbours then learn of it before they pass on a later row.
+
+This module also decides which namespaces a pattern matches. It returns the writes for the system
+rows below. Their records are compact JSON, and an invalid row counts as missing.
 
     edge/{name}      an `EdgeRow`. Only members have it.
     outbox/{name}    a `SessionsRow` (`core/data/outbox_sessions.py`). Only members have it.
@@ -134,7 +136,7 @@ class SigningRow(Record, frozen=True):
     `signing_occasion` of the state in which the key was made.
 
     `withheld` is the generation of the key that a restore has made, or 0 after `kvp2p edge adopt`.
-    Members show only the later keys, so no edge of the original cluster can follow them [E8].
+    Members send only the later keys, so no edge of the original cluster can follow them [E8].
     """
 
     salt: Key32 = field(name="salt")

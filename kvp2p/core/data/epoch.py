@@ -1,10 +1,12 @@
-"""Epochs: a cluster has one log, until a member leads without the consent of a majority.
+"""Epochs: the branches of a cluster's log, and the positions at which they part.
 
-Such a member starts a new epoch. Its log continues from a position of the old one, the *fork*.
+A cluster has one log, until a member leads without the consent of a majority, for example after
+`kvp2p leader force`. That member may lack committed writes, so it starts a new *epoch*. Its log
+continues from a position of the old one, the *fork*. This module computes up to which position the
+logs of two epochs are the same.
 
-Decides: up to which position the logs of two epochs are the same.
-Keeps true: I11. Nodes of different epochs exchange neither rows nor terms.
-`core/member/epochs.py` decides when a node changes its epoch.
+Beyond the fork, the two logs contradict each other. So nodes of different epochs exchange neither
+rows nor terms [I11]. `core/member/epochs.py` decides when a node changes its epoch.
 """
 
 from itertools import pairwise

@@ -1,16 +1,18 @@
-"""The records of idempotency keys, the shares that limit them, and their settings.
+"""The rows with which the leader recognizes a repeated write by its idempotency key.
 
-Decides: the keys and values of the rows in IDEMPOTENCY_NAMESPACE. They are ordinary rows that
-expire, so snapshots, repair, backups and the archive treat them like any other.
-Keeps true: a record belongs to a namespace and the written keys. So a caller cannot occupy the
-record of a write that it may not make.
-In and out: the values are Structs in MessagePack. An invalid row counts as missing.
-Source: *The Idempotency-Key HTTP Header Field* (IETF draft, 2020 to 2025).
+A *record* has the outcome of the first write with such a key. A *share* limits how many records an
+account or a site may add. `state/judge_idempotent.py` uses both. They are ordinary rows that
+expire, in IDEMPOTENCY_NAMESPACE. So snapshots, repair, backups and the archive treat them like any
+other. Their values are Structs in MessagePack, and an invalid row counts as missing.
 
     {16 bytes}             an `IdempotencyRecord`. `record_key` returns these bytes
     share/{kind}/{owner}   a `ShareUse`
 
 The system row `idempotency` has the `IdempotencySettings`. Only members have any of these rows.
+
+Keeps true: a record belongs to a namespace and the written keys. So a caller cannot occupy the
+record of a write that it may not make.
+Source: *The Idempotency-Key HTTP Header Field* (IETF draft, 2020 to 2025).
 """
 
 from collections.abc import Sequence

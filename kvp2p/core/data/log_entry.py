@@ -1,9 +1,12 @@
-"""Entries of the log, and the tail: the entries that are not known to be committed.
+"""Entries of the log, and the *tail*: the entries that are not known to be committed.
 
-Decides: whether an entry continues a log, and what remains of a tail when the log goes on.
-Keeps true: I5. Entries are compared by position, never by content. One leader issues all positions
-of a term, so two logs with the same position are equal up to there.
-The machine and the store use the same `Tail`, so they always agree.
+An entry names the position before it, and has the rows of one or more writes. A follower must find
+out whether a new entry continues its log, repeats a part of it, or conflicts with its tail. For
+that it compares only positions, never content. This is Raft's Log Matching property: one leader
+issues all positions of a term, so two logs with the same position are equal up to there [I5].
+
+The machine and the store use the same `Tail`, so they always agree on what remains of it.
+
 Source: the Log Matching property of Ongaro and Ousterhout, *Raft* (2014), section 5.3. Here the
 position is a version, and not an index.
 """
@@ -72,7 +75,7 @@ def check_rows(rows: tuple[KeyedRow, ...]) -> list[Version]:
 
 
 class Purge(ArrayStruct, frozen=True):
-    """Remove old data on every replica [I8].
+    """Remove old data on every replica, at the same position of the log [I7, I8].
 
     A Purge removes the tombstones with versions up to `horizon`. It also removes the rows up to
     `horizon` whose key in the expiry index is at most `expired_upto`. `horizon` is a position.
@@ -109,7 +112,7 @@ class LogEntry(ArrayStruct, frozen=True, tag=1):
     purge: Purge | None = None
 
     def check(self) -> None:
-        """Check that the entry has rows or a Purge, and that they fit its range [I3, I5, I6]."""
+        """Check that the entry has rows or a Purge, and that they fit its range."""
         check_position(self.after, "after")
         check_position(self.position, "position")
         if self.after >= self.position:

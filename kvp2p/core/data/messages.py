@@ -1,9 +1,10 @@
-"""The messages that members exchange. `kvp2p/core/wire` encodes and decodes them.
+"""The messages that members exchange, each with its tag, its fields and their limits.
 
-Decides: which messages exist, and the tag, the fields and the limits of each.
-Keeps true: no message contains a secret. Only `Append` and `TailEntry` contain rows that may not
-be committed [I5].
-In and out: `Message` is the union of all messages. `lane_of` gives the lane of each.
+`Message` is the union of all of them, and `lane_of` gives the lane in which each travels on a link.
+`kvp2p/core/wire` encodes and decodes them, and `core/DESIGN.md` says what each is for.
+
+No message contains a secret. Only `Append` and `TailEntry` contain rows that may not be committed,
+so the rows of all others may be applied [I5].
 """
 
 from enum import IntEnum
@@ -352,7 +353,7 @@ class SnapshotRequest(ArrayStruct, frozen=True, tag=5):
 
 
 class SnapshotPart(ArrayStruct, frozen=True, tag=6):
-    """All rows with keys in (after, upto], and the sender's state when it read them [I6].
+    """All rows with keys in (after, upto], and the sender's state when it read them.
 
     The last part has no `upto`: it reaches to the end of the store. `position`, `uncovered` and
     `gc_horizon` are those of the sender's store.
@@ -416,7 +417,7 @@ class SnapshotPart(ArrayStruct, frozen=True, tag=6):
 
 
 class Forward(ArrayStruct, frozen=True, tag=7):
-    """A client's write that a follower sends to the leader of `term` [I10].
+    """A client's write that a follower sends to the leader of `term`, and to no later one [I10].
 
     Without operations it is a linearizable read, and the outcome has the version that the reader
     must wait for (ReadIndex).

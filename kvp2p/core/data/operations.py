@@ -1,9 +1,11 @@
-"""Writes: the operations that they consist of, and their outcomes.
+"""Writes: the operations that they consist of, their conditions, and their outcomes.
 
-Decides: which operations, conditions and outcomes exist. Gateway, node, wire and leader share them.
-Keeps true: I10: an outcome is acknowledged, refused or unknown.
-In and out: the gateway checks sizes and permissions. A forwarded write may come from a faulty peer,
-so the leader checks its operations again. The codes of outcomes are part of the HTTP interface.
+Gateway, node, wire and leader share these types. The gateway checks sizes and permissions. A
+forwarded write may come from a faulty peer, so the leader checks its operations again.
+
+A write ends as acknowledged, refused or unknown. The third outcome exists because an answer can get
+lost, and the write may then be applied or not [I10]. The codes of outcomes are part of the HTTP
+interface.
 
 Operations and outcomes are created for every write in every process that the write passes through.
 So a `match` checks only the class of an operation. A pattern with fields would take five times as
@@ -198,7 +200,7 @@ class RenameNamespace(ArrayStruct, frozen=True, tag=5):
 
 
 class DeleteNamespace(ArrayStruct, frozen=True, tag=3):
-    """Delete a namespace with all its keys, by writing one tombstone [I7].
+    """Delete a namespace with all its keys, by writing one tombstone.
 
     With `is_undoable`, hide it instead, for as long as the settings of the cluster say. That must
     be the only operation of its write. Without it, the namespace may be a hidden one.
@@ -396,7 +398,7 @@ def write_bytes(operations: tuple[Operation, ...]) -> int:
 
 
 def check_write(operations: tuple[Operation, ...]) -> None:
-    """Raise RemoteProtocolError if a received write is too large [I9], or an operation invalid."""
+    """Raise RemoteProtocolError if a received write is too large, or an operation invalid."""
     if len(operations) > limits.OPS_PER_WRITE_MAX:
         raise RemoteProtocolError(
             f"a write has {len(operations)} operations; the limit is {limits.OPS_PER_WRITE_MAX}"
@@ -521,7 +523,7 @@ def chunked_value_bytes(operations: tuple[Operation, ...]) -> int:
 
 
 class Ending(IntEnum):
-    """How a write ended [I10]."""
+    """How a write ended. An UNKNOWN write may be applied or not [I10]."""
 
     ACKED = 0
     REFUSED = 1

@@ -1,11 +1,13 @@
 """What an edge stores in its outbox, and the ids of queued writes.
 
-Decides: the keys and values of the tables of an outbox.
-Keeps true: the order of the ids is the order in which one directory has queued its writes.
-In and out: a stored value is 0x00, followed by a Struct in MessagePack.
+The *outbox* has the writes that an edge has accepted, and sends to the cluster later. The id of a
+write is its *session*, which one process of the edge has begun, and a sequence number. The order of
+the ids is the order in which one data directory has queued its writes.
 
     session id   milliseconds 6 ‖ random 10. The time only orders the sessions of an edge
     write id     session id 16 ‖ number 8. The numbers of a session begin at 1
+
+A stored value is 0x00, followed by a Struct in MessagePack.
 """
 
 from collections.abc import Sequence

@@ -1,11 +1,14 @@
 """What the cluster remembers of the queued writes of one edge: the system row `outbox/{name}`.
 
-Decides: which sessions and refusals are forgotten, and what the row proves about a write.
-Keeps true
-* O3: whatever the row forgets leaves a mark. So a write is never taken for new or for applied
-  because its session or its refusal is gone.
-* I9: the row has at most OUTBOX_ROW_BYTES_MAX.
-In and out: a row in, a receipt out. Only members have the row, and only the leader writes it.
+An edge may send a queued write several times, and the leader must apply it only once. As with the
+client sessions of Raft, the row has the number of the last judged write of each *session*. It also
+lists the writes that were refused. The *receipt* for an edge is read from it. Only members have the
+row, and only the leader writes it.
+
+The row has at most OUTBOX_ROW_BYTES_MAX, so it must forget old sessions and refusals [I9]. It
+records how far it has forgotten them. Such a write then counts as unknown, and never as new or as
+applied [O3].
+
 Source: Ongaro, *Consensus: Bridging Theory and Practice* (2014), section 6.3.
 """
 

@@ -1,9 +1,9 @@
-"""Which tokens have given access to a member, an edge, an object store or another token.
+"""Records which tokens have given access to a member, an edge, an object store or another token.
 
-Decides: the token ids that their system rows record.
-Keeps true: a row names all ancestors of a token. So a search for a stolen token finds the row, also
-if the thief has used a child of that token, and has then revoked the child.
-In and out: `Token.lineage` in; a field of a system row out. `http/api/admin/access.py` lists it.
+After a token was stolen, an admin must find all access that the thief has created. So each such
+system row has the ids of the tokens that have created or changed it, with all their ancestors
+(`Token.lineage`). A search then finds the row also if the thief has used a child of the stolen
+token, and has revoked the child. `http/api/admin/access.py` lists these ids.
 """
 
 from typing import Final

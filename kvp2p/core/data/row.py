@@ -1,9 +1,9 @@
 """Rows: their byte layout, which only this module knows.
 
-Decides: the byte layout and the checksum of a row, the number that it adds to the state hash, and
-the ids of chunks.
-In and out: a `DecodedRow` in, the bytes of its row out, and the reverse. The layout is the same in
-the store and on the wire.
+A row is what a store has for one key: a value or a tombstone, with its version. Each read and write
+touches rows, so they stay plain bytes, which are the same in the store and on the wire. The
+functions here read single fields, or convert a whole `DecodedRow`. They also compute the checksum
+of a row, the number that it adds to the state hash, and the ids of chunks.
 
 Layout of a row, big-endian. The first 48 bytes are its head:
 

@@ -1,11 +1,12 @@
 """Sites, and their rights: what the edges of a site hold, and what they may write.
 
-Decides: the rows of sites, and which right a site has to a namespace.
-Keeps true
-* E3: a change of a site voids the certificates of all its edges, with one row in the same write.
-* A namespace that matches a write-only pattern is never held, whatever else it matches.
-* Likewise, a write prefix limits the writes to each namespace that matches its pattern.
-In and out: typed values in, writes out. An invalid row counts as missing, and gives no right.
+A *site* is a group of edges with the same rights, such as the tills of a shop. Its rights are
+patterns, which match namespaces. Restrictions win: a namespace that matches a write-only pattern is
+never held, whatever else it matches. Likewise, a write prefix limits the writes to each namespace
+that matches its pattern. An invalid row counts as missing, and gives no right.
+
+The certificates of edges list the old rights, so a change of a site must revoke them all. One row
+in the same write does that, however many edges the site has [E3].
 
     site/{name}               a `SiteRow`. Only members have it.
     revoked/{stream}/{name}   no value. It voids all older certificates of this site, and expires
@@ -164,7 +165,7 @@ class Rights(Record, frozen=True, omit_defaults=True):
     def certified(self) -> Rights:
         """Return the same rights as a certificate lists them: `write` has what `queue` implies.
 
-        The status of an edge shows this list as the patterns that its site may write.
+        The status of an edge reports this list as the patterns that its site may write.
         """
         implied = [text for text in self.queue if text not in (*self.write, *self.write_only)]
         read = tuple(text for text in self.read if text not in implied)

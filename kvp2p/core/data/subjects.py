@@ -1,12 +1,15 @@
 """Subjects: the persons and jobs that sign in, and the names by which an admin finds them.
 
-Decides: which claim names a subject, and which tokens belong to a name.
-Keeps true:
+A sign-in exchanges a JWT for a token. An admin must later be able to find all tokens of one person.
+So this module chooses the claim that names the subject, and fills the fields `subject` and `names`
+of the token. It also decides which tokens a search for a name finds.
+
+Keeps true
 * An unverified name begins with `unverified:`. The mark comes first, so it is still visible when a
-  list shortens the name. Names never decide whether a rule matches.
+  list shortens the name. Names never decide whether a trust rule matches.
 * A token stores only digests of the other names, because edges get its row.
 * A search errs on the side of finding too many tokens. Their owners can sign in again.
-In and out: verified claims in, the fields `subject` and `names` of a token out.
+
 Source: OpenID Connect Core 1.0 (2014), sections 5.1 and 5.7.
 """
 
@@ -33,7 +36,7 @@ _NAMES_PER_CLAIM_MAX: Final = 64  # guess
 
 
 def subject_of(claims: Mapping[str, object], added_by: str = "") -> str:
-    """Return the name that lists show: a verified address, a marked other name, or else `sub`."""
+    """Return the name for lists: a verified address, a marked other name, or else `sub`."""
     email = claim_in(claims, "email")
     if isinstance(email, str) and email:
         subject = email

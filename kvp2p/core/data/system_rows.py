@@ -1,13 +1,13 @@
-"""System rows: namespaces, tokens, accounts, the leader, the voters, removed members
-and the settings of the cluster. They are stored in the system namespace, and replicated like all
-other rows.
+"""System rows: the cluster's own data, such as its namespaces, tokens, voters and settings.
 
-Decides: the keys and values of system rows, and what a token permits.
-Keeps true: I7: a namespace is deleted when a tombstone replaces its system row, or a Purge removes
-that row. The id of a deleted namespace is never used again. Only the hash of a token is stored, not
-the token itself.
-In and out: converts typed values to (key, compact JSON), and back. In JSON, bytes are in base64.
-`unknown_fields.py` says what happens to the fields of later releases.
+They are ordinary rows of the system namespace. So they are replicated like all others, and each
+change has its place among the writes. This module has their keys and values, and decides what a
+token permits. A value is compact JSON, with bytes in base64. `unknown_fields.py` says what happens
+to the fields of later releases.
+
+A namespace is deleted when a tombstone replaces its system row, or a Purge removes that row. So all
+replicas delete it at the same position [I7]. Its id is never used again. Only the hash of a token
+is stored, not the token itself.
 
     namespace/{32 hex}   a `StoredNamespace`. Without this value, the rows of the namespace count as
                          deleted. If the row has an expiry, the namespace is hidden.
@@ -198,7 +198,7 @@ class Token(Record, frozen=True, omit_defaults=True):
         "only_in": {},
     }
     token_hash: bytes = field(name=_IN_KEY)
-    # the first 16 hex digits of the hash. They are public: `token list` shows them.
+    # the first 16 hex digits of the hash. They are public: `token list` prints them.
     token_id: str = field(name="id")
     name: str = field(name="name")
     account: AccountField = field(name="account")

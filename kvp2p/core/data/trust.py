@@ -1,14 +1,15 @@
 """Trust rules: which JWTs a member exchanges for tokens, and what these tokens may do.
 
-Decides: the row of a rule, and whether the claims of a JWT match it. `subjects.py` decides how
-their owner is named.
-Keeps true: each rule has an *anchor*: a token without rights, whose secret was discarded. The
-anchor is the child of the rule's creator, and the parent of the rule's tokens. So a rule inherits
-limits and is revoked like a token. A rule is in force only while its anchor is valid.
-In and out: typed values in, writes out. An invalid row counts as missing.
-Source: OpenID Connect Core 1.0 (2014), section 5.1; JSON Pointer (RFC 6901, 2013).
+A person or a job can sign in with a JWT from its identity provider, and then needs no stored token.
+A *trust rule* says which claims that JWT must have. `subjects.py` decides how its owner is named.
 
-    trust/{name}   a `TrustRule`. Only members have it.
+Each rule has an *anchor*: a token without rights, whose secret was discarded. The anchor is the
+child of the rule's creator, and the parent of the rule's tokens. So a rule inherits limits and is
+revoked like a token. A rule is in force only while its anchor is valid.
+
+    trust/{name}   a `TrustRule`. Only members have it. An invalid row counts as missing.
+
+Source: OpenID Connect Core 1.0 (2014), section 5.1; JSON Pointer (RFC 6901, 2013).
 """
 
 import json

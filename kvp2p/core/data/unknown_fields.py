@@ -1,11 +1,15 @@
-"""Stored JSON objects that a later release may extend, and the fields that this one does not know.
+"""Forward compatibility of stored JSON: records keep the fields that a later release has added.
 
-Decides: which unknown fields are *critical*: all, unless their name ends with "?". Those are
-*ignorable*. A known field with a value that this release cannot read is critical too.
-Keeps true: a record keeps its unknown fields and values, also those of the records inside it. They
-survive `structs.replace`, so change a stored record only with that function.
-In and out: parsed JSON in, a `Record` out, and back. Only these conversions find unknown fields: a
-record in a message must travel as the bytes of `system_rows.encode_value`.
+A node may read a record from a later release. To ignore a new field could be unsafe, because it may
+restrict a token, for example. So an unknown field is *critical*, and code that acts on a record
+must first check for such fields. Only a field whose name ends with "?" is *ignorable*. A known
+field with a value that this release cannot read is critical too.
+
+A `Record` keeps its unknown fields and values, also those of the records inside it. They survive
+`structs.replace`, so change a stored record only with that function. Only the conversions of this
+module find unknown fields. So a record in a message must travel as the bytes of
+`system_rows.encode_value`.
+
 Source: the critical extensions of X.509 (RFC 5280, 2008, section 4.2).
 """
 

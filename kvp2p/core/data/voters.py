@@ -1,12 +1,14 @@
-"""Voters: the members that elect the leader and acknowledge its writes.
+"""Voters: the members that elect the leader and acknowledge its writes, and their majorities.
 
-Decides: which members together are a majority.
-Keeps true: I2. A voter is a node *with its disk* (a voter id). If a disk is lost or replaced by an
-older copy, it has forgotten the node's votes and writes. So the node no longer counts, until the
-leader adds it again with its new disk.
-In and out: immutable values. `system_rows.py` has the format of the row `voters`.
-Source: changing the members of a majority in two steps, with two majorities in between, is the
-joint consensus of Ongaro and Ousterhout, *Raft* (2014).
+The voters change by joint consensus, in two steps. In between, a decision needs a majority of the
+old voters and one of the new. So the two sets can never elect different leaders [I2].
+
+A voter is a node *with its disk* (a voter id). If a disk is lost or replaced by an older copy, it
+has forgotten the node's votes and writes. So the node no longer counts, until the leader adds it
+again with its new disk.
+
+The values here are immutable. `system_rows.py` has the format of the row `voters`.
+Source: the joint consensus of Ongaro and Ousterhout, *Raft* (2014).
 """
 
 from collections.abc import Mapping

@@ -1,13 +1,22 @@
-"""Has a write arrived? The judgement of `kvp2p wait`, and the proof that an edge is current.
+"""Decides whether a write has reached all nodes, for `kvp2p wait` and for the lists of edges.
 
-Decides: which nodes must show a version, whether their reports prove it, and why one does not.
-Keeps true: E11. An edge counts only if its last report
-1. is signed by the key in its row, and no copy of the edge reports,
+An operator who changes a price wants to know that every shop serves it. No member waits for an
+edge, so the commit does not prove that. Instead, each edge reports the position that its readers
+see. This module compares these reports with the store of one member. It finds the nodes that must
+have the write, and names a reason for each one that is missing.
+
+A high position alone is no proof, because the edge may have other data than this member expects. So
+an edge counts only if its last report [E11]
+
+1. is signed by the key in its row, and no copy of the edge reports too,
 2. names the present epoch and signing key, so that the edge has no reason to drop its rows,
 3. names the namespaces that it must hold now, and a position of this member's log, and
-4. shows all up to the version, and up to the last change that could have given it the namespace.
-   An earlier report may be from before the edge lost the namespace and got it back.
+4. says that readers see all writes up to the version, and up to the last change that could have
+   given the edge the namespace. An earlier report may be from before the edge lost the namespace
+   and got it back.
+
 A report does not expire. So a shop that has confirmed a write may close.
+
 In and out: the store of one member, and the contacts of all, in; the missing nodes out.
 """
 

@@ -1,4 +1,9 @@
-"""What both machines do with a link: the proofs of its handshake, and a limit on useless messages.
+"""What edge and publisher both do with a link: authenticate it, and limit useless messages.
+
+An edge may be offline for long, and may reach a member only through another edge. So the handshake
+relies on no clock and no certificate authority. It is a challenge and response with *channel
+binding*: both ends sign the TLS key of the listener. A relay that tunnels the connection does not
+have this key. So it can neither read nor change anything, nor use a proof on another link [E4].
 
     dialler (an edge)                          listener (a member or an edge)
                             <--- Challenge     signs its TLS key and its protocols
@@ -6,12 +11,11 @@
     the nonce and its       <--- Renewal       only from a member
     own protocols
 
-The protocol of the link is the newest one that both ends support.
+The link uses the newest protocol that both ends support. Later releases keep the first two messages
+and their proofs, so that two nodes without a common protocol can still report that [E12].
 
-Keeps true: E4. Both proofs name the TLS key of the listener. A relay that tunnels the connection
-does not have this key, so it can neither read nor change anything, nor use a proof elsewhere.
-No proof depends on a clock or on a certificate authority. E12. Later releases keep these two
-messages and their proofs, so that two nodes without a common protocol can say so.
+On an open link, each message that brings nothing new costs some of the link's `Allowance`, a token
+bucket. The link is closed when that is used up.
 """
 
 from operator import itemgetter
@@ -66,7 +70,7 @@ def protocol_mismatch(*ends: tuple[str, tuple[int, int]]) -> str:
 
 
 class Allowance:
-    """A token bucket for the useless messages of one link [I9]."""
+    """A token bucket for the useless messages of one link."""
 
     __slots__ = ("_at_ns", "_grafted", "_left", "_part")
 

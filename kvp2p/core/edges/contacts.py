@@ -1,12 +1,15 @@
-"""What the members together know about the edges, and which edges the leader forgets.
+"""Collects what all members know about the edges, and finds the edges that are gone for good.
 
-Decides: how one member collects the contacts of all, which report of an edge counts, and when an
-edge has been silent for too long.
-Keeps true
-* A member sends only the contacts that have changed since the last question. So a wait can ask ten
-  times a second, also with 10 000 edges.
-* An edge is forgotten only if every member says that it has listened for the whole time, and has
-  heard nothing. These times are monotonic, so a clock that jumps forgets no edge.
+The reports of an edge reach any one member, and never enter the log. A member keeps only the last
+one, as the *contact* of that edge. So a member that lists the edges, or waits for them, polls all
+members and takes the newest report of each edge. The polling is incremental: a member sends only
+the contacts that have changed since the last question. So a wait can ask ten times a second, also
+with 10 000 edges.
+
+The leader uses the same answers to *forget* an edge, that is, to remove it after a long silence. It
+does so only if every member has listened for the whole time, and has heard nothing. These times are
+monotonic, so a clock that jumps removes no edge.
+
 In and out: the contacts of a publisher in, pages out; the pages of all members in, names out.
 """
 
@@ -270,7 +273,7 @@ class Forgetting:
     """Decides in rounds which edges to forget. All times are monotonic.
 
     An edge must be overdue in three rounds in a row. So after a pause of the members, or when a
-    partition has healed, edges have the time of two reports to show that they are alive.
+    partition has healed, edges have the time of two reports to prove that they are alive.
     """
 
     def __init__(self) -> None:

@@ -1,13 +1,17 @@
 """Echoes: deltas without the bytes that their receiver has just written itself.
 
-A large write of an edge would come back in one delta, and all later writes would wait behind it.
+A large write of an edge comes back to it in one delta. On a thin line, all later writes would wait
+behind that. So the member deduplicates: the edge keeps the *pieces* of its large writes (keys,
+metadata and values), and the member remembers their hashes. The member signs the delta without
+compression, cuts these pieces out, and sends the rest as an `Echo`. The edge puts them back.
 
-Decides: which writes are large, which of their bytes an echo leaves out, and how it is filled.
 Keeps true
-* E1: a filled echo is an ordinary signed delta, and is checked as one.
-* E3: only a member sees a write before its commit. Neighbours get the filled delta.
-* I9: an edge keeps a limited number of bytes for each link, and a member only their hashes.
-  A delta has a limited number of echoes, however many edges have sent the same bytes.
+* A filled echo is an ordinary signed delta, and its signature is checked as usual [E1].
+* Only a member sees a write before its commit, because a neighbour may be revoked by then.
+  Neighbours get the filled delta [E3].
+* An edge keeps a limited number of bytes for each link. A delta has a limited number of echoes,
+  however many edges have sent the same bytes [I9].
+
 In and out: operations and signed deltas in, an `Echo` out, and the reverse.
 """
 

@@ -1,7 +1,8 @@
-"""Events and effects of the edge machine and of the publisher machine.
+"""The contract of the edge machine and the publisher machine with their host.
 
-Decides: the contract between these machines and their host: a process, the simulator or a test.
-In and out: `machine.handle(event, now) -> effects`. The publisher also gets a read transaction.
+Both machines do no I/O. Their *host*, which is a process, the simulator or a test, tells them what
+has happened as *events*, and performs the *effects* that they return:
+`machine.handle(event, now) -> effects`. The publisher also gets a read transaction.
 
 What the host promises
 * It performs effects in order.

@@ -1,11 +1,17 @@
 """Orders and paces the messages of one link of an edge, so that a thin line stays usable.
 
-Decides: the lane of each message, and when its bytes are handed to the connection.
-1. A lane is sent only while the lanes before it are empty. Large messages are cut into fragments,
+At 32 kbit/s, a large message blocks a connection for a minute, and a write behind it would miss its
+deadline. To avoid this head-of-line blocking, a link multiplexes *lanes* with strict priorities,
+and has its own flow control. The messages of one lane arrive in order.
+
+1. A lane is sent only while the more urgent lanes are empty. Large messages are cut into fragments,
    so an urgent message need not wait for their end.
-2. The receiver confirms each fragment, and a `SendWindow` limits the unconfirmed bytes.
+2. The receiver confirms each fragment, and a `SendWindow` limits the unconfirmed bytes. So the
+   queue stays here, where urgent messages can pass, and not in the buffers of the line.
 3. A small message is sent whole, at once, and is not confirmed. So an idle link costs nothing more.
-Keeps true: the messages of one lane arrive in order. I9: an incomplete message has a limited size.
+
+The receiver limits the size of an incomplete message, so a peer cannot fill its memory [I9].
+
 In and out: messages in, payloads out, and the reverse. A payload is one websocket message.
 Source: the frames and priorities of HTTP/2 (RFC 7540, sections 5.2 and 5.3).
 """

@@ -1,10 +1,13 @@
 """The messages on the links of edges, and the documents that members and edges sign.
 
-Decides: their fields and limits. One websocket message is one *frame* in MessagePack: an array of
-its tag and its fields. A frame is a message, a fragment of one, or the confirmation of a fragment.
-Keeps true: E12. Fields after the known ones are ignored, and a message with an unknown tag becomes
-an `UnknownMessage`. Any other fault rejects the whole message.
-In and out: `decode_frame`, `decode_message` and `decode_signed` raise RemoteProtocolError.
+Each is declared here with its fields and their limits. One websocket message is one *frame* in
+MessagePack: an array of its tag and its fields. A frame is a message, a fragment of one, or the
+confirmation of a fragment.
+
+A later release may add fields and messages, and that must end no link. So fields after the known
+ones are ignored, and a message with an unknown tag becomes an `UnknownMessage` [E12]. Any other
+fault rejects the whole message: `decode_frame`, `decode_message` and `decode_signed` raise
+RemoteProtocolError.
 
 A signed document travels as bytes, so that a relay passes on exactly what was signed:
 signature (64) ‖ edge protocol (1) ‖ content. The last two are its *body*. The content of a
@@ -270,7 +273,8 @@ class Challenge(_Growing, frozen=True, tag=1):
 
     `proof` is its signature of its TLS key and `protocols`. A member signs with the cluster's key,
     and sends `keys`. An edge signs with its own key, and sends its `certificate`.
-    `withholds_keys` only explains a proof that the edge cannot verify [E8].
+    `withholds_keys` says that the cluster was restored, and has not adopted its edges. It only
+    explains a proof that the edge cannot verify [E8].
     """
 
     protocols: _Protocols
@@ -509,7 +513,7 @@ class WriteRequest(_Growing, frozen=True, tag=17):
 
     `operations` is CBOR (`wire/operation_codec.py`). `deadline_ns` is on the member's clock.
     `critical` is for what a later release adds, if a member must not ignore it. This release
-    refuses such a write, and one with an unknown `acknowledge` [E12].
+    refuses such a write, and one with an unknown `acknowledge`: either may restrict it [E12].
     """
 
     request: Count

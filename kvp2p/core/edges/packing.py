@@ -1,13 +1,11 @@
-"""Compression of deltas and of the parts of snapshots.
+"""Compresses deltas and the parts of snapshots, each by itself, with DEFLATE (RFC 1951).
 
-Decides: which of them are compressed, and the layout of their compressed content.
-Keeps true
-* A member compresses a body once, and signs the result. So relays pass on the same bytes, and an
-  edge checks the signature before it unpacks anything.
-* I9: no body unpacks to more than EDGE_MESSAGE_BYTES_MAX.
-* Nothing else on a link is compressed. The size of a message that has both the token of a caller
-  and bytes that an attacker chooses would reveal the token (CRIME, CVE-2012-4929).
-In and out: `unpack` raises RemoteProtocolError.
+A member compresses a body once, and signs the result. So relays pass on the same bytes, and an edge
+checks the signature before it unpacks anything. Against decompression bombs, no body may unpack to
+more than EDGE_MESSAGE_BYTES_MAX [I9]. `unpack` raises RemoteProtocolError for an invalid body.
+
+Nothing else on a link is compressed. The size of a message that has both the token of a caller and
+bytes that an attacker chooses would reveal the token (CRIME, CVE-2012-4929).
 
 A packed body is 0xc1 ‖ its unpacked size (3, big-endian) ‖ DEFLATE (RFC 1951). No MessagePack
 begins with 0xc1, so a body that would not shrink is sent as it is.

@@ -1,12 +1,15 @@
 """Patches: parts of a snapshot that leave out the rows which an edge probably has.
 
-An edge that was away has all writes up to its position. So of a run that differs, it needs only the
-newer rows. If the run has other keys than before, it also needs the keys of the older rows.
+A snapshot compares hashes of *runs* of rows, and sends each run that differs. But after a night
+offline, a few changes may have touched half of all runs. The edge still has all writes up to its
+position. So its request also names a version, and of a run that differs it gets only the newer
+rows. If the run has other keys than before, it also gets the keys of the older rows, and removes
+the others. So a patch removes only rows that its member lacks.
 
-Decides: what a request says about the rows of the edge, and how the edge checks a patch.
-Keeps true: E1 and E10. A patch removes only rows that its member lacks. That the edge has the older
-rows is a guess. So the member signs their hash, and the edge checks it.
-In and out: rows in; runs, `KnownRows` or a verdict out. `publisher/streams.py` cuts the patches.
+That the edge has the older rows is only a guess: they may be damaged or forged. So the member signs
+their hash, and the edge checks it after it has applied the patch [E1, E10].
+
+This module is the side of the edge. `publisher/streams.py` makes the patches.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,13 @@
-"""What the readers of a store see, and what the store still fetches.
+"""Computes up to which position the readers of a store see all writes, and what it still fetches.
 
-Decides: which namespaces are *held back*: their readers see less than the position of the store.
-Keeps true: E11. A large value holds back only its own namespace. A value that an edge only caches,
-or that is in the bucket, holds back nothing: its row is all that the store ever has.
+A write is *shown* when it is visible to readers. That can be later than its row is applied, because
+the chunks of a large value arrive afterwards. The namespace of such a row is *held back*: its
+readers see less than the position of the store. Reports list these namespaces one by one, so a
+video on a thin line does not delay the proof that a price has arrived [E11].
+
+A value that an edge only caches, or that is in the bucket, holds back nothing: its row is all that
+the store ever has.
+
 In and out: a read transaction of a member or an edge in. Each call reads a limited number of rows.
 """
 

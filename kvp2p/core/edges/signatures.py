@@ -1,13 +1,15 @@
-"""Signatures (Ed25519, RFC 8032), and the succession of the cluster's signing keys.
+"""Signatures (Ed25519, RFC 8032), and the rotation of the cluster's signing key.
 
-Decides: which bytes a signature covers, which signed data an edge rejects, and when it trusts a
-newer signing key.
-Keeps true
-* A signature is valid for one purpose in one cluster. No signed bytes can pass for others.
-* An edge trusts a newer key only if an unbroken succession leads to it from the key that it knows.
-In and out: signed bytes are the signature (64) and then the body. No function draws random numbers.
+Edges get their data through other edges, which they do not trust. So members sign it, all with the
+same key. Each signature also covers its purpose and the id of the cluster (domain separation). So
+no signed bytes can pass for others. Signed bytes are the signature (64) and then the body.
 
-This module imports `cryptography`, which takes 60 ms. So import it only where it is needed.
+When the cluster replaces its key, the old key signs the new one. This chain is the *succession*. An
+edge trusts a newer key only if an unbroken succession leads to it from the key that it knows. So it
+needs no clock and no certificate authority.
+
+No function here draws random numbers. This module imports `cryptography`, which takes 60 ms. So
+import it only where it is needed.
 """
 
 import hmac
@@ -99,7 +101,8 @@ def next_signing_row(
 ) -> SigningRow:
     """Return the row of a new signing key. `salt` is 32 random bytes.
 
-    A restore passes the `old_cluster_key` of `present`. The succession is then withheld [E8].
+    A restore passes the `old_cluster_key` of `present`. The succession is then withheld, so that
+    the edges of the original cluster do not follow the restored one [E8].
     """
     new = PrivateKey(cluster_key, salt)
     old = new if present is None else PrivateKey(old_cluster_key or cluster_key, present.salt)

@@ -1,7 +1,11 @@
-"""Answers a request for a slice of a chunk, at a member or a relay.
+"""Answers the request of an edge for a slice of a chunk, at a member or a relay.
 
-Decides: whether the store answers it or the cache, and whether the edge should ask again.
-Keeps true: E3. An edge gets only chunks that a present or an earlier row of its stream lists.
+The bytes come from the store or from the cache. If the row or the chunk is still on its way here,
+the answer is empty, and the edge asks again. After a refusal, it asks another source.
+
+The id of a chunk alone gives no access, or an edge could read values of other namespaces. It gets
+only chunks that a present or an earlier row of its stream lists [E3].
+
 In and out: a read transaction and a request in; an effect out.
 """
 

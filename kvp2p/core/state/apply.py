@@ -1,21 +1,28 @@
-"""Apply a batch to the store of a member, inside one write transaction.
+"""Applies a batch to the store of a member, inside one write transaction.
 
-Every change that the member machine requests passes through here. An edge uses
-`core/edges/edge/store.py`. Salvage, restore, compaction and encryption write the store themselves.
+This is the state machine that Raft replicates: members that apply the same committed entries have
+the same rows. The member machine does no I/O, so it describes each change as a *batch*
+(`batches.py`), and its host calls `apply_batch`. Other batches add to the tail, install a part of a
+snapshot, change the epoch, or free space. The caller commits all changes of a batch, or none. So
+rows, log, position and state hash still agree after a crash [I4].
 
-Decides: how each batch changes rows, log, tail, position and state hash.
+An edge uses `core/edges/edge/store.py` instead. Salvage, restore, compaction and encryption write
+the store themselves.
+
 Keeps true
-* I1: rows enter the store only by `join`, whether they come from the log or from a snapshot. Only
-  a repair replaces them (`repair_rows.py`).
-* I3: an entry after a gap changes nothing. The position rises in the transaction that stores the
-  rows.
-* I4: the caller commits all changes of a batch, or none.
-* I5: applying never judges or refuses: the leader has done that (`judge.py`).
-* I6: a snapshot also removes rows, except in the ranges that it calls equal.
-  The position rises only at its end.
+* Applying never judges or refuses a write, or replicas could differ. The leader has done that
+  (`judge.py`) [I5].
+* Rows from the log and from snapshots enter by `join`, so their order does not matter. Only a
+  repair replaces them otherwise (`repair_rows.py`) [I1].
+* A store has every write up to its position. So an entry after a gap changes nothing, and the
+  position rises in the transaction that stores the rows [I3].
+* A snapshot also removes the rows that its sender lacks, because their tombstones may be purged. It
+  skips the ranges that it calls equal. The position rises only at its end [I6].
+* A part of a snapshot is compared with a limited number of stored rows in one transaction [I9].
 * Whenever the store skips states of the log, or leaves them, it notes a gap in its history.
-* I9: a part of a snapshot is compared with a limited number of stored rows in one transaction.
-* I13: a batch that brings a cluster version beyond this release raises StoreVersionError.
+* A batch that brings a cluster version beyond this release raises StoreVersionError, because this
+  release does not know the rules of that version [I13].
+
 In and out: a `Batch` in, a `BatchResult` out.
 """
 
@@ -221,8 +228,9 @@ def write_alone(txn: WriteTransaction, operations: Sequence[Operation], clock_ms
 
 
 def mark_restored(txn: WriteTransaction, disk: DiskId) -> None:
-    """Prepare a store that was restored from a backup. `disk` is its new random id [I2].
+    """Prepare a store that was restored from a backup. `disk` is its new random id.
 
+    With the old id, it would count as a voter that has forgotten its votes and acks [I2].
     The tail is dropped, because it is not known to be committed. The stored clock offset is reset,
     because it belongs to another time, and perhaps to another machine.
     """

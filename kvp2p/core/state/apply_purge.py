@@ -1,14 +1,16 @@
-"""Garbage collection: what a Purge removes from the store, and what a trim removes from the log.
+"""Garbage collection: removes tombstones and expired rows, and trims the log.
 
-Decides: which rows and positions are removed.
-Keeps true
-* I7: no replica removes rows by its own clock. Every replica removes the same rows at the same
-  position of the log.
-* I8: the transaction that removes rows also raises the GC horizon and the log start above them. So
-  a node that has missed a delete cannot pull past it. It takes a snapshot, which removes its row.
-* I9: a Purge is one transaction, so the leader limits how many rows it removes. Trims free the
-  positions before the log start later.
-In and out: a transaction in; a Purge, or changed rows and positions, out.
+A delete leaves a tombstone, so that an older row cannot bring the key back. Tombstones and expired
+rows must go at some time, but replicas that removed them by their own clocks would differ. So the
+leader plans a *Purge*, which is an entry of the log. Every replica then removes the same rows at
+the same position [I7].
+
+A Purge waits for no node. Instead, its transaction raises the GC horizon and the log start above
+all that it removes. So a node that has missed a delete cannot pull past it. It must take a
+snapshot, which removes its old row [I8].
+
+A Purge is one transaction, so the leader limits how many rows it removes [I9]. *Trims* later free
+the positions before the log start.
 
 At each position, the log stores the key of a row. A Purge has no row, so the log stores a special
 key of the system namespace: PURGE_MARK (1) ‖ horizon (20) ‖ expired_upto (24).
@@ -98,7 +100,7 @@ def _expired(txn: ReadTransaction, upto: bytes) -> Iterator[tuple[bytes, RowKey,
     """Iterate over the expiry index up to a key: index key, row key and version of each row."""
     for index_key, row_key in takewhile(lambda expiring: expiring[0] <= upto, txn.expiring()):
         row = txn.row(*row_key)
-        # A row is missing only in a damaged store. The Purge then shows that in the state hash.
+        # A row is missing only in a damaged store. The state hash differs after the Purge.
         yield index_key, row_key, txn.position if row is None else row_version(row)
 
 

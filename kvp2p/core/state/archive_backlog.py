@@ -1,12 +1,17 @@
 """The backlog: applied entries that a member keeps until the archive has them.
 
-Decides: which entries are kept, and when they are dropped.
+The archive needs each write, but the log stores only keys, and a later write may replace a row
+before it is uploaded. So each member copies the entries that it applies into the backlog, and keeps
+their chunks. It drops them when the system row `archive` says that they are uploaded.
+
 Keeps true
-* A2: each entry in the backlog has the rows that were written at its positions, and keeps their
-  chunks. An entry with other rows is left out, so the backlog has a *hole* there. A snapshot from a
-  peer also leaves a hole. `core/archive/DESIGN.md` explains the rules A1 to A8.
-* A5: the backlog has a size limit. Beyond it, the oldest entries are dropped.
-In and out: applied entries in. The row `archive` says up to which position they may go.
+* Each entry has the rows that were written at its positions, so a restore can stop at any of them.
+  An entry in which a peer has sent newer rows is left out, so the backlog has a *hole* there. A
+  snapshot from a peer also leaves a hole [A2].
+* No write waits for the archive. So the backlog has a size limit, and beyond it the oldest entries
+  are dropped [A5].
+
+`core/archive/DESIGN.md` explains the archive and its rules.
 """
 
 from collections import Counter

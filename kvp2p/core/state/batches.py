@@ -1,11 +1,11 @@
-"""Batches: all changes that a machine can request from its store. Each is applied in one
-transaction [I4].
+"""Batches: all changes that a machine can request from its store, and their results.
 
-Decides: which changes exist, and what each returns.
-Keeps true: a batch is a plain value, so the same batch works on LMDB and in the simulator. The
-property `may_use_reserve` tells whether a batch may use the reserve of a full disk. So deletes can
-free space on a full disk, and a node can always store its vote.
-In and out: the machine emits `Persist(ticket, batch)`, and receives `Persisted(ticket, result)`.
+A machine does no I/O, so it describes a change as a plain value. It emits `Persist(ticket, batch)`,
+and later receives `Persisted(ticket, result)`. The same batch works on LMDB and in the simulator.
+`apply.py` applies it in one transaction, so a crash never leaves a part of it [I4].
+
+A full disk still has a *reserve*, and `may_use_reserve` tells whether a batch may use it. So
+deletes can free space on a full disk, and a node can always store its vote.
 """
 
 from dataclasses import dataclass
@@ -46,7 +46,8 @@ class ApplyBatch:
 class SnapshotBatch:
     """A part of a snapshot.
 
-    `end` is set only for the last part: it is the position that came with the first part [I6].
+    `end` is set only for the last part: it is the position that came with the first part. Only
+    up to there do all parts have every write [I6].
 
     Comparing the part with the stored rows may take several transactions. `compared_upto` is the
     last key that the previous transaction has compared.
@@ -189,7 +190,7 @@ class JournalTrim:
 
 @dataclass(frozen=True, slots=True)
 class NamespaceSweep:
-    """Remove up to `rows_max` rows of a deleted namespace [I7]."""
+    """Remove up to `rows_max` rows of a deleted namespace."""
 
     namespace: NamespaceId
     rows_max: int

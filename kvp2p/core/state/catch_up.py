@@ -1,12 +1,14 @@
-"""Whether a member or an edge is *catching up*: it passes through states that are long outdated.
+"""Tracks whether a member or an edge is *catching up*: it passes through long outdated states.
 
-Decides: the *target* of a store. When a node applies a write that is over CATCH_UP_AGE_MS old, the
-newest position that it knows becomes its target. It is catching up until it shows that position.
+A node that was away replays old writes, and a watcher should not take these states for the present
+one. So when a node applies a write that is over CATCH_UP_AGE_MS old, it stores the newest committed
+position that it knows as its *target*. It is catching up until its readers see that position.
+Watches read the target, and mark their events until there.
+
 Keeps true
 * The target is stored with the write that sets it, so it outlasts a broken link and a restart.
 * A target does not move until it is reached. So a node that is always behind reaches each one.
-* A target is a committed position. A node that only gets nothing is not catching up.
-In and out: the transaction of a batch, and what the machine knows, in. Watches read the target.
+* A node that receives no writes sets no target. So being offline alone is not catching up.
 """
 
 from typing import Final, NamedTuple

@@ -1,16 +1,16 @@
-"""Rows of large values: reference counts of chunks, pending rows, and what readers see instead.
+"""Stores large values: counts the references to chunks, and hides rows whose chunks are missing.
 
-Decides: how long a chunk is kept, when a pending row becomes visible, and which row readers see
-instead.
-Keeps true
-* I3: while chunks of a row are missing, the row is pending. The position and the state hash count
-  it at once, but readers see the row that it replaced. The exception is a namespace that an edge
-  only caches.
-* I4: reference counts change in the transaction that changes the rows. A chunk is kept while a
-  stored row, a shown row, the journal or the history lists it, or a write has staged it.
-* I9: a result lists a limited number of pending rows and missing chunks. The rest is listed when
-  the listed chunks have arrived.
-In and out: changed rows and contents of chunks in; missing chunks out.
+The row of a large value only lists the hashes of its *chunks*, which are stored by content. Rows
+may share chunks, so these are freed by reference counting. A chunk is kept while a stored row, a
+row that readers still see, the journal or the history lists it, or a write has staged it. The
+counts change in the transaction that changes the rows, so a crash cannot make them wrong [I4].
+
+A row may arrive before its chunks, and is then *pending*. The position and the state hash count it
+at once, so a large value does not stop the log. But readers see the row that it has replaced, until
+the last chunk is stored [I3]. In a namespace that an edge only caches, no row is pending.
+
+The result of a batch lists a limited number of pending rows and missing chunks, which the machine
+then pulls. The rest is listed when these have arrived [I9].
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -280,7 +280,7 @@ class ChunkRows:
         """Make the pending rows visible that have all their chunks now.
 
         This runs at the end of each batch that changed rows or chunks of large values. It checks
-        only the first pending rows, because only their chunks are pulled [I9]. When some of these
+        only the first pending rows, because only their chunks are pulled. When some of these
         rows have become visible, others move up, and are checked too. Some of them may already have
         all their chunks, and nothing would check them later.
         """

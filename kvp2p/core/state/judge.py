@@ -1,18 +1,26 @@
-"""Judge a group of writes at the leader, and turn the accepted ones into log entries.
+"""Judges a group of writes at the leader, and turns the accepted ones into log entries.
 
-Decides: which writes are refused, and the rows and versions of the others.
+A write may depend on the state: on a condition, a counter, a quota, or the existence of its
+namespace. The leader decides all that once, before the write enters the log. So the log has only
+finished rows, and replicas apply them without any check. For example, an increment becomes a put of
+its sum. Writes that wait at the same time are judged as one *group*, as in a group commit.
+
+A write is judged against the store, the tail, and the earlier writes of its group. All of these
+come before it in the log, so the judgement is right whenever its entry is committed [I5].
+
 Keeps true
-* I5: a write is judged against the store, the tail and the earlier writes of its group. So it is
-  right whenever its entry is committed: all of these come before it in the log.
-* A write is accepted completely or not at all, and all its rows are in one entry.
+* A write is accepted completely or not at all. All its rows are in one entry, so a change of the
+  leader cannot commit a part of it.
 * The rows of an atomic write all have the version of its last position.
-* I7: a row that has expired by the leader's clock counts as absent, as it does for readers.
-* An increment becomes a put of its sum. So the log has only values, and a join needs no addition.
-* B2: a row names only an object of this epoch that was uploaded after the cutoff.
+* A row that has expired by the leader's clock counts as absent, as it does for readers [I7].
+* A row may name an object in the bucket only if that is of this epoch, and was uploaded after the
+  cutoff of the last sweep. An older object may be about to be deleted [B2].
 * A namespace of flags gets only valid flags, whichever way a write has taken.
 * A write that names a title changes only the namespace that has this title at its position.
 * A hidden namespace counts as deleted, except for an undelete and for a delete that is final.
-* I12: a write that depends on a lost row is refused. One that only replaces the row is accepted.
+* A row that was lost to damage must not count as absent. So a write that depends on it is refused,
+  but one that only replaces it is accepted [I12].
+
 In and out: a read transaction and a `WriteGroup` in; outcomes and entries out. Nothing is stored.
 """
 
@@ -152,7 +160,7 @@ class WriteGroup(NamedTuple):
     """Writes that the leader of `term` judges together. They follow the entries of `tail`.
 
     A write without operations is a linearizable read. `wall_ms` is the leader's clock, by which
-    values expire [I7]. A write to a key that was written less than `key_interval_ms` ago is
+    values expire. A write to a key that was written less than `key_interval_ms` ago is
     refused. With `no_room`, so is every write that frees no space, except for changes of tokens,
     accounts and the archive by the cluster's admin. With `purge`, a Purge follows the writes
     if there is old garbage. `tokens` has the `Tokens` of each write, or is empty. The leader's
@@ -180,7 +188,8 @@ class WriteGroup(NamedTuple):
 class Judgement(NamedTuple):
     """An outcome for each write of a group, and the entries of the accepted ones.
 
-    No outcome may be passed on before all these entries are committed [I10].
+    No outcome may be passed on before all these entries are committed: it may depend on a
+    write that a later leader drops [I10].
     """
 
     outcomes: tuple[Outcome, ...]
@@ -237,7 +246,10 @@ class _Judge:
         return Judgement(outcomes, tuple(self._entries))
 
     def _submitted(self, operations: tuple[Operation, ...], tokens: Tokens) -> Outcome:
-        """Judge a write, or a batch from an outbox. All rows of a batch are in one entry [O2]."""
+        """Judge a write, or a batch from an outbox.
+
+        All rows of a batch are in one entry, so its writes are committed with its progress [O2].
+        """
         if not operations:
             return Outcome(Ending.ACKED, version=self._last)
         first, last = operations[0], operations[-1]
@@ -707,7 +719,7 @@ class _Judge:
         return keep_s and _seconds_after(self._group.lifetime_start_ms, keep_s)
 
     def _displaced_by(self, operation: Operation) -> list[DeleteNamespace]:
-        """Return the deletes of the oldest hidden namespaces that make room for a new one [I9]."""
+        """Return the deletes of the oldest hidden namespaces that make room for a new one."""
         if not isinstance(operation, DeleteNamespace) or not self._hidden_until_s(operation):
             return []
         current = self._namespace(operation.namespace)
@@ -965,6 +977,6 @@ def _expiry_refusal(operation: Put, group: WriteGroup) -> Outcome | None:
 
 
 def _is_visible(row: bytes, wall_ms: int) -> bool:
-    """Return whether a reader would see the row at this time [I7]."""
+    """Return whether a reader would see the row at this time."""
     expires_at = row_expires_at(row)
     return not is_tombstone(row) and (expires_at == 0 or expires_at * 1000 > wall_ms)

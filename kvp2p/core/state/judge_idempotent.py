@@ -1,17 +1,23 @@
-"""Judges a write with an idempotency key at the leader.
+"""Deduplicates writes by their idempotency keys, at the leader.
 
-Decides: whether a write repeats an earlier one, which outcomes get a record, and whether the share
-of its account or site has room for that.
+A caller that gets no answer must repeat its write, but an increment must not count twice. So the
+caller gives the write an *idempotency key*, and the leader stores an expiring *record* of the
+outcome. A repetition finds that record, and gets the first outcome. A different write with the same
+idempotency key is refused. If there is no record, `judge.py` judges the write.
+
+Records take space, so each account or site has a *share* of them, which is a leaky bucket. An owner
+can add its whole share at once, and time frees it evenly. A full share refuses new writes, and no
+record is dropped early [I9].
+
 Keeps true
-* O4: a write and its record are one atomic write. So every state that has one has the other, also
-  after a restore. A record counts for as long as it is stored.
-* O4: a caller may repeat a queued write for `keep_s`, and that copy may wait for as long again. So
-  the record lasts for twice that time. A copy that has waited longer ends as unknown.
-* E3: a site without the right to write some keys learns nothing from the records of other callers,
-  and changes none.
-* I9: an owner can add its share of records at once, and time frees it evenly. No record is dropped
-  early.
-In and out: a write and its `IdempotencyKey` in, a `Ruling` out. `judge.py` judges the write.
+* A write and its record are one atomic write. So every state that has one has the other, also after
+  a restore. A record counts for as long as it is stored [O4].
+* A caller may repeat a queued write for `keep_s`, and that copy may wait for as long again. So the
+  record lasts for twice that time. A copy that has waited longer ends as unknown [O4].
+* A site without the right to write some keys learns nothing from the records of other callers, and
+  changes none [E3].
+
+In and out: a write and its `IdempotencyKey` in, a `Ruling` out.
 """
 
 from collections.abc import Callable, Iterator, Sequence

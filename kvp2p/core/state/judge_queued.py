@@ -1,14 +1,22 @@
-"""Judges a batch of queued writes at the leader.
+"""Judges a batch of queued writes from the outbox of an edge, at the leader.
 
-Decides: which writes of a batch are new, whether the site may write them, and which refusals are
-final. It also keeps the sessions of a removed edge, for an import of its outbox.
+An edge resends a batch until it gets a receipt, but each write must be applied at most once. So the
+leader deduplicates, as with the client sessions of Raft. Each write has a session and a sequence
+number, and a system row has the progress of each session (`data/outbox_sessions.py`). Only writes
+beyond that progress are judged, in their order, by `judge.py`. The new progress is in the same log
+entry as the writes, so both are committed or neither [O2].
+
+A final refusal is recorded in that row, and the batch goes on. A temporary one, such as a full
+disk, ends the batch, and the edge sends the rest again later.
+
 Keeps true
-* O2: a write is judged only if its number follows the progress of its session. The new progress is
-  in the same log entry as the writes.
-* O5: a write that is sent again keeps the expiries of its first commit.
-* E6: the leader checks the key of the edge and the rights of its site, and no token.
-In and out: a write that begins with an `OutboxHead` in, one outcome out. `state/judge.py` judges
-each queued write like any other.
+* The edge stores no token, because that could be stolen, or expire during an outage. So the leader
+  checks the key of the edge and the rights of its site instead [E6].
+* A write that is sent again, because a new epoch has lost it, keeps the expiries of its first
+  commit [O5].
+* The sessions of a removed edge are kept for a time, so that its outbox can still be imported.
+
+In and out: a write that begins with an `OutboxHead` in, one outcome out.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

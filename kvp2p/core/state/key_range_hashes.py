@@ -1,12 +1,12 @@
-"""Runs of rows and their hashes, with which two nodes find the ranges of keys that differ.
+"""Hashes ranges of keys, so that two nodes can find their differences without sending all rows.
 
-Decides: where a run ends, and which bytes its hash covers.
-Keeps true
-* Equal hashes mean equal rows. The hash is cryptographic, and covers each byte of each row. The
-  state hash covers only versions and checksums, so it misses a damaged value.
-* I9: one call reads at most RUNS_MAX runs.
-In and out: rows in the order of their keys in; `Run`s out. Only the node that asks cuts runs. The
-node that answers hashes its own rows between the same keys.
+The node that asks cuts its rows into *runs* of consecutive keys, and sends the last key and the
+hash of each. The node that answers hashes its own rows between the same keys, and sends only the
+runs that differ. One call reads at most RUNS_MAX runs, so a large store takes many requests.
+
+Equal hashes mean equal rows, because the hash is cryptographic and covers each byte of each row.
+The state hash would not do: it covers only versions and checksums, so it misses a damaged value.
+
 Source: the block hashes of rsync (Tridgell and Mackerras 1996), with keys in place of offsets.
 """
 

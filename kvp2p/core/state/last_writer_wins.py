@@ -1,16 +1,20 @@
-"""Last writer wins: join rows into the store, and update the counts that depend on them.
+"""Last writer wins: joins rows into the store, and updates the counts that depend on them.
 
-Decides: which of two rows of a key stays, the new totals and state hash of each namespace, and the
-new usage of each account.
+Rows reach a replica from the log, from pulls and from snapshots, in any order and maybe twice. So
+each key is a last-writer-wins register: `join` keeps the row with the greater version. The result
+does not depend on the order, grouping or repetition of rows [I1].
+
+`RowJoiner` also updates what is derived from the rows: the totals and the state hash of each
+namespace, and the usage of each account. `finish` stores these once for each batch, in the
+transaction of the rows, so that they agree after a crash [I4].
+
 Keeps true
-* I1: the result does not depend on the order, grouping or repetition of rows.
-* I4: rows and totals change in the same transaction. `finish` stores the totals once for each
-  batch.
-* I7: rows exist only in a namespace whose system row has a value. Without it, the state hash no
-  longer counts the namespace, even if its rows are not swept yet.
-* A change of a row that a recount has passed changes the recount too.
-* A row of a client that loses against another one is added to the history. If it is not, the
-  store notes a gap in its history.
+* Rows exist only in a namespace whose system row has a value. Without it, the state hash no longer
+  counts the namespace. So replicas have equal hashes, however far each has swept its rows [I7].
+* If a recount is under way and has passed a row, a change of that row updates the recount too.
+* A row of a client that loses against another one is added to the history. If it is not, the store
+  notes a gap in its history.
+
 In and out: rows in; changed rows and totals out. The attributes of `RowJoiner` say what else the
 batch changed, such as the deleted namespaces.
 Source: last-writer-wins register of Shapiro et al., *Conflict-free Replicated Data Types* (2011).
@@ -138,7 +142,7 @@ class _NamespaceState:
         )
 
     def clear(self) -> None:
-        """Set the totals of a deleted namespace to 0. Its rows are swept only later [I7]."""
+        """Set the totals of a deleted namespace to 0. Its rows are swept only later."""
         self.state_hash = self.rows = self.live = self.live_bytes = self.deleted_bytes = 0
         self.is_changed = True
 

@@ -1,9 +1,12 @@
 """Lost ranges: the keys whose rows a store has lost to damage, until it has them again.
 
-Decides: when a range ends. `store/checks/salvage.py` decides where one begins.
-Keeps true: I12. A lost row never counts as absent. Read transactions raise RowsLost for each key of
-a range that has no new row. The log goes on writing there: a new row needs nothing of the old one.
-In and out: the keys that a peer has sent in; the remaining ranges out.
+A salvage removes unreadable rows (`store/checks/salvage.py`). Their keys must not look absent then,
+or a read would give a wrong answer. So the store remembers their ranges, and read transactions
+raise RowsLost for each key in them that has no new row [I12]. The log goes on writing there,
+because a new row needs nothing of the old one.
+
+This module decides when a range ends: when a peer has sent its rows, when its only key was written
+again, or when its namespace is deleted.
 """
 
 from msgspec import structs

@@ -1,9 +1,8 @@
-"""The namespaces of a store in memory, by id and by title.
+"""A cache of the namespaces of a store, by id and by title.
 
-Keeps true
-* `following` returns a table that agrees with the transaction.
-* A table never changes, so threads can share it. A row is decoded again only if it has changed.
-In and out: a read transaction in; a table out.
+The store can find a title only by decoding the rows of all namespaces. So this table keeps them in
+memory. It is copied on write: a table never changes, so threads can share it. `following` returns a
+table that agrees with a transaction, and decodes only the rows that have changed.
 """
 
 from copy import copy

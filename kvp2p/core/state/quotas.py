@@ -1,19 +1,23 @@
-"""Quotas: what each account and each namespace has, and whether it may have more.
+"""Quotas: counts what each account and namespace stores, and refuses writes beyond their limits.
 
-Decides: what counts for the usage of an account, and which writes the leader refuses for a quota.
-Keeps true
-* I4: the usage in a store is `count_usage` of its rows. So each leader has the same, also after a
-  restart or a snapshot. An expired row counts until a Purge removes it, as it takes space.
-* I5: a write is judged against the store, the tail and the earlier writes of its group.
-* A write is refused only for a number that it raises. So keys can always be deleted or shortened.
-* A write must fit the quota of its namespace, and that of its account.
-* I9: with a quota of bytes, the tombstones are limited too. Otherwise deletes could fill the disk.
-* I9: hidden namespaces do not count for the usage. Together they may have as much again as the
-  quota. So an account that deletes all its namespaces can get all of them back.
-In and out: a read transaction and the operations of a write in; a refusal or None out.
+Each store updates the *usage* of an account in the transaction that changes its rows, so that it
+always equals `count_usage`. So each leader has the same usage, also after a restart or a
+snapshot [I4]. The leader adds the tail and the earlier writes of its group, so concurrent writes
+cannot exceed a quota together [I5]. A write must fit the quota of its namespace, and that of its
+account.
 
 An exact answer needs the stored row of each key, which the leader otherwise does not read. So it
 first assumes that all keys are new, and reads rows only if that would exceed the quota.
+
+Keeps true
+* A write is refused only for a number that it raises. So keys can always be deleted or shortened.
+* An expired row counts until a Purge removes it, because it takes space.
+* With a quota of bytes, the tombstones are limited too. Otherwise deletes could fill the disk [I9].
+* Hidden namespaces, which are deleted but can be undeleted, do not count for the usage. Together
+  they may have as much again as the quota. So an account that deletes all its namespaces can get
+  all of them back [I9].
+
+In and out: a read transaction and the operations of a write in; a refusal or None out.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,13 +1,17 @@
 """The two transactions of a repair: count the rows again, and replace rows by those of a peer.
 
-Decides: which rows a part of a peer replaces while the log goes on, and what the totals, indexes
-and states of chunks are afterwards.
-Keeps true
-* I7. A part from the position P changes only keys that the log has not written since P. For these
-  keys, the state at P is the state now. With a Purge since P, the part changes nothing.
-* A recount changes no row. It derives everything else from the rows, so afterwards the state hash
-  shows missing and extra rows, and wrong versions.
-* I9. One transaction reads a limited number of rows, positions and bytes.
+`member/gossip/repair.py` decides when each runs. The log goes on meanwhile, so one transaction
+reads only a limited number of rows, positions and bytes, and returns the rest of the work [I9].
+
+A *recount* changes no row. It derives totals, indexes and the states of chunks from the rows again.
+Afterwards, the state hash reveals missing and extra rows, and wrong versions.
+
+`repair_range` copies a *part*: a range of a peer's rows, read at some position P. This store may be
+beyond P by now, and must not go back. So the part changes only keys that the log has not written
+since P. For these keys, the state at P is the state now. After a Purge since P, the part could
+bring back removed rows, and is not used [I7]. Only lost rows that match their known hash are taken
+from a part of any age.
+
 In and out: a `RecountBatch` or a `RepairBatch` in; the findings and the rest of the work out.
 """
 

@@ -1,10 +1,11 @@
 """The interface to the store: the transactions that the rules of this package use.
 
-The LMDB store and the memory store implement this interface.
-Keeps true: I4: all changes that belong together go through one `WriteTransaction`, which is
-committed completely or not at all.
-In and out: rows in the layout of `core/data/row.py`. Each row has a namespace and a key of 1 to
-512 bytes. Rows are ordered by these bytes.
+`core` does no I/O, so it declares here what it needs from a store. The LMDB store of a node and the
+memory store both implement it. A `ReadTransaction` is a consistent view. A `WriteTransaction` is
+committed completely or not at all, so all changes that belong together go through one [I4].
+
+Rows have the layout of `core/data/row.py`. Each row has a namespace and a key of 1 to 512 bytes.
+Rows are ordered by these bytes.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -86,7 +87,7 @@ class KeptDelta(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PendingRow:
-    """A stored row of a value whose chunks have not all arrived [I3].
+    """A stored row of a value whose chunks have not all arrived.
 
     Until they arrive, readers see `shown`, the previous row of the key. For a new key, `shown` is
     empty, and a read fails. Readers may miss any write of this key after the position `since`.
@@ -133,7 +134,7 @@ RECOUNT_DUE: Final = Recount(SYSTEM_NAMESPACE, b"", NO_TOTALS)
 
 
 class LostRange(ArrayStruct, frozen=True, order=True):
-    """The keys of a namespace from `start` on and below `end`, whose rows are lost [I12].
+    """The keys of a namespace from `start` on and below `end`, whose rows are lost to damage.
 
     `state_hash` is what the lost rows of the namespace had added to its state hash. It is 0 if that
     is unknown, or if a Purge may have removed them since. With `is_refilled`, the rows are back,

@@ -1,9 +1,10 @@
-"""Finds the system rows that have changed, for a table in memory that is derived from them.
+"""Finds the system rows that have changed, so that a cache of them can be updated incrementally.
 
-Decides: when reading the log suffices to follow a change, and when all rows must be read again.
-Keeps true: the result is complete. The log is only a hint: the rows that it names must explain the
-whole change of the state hash. They do not after a snapshot, a repair or a Purge, or on an edge,
-whose log has no system rows.
+The log names the keys that were written, but it is only a hint. It misses the changes of a
+snapshot, a repair or a Purge, and the log of an edge has no system rows. The state hash detects
+that, because it is the sum of the hashes of all rows: the rows that the log names must explain its
+whole change. If they do not, all system rows are read again. So the result is always complete.
+
 In and out: a read transaction and the hashes of the known rows in; the hashes that differ out.
 """
 

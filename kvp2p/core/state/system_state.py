@@ -1,9 +1,8 @@
-"""Reads the system rows on which replication depends.
+"""Reads the system rows on which replication depends: voters, settings, members and namespaces.
 
-Decides: what a missing or invalid row means.
-Keeps true: I9. A faulty member can write any number of system rows, so only some are read.
-In and out: a transaction in; voters, settings, sets of members and deleted namespaces
-out. `core/data/system_rows.py` has the formats of the rows.
+Each function also says what a missing or invalid row means. A faulty member can write any number of
+system rows, so the sets of members are read only up to a limit [I9]. `core/data/system_rows.py` has
+the formats of the rows.
 """
 
 from itertools import islice
@@ -22,7 +21,7 @@ from kvp2p.core.state.store_port import ReadTransaction, system_rows_under
 
 
 def cluster_version_of(txn: ReadTransaction) -> int:
-    """Return the cluster version that this store has applied [I13]."""
+    """Return the cluster version that this store has applied."""
     return decode_cluster_version(txn.row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY))
 
 

@@ -1,9 +1,10 @@
-"""Whether a store has the state at its position, so that it may be copied.
+"""Tells whether a store has exactly the state at its position, so that it may be copied.
 
-Decides: when a backup, a snapshot for the archive or a scan of housekeeping must wait.
-Keeps true: one transaction of a store is not always one state of the log. A snapshot, a pull and a
-repair each take many transactions, and the chunks of a large value arrive after its row [I3].
-In and out: a transaction of a member or an edge in; a reason out, which follows "the store".
+One transaction of a store is not always one state of the log. A snapshot, a pull and a repair each
+take many transactions, and the chunks of a large value arrive after its row [I3]. A backup, a
+snapshot for the archive, and a scan for unused objects must wait for their end.
+
+The functions work for members and edges. They return a reason that follows the words "the store".
 """
 
 from kvp2p.core.ids import VERSION_ZERO

@@ -1,14 +1,15 @@
-"""Turns declared Structs into the arrays of CBOR, and back. It knows no message by name.
+"""Turns declared Structs into the arrays of CBOR, and back.
 
-Decides: the array of an `ArrayStruct`: its tag, then all its fields. An inner Struct is an inner
-array, and a field with a `Packing` has that form.
+The declaration of a message is its schema, so this module knows no message by name. An
+`ArrayStruct` becomes an array of its tag and all its fields. An inner Struct is an inner array, and
+a field with a `Packing` has that shorter form. Decoding raises RemoteProtocolError.
+
 Keeps true
 * A decoded field has the exact type and is within its limits. `True` is not a number, and text is
   not a byte string.
 * Each Struct has one array: no field may be missing, even if it has a default. Only an array that
   may grow can lack those with defaults, because an older release does not send them.
 * An error names the field. It never contains received text or bytes.
-In and out: decoding raises RemoteProtocolError.
 """
 
 import re

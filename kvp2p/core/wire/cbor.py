@@ -1,13 +1,16 @@
-"""The subset of CBOR that kvp2p uses.
+"""A strict and deterministic subset of CBOR, which is safe to decode from a faulty peer.
 
-Decides: which bytes are valid. Allowed are integers from 0 to 2**64 - 1, byte strings, text,
-arrays, false, true and null. Lengths are definite, the head of each item (its type and length) is
-as short as possible, arrays are nested at most 8 levels deep, and nothing follows the item.
+cbor2 6.3 also accepts indefinite lengths, duplicate keys, cyclic references, regular expressions
+and huge decimals. So `decode` checks the raw bytes before cbor2 reads them.
+
+Allowed are integers from 0 to 2**64 - 1, byte strings, text, arrays, false, true and null. Lengths
+are definite, the head of each item (its type and length) is as short as possible, arrays are nested
+at most 8 levels deep, and nothing follows the item.
+
 Keeps true
-* I9: time and memory are proportional to the length of the payload, which has a limit.
+* Time and memory are proportional to the length of the payload, which has a limit [I9].
 * Each value has exactly one encoding: `encode` turns a decoded value into the same bytes again.
-In and out: `decode` checks the raw bytes before cbor2 reads them, because cbor2 6.3 also accepts
-indefinite lengths, duplicate keys, cyclic references, regular expressions and huge decimals.
+
 Source: RFC 8949 (2020), section 4.2.1, deterministic encoding, without maps, tags, floats and
 negative numbers.
 """

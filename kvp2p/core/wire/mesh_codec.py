@@ -1,7 +1,7 @@
-"""Encoding and decoding of the messages between members.
+"""Encodes and decodes the messages between members.
 
 Keeps true
-* I9: no payload exceeds the size limit.
+* No payload exceeds the size limit, so a peer cannot fill the memory with one [I9].
 * A payload is decoded completely or rejected completely, with RemoteProtocolError.
 * A decoded message encodes to the same bytes again.
 * A peer accepts every message that is encoded here. A message that it would reject raises

@@ -1,9 +1,11 @@
-"""The operations of a write, and its outcome, in CBOR. `core/data/operations.py` declares them.
+"""Encodes the operations of a write, and its outcome, in CBOR.
 
-Decides: `Packing.OPERATIONS`. A *plain* Put has only a namespace, a key and a value. Plain Puts to
-one namespace that follow each other are sent as one `PlainPuts`. Most writes consist of them.
-Keeps true: a write has one encoding. I9: a decoded write is within its limits.
-In and out: decoding raises RemoteProtocolError.
+`core/data/operations.py` declares them. Most writes consist of *plain* Puts, which have only a
+namespace, a key and a value. So `Packing.OPERATIONS` sends consecutive plain Puts to one namespace
+as one `PlainPuts`.
+
+A write has exactly one encoding. Decoding raises RemoteProtocolError, also for a write that exceeds
+its limits [I9].
 """
 
 from typing import Annotated, Final

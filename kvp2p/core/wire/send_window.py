@@ -1,12 +1,15 @@
-"""How many bytes a link may have on their way, so that its line is full and its queue short.
+"""Limits the bytes that a link has in flight, so that its line is full and its queue short.
 
-Decides: a link may have as many bytes in flight as its peer has confirmed in the last 1.5 s.
-Keeps true: on a line that is full, a byte is confirmed about 1.5 s after it was sent, whatever the
-rate and the buffers of the line. So an urgent message waits at most that long. Links that share a
-line share this time. While the line has room, the window grows with each round trip.
+TCP alone fills every buffer on the way (bufferbloat). Those of a thin line can hold minutes, and an
+urgent message would wait behind them. So a link has its own window: it may have as many bytes in
+flight as its peer has confirmed in the last 1.5 s.
+
+While the line has room, the window grows with each round trip. On a full line, a byte is confirmed
+about 1.5 s after it was sent, whatever the rate and the buffers of the line. So an urgent message
+waits at most that long. Links that share a line share this time.
+
 In and out: sent and confirmed bytes, with the monotonic clock, in; the size of the window out.
-Source: the aim of LEDBAT (RFC 6817), by Little's law instead of measured delays. TCP alone fills
-every buffer on the way, and those of a thin line can hold minutes.
+Source: the aim of LEDBAT (RFC 6817), by Little's law instead of measured delays.
 """
 
 from collections import deque
@@ -15,7 +18,7 @@ from typing import Final
 # With a longer round trip, the window stays at its minimum. A geostationary satellite has 0.6 s.
 FLIGHT_NS: Final = 1_500_000_000
 WINDOW_BYTES_MIN: Final = 8 * 1024  # 2 s at 32 kbit/s; TCP begins with 14 kB
-_STEP_NS: Final = FLIGHT_NS // 15  # confirmations within this time are counted together [I9]
+_STEP_NS: Final = FLIGHT_NS // 15  # confirmations within this time share one entry, to save memory
 
 
 class SendWindow:

@@ -1,19 +1,25 @@
-"""The tree of a site: from whom an edge gets deltas, and to whom it passes them on.
+"""The broadcast tree of a site: from whom an edge gets deltas, and to whom it passes them on.
 
-Decides
-1. An edge has one *upstream*: the last link that was the first to bring a new delta after a Graft.
-   It prunes all others.
-2. Without news or arriving bytes for STALE_NS, it grafts all neighbours, and in its turn also a
-   member. It waits longer while a message is arriving slowly.
+The edges of a site share one uplink, so each delta should cross it only once. They form a spanning
+tree, as in Plumtree. Each edge gets its deltas on one *eager* link, its *upstream*. On the other,
+*lazy* links it hears only which position a neighbour has. A `Graft` makes a link eager, and a
+`Prune` makes it lazy. The *root* of the tree is the edge whose upstream is a member.
+
+1. The upstream is the last link that was the first to bring a new delta after a Graft. The edge
+   prunes all others.
+2. If no new delta and no bytes arrive for STALE_NS, the edge grafts all neighbours, and in its turn
+   also a member. It waits longer while a message is arriving slowly.
 3. It tries another neighbour that has announced a position which the upstream does not bring, or a
    better route: a root with a smaller name, or fewer hops. So the trees of a site merge into one.
-4. A large delta that it gets beside the tree, such as an echo, also goes to its upstream. The root
-   then withdraws the copy that is on its way over the uplink.
+4. A large delta that it gets outside the tree, such as an echo, also goes to its upstream. The root
+   then cancels the copy that is on its way over the uplink.
+
 Keeps true
-* E1: only a delta with a valid signature for this stream changes anything.
-* An announcement alone never changes the upstream, because it can be a lie.
-* The tree has no lasting cycle. News cannot come from below. And each edge announces a new route
-  before it passes on a delta, so a delta from below comes with a route that is no better.
+* Neighbours are not trusted. So only a delta with a member's signature for this stream changes
+  anything [E1]. An announcement alone never changes the upstream, because it can be a lie.
+* The tree has no lasting cycle. A new delta cannot come from below. And each edge announces a new
+  route before it passes on a delta, so a delta from below comes with a route that is no better.
+
 Source: Leitão, Pereira and Rodrigues, *Epidemic Broadcast Trees* (2007). Here a node has one eager
 parent and catches up by position, and any node can become the source of its site.
 """
@@ -113,7 +119,7 @@ class Tree:
             state.notice("upstream_silent", upstream=upstream.name)
             state.upstream, self._former = None, "" if upstream.is_member else upstream.name
             upstream.was_silent = True
-            upstream.needs_graft = not upstream.is_member  # its answer shows that the link lives
+            upstream.needs_graft = not upstream.is_member  # its answer proves that the link lives
             if state.is_slow(upstream) and not upstream.is_member:
                 # No delta takes so long. The next relay must not gain as much time with this lie.
                 for link in state.open_links(to_members=False):
@@ -346,7 +352,7 @@ class Tree:
         is_news = (delta.upto, delta.clock_ms) > (state.head, self._clock_ms)
         if not state.is_following:
             is_news = delta.upto >= state.head and delta.clock_ms > self._clock_ms
-        # A neighbour with a better route must show that it gets the deltas as well.
+        # A neighbour with a better route must prove that it gets the deltas as well.
         is_proof = (
             link.is_grafted
             and link is not state.upstream
@@ -362,7 +368,7 @@ class Tree:
             if delta.epoch != state.epoch.id or not state.is_following or delta.upto <= state.head:
                 link.allowance.spend(1, state.now_ns)
                 return None
-            # Its writes count, but its time does not end the lag [E5].
+            # Its writes count. But its time is not credible, so it must not end the lag [E5].
             delta = structs.replace(delta, clock_ms=state.clock_ms(), lag_ms=state.clock_ms())
         self._known = max(self._known, delta.ahead or delta.upto)
         if not is_news:
@@ -474,7 +480,7 @@ class Tree:
         if upstream.is_member:
             state.send(upstream, Prune())  # unlike a Graft, it also ends a delta that has begun
             self._graft(upstream)
-        elif self.has_all_revocations:  # [E3]
+        elif self.has_all_revocations:  # otherwise the upstream may be revoked [E3]
             state.send(upstream, Push(signed))
 
     def _doubt_clock(self, delta: Delta) -> None:

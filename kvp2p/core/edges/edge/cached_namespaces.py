@@ -1,11 +1,14 @@
-"""The namespaces of which an edge stores all rows, but no chunks. Its cache has their large values.
+"""Converts the store of an edge when a namespace becomes cached, or stops being cached.
 
-Decides: which namespaces these are, and what happens to the rows of one that enters or leaves them.
-* One that enters ends the pending states of its rows, and drops their chunks.
-* One that leaves pulls the missing chunks, one row after the other. These rows are not pending,
-  because readers see them and get their values through the cache. So they cause no lag.
+An edge with a small disk need not store large values. In a *cached* namespace it has all rows, but
+no chunks, and reads large values through its cache. Patterns in its settings choose these
+namespaces. When the choice changes, the rows are converted, a limited number in each transaction:
+
+* If a namespace becomes cached, its rows stop being pending, and their chunks are dropped.
+* If it is no longer cached, the edge pulls the missing chunks, one row after the other. These rows
+  are not pending, because readers still get their values through the cache. So they cause no lag.
+
 Keeps true: a row lacks chunks only if it is pending, or its namespace is cached or converting.
-In and out: a write transaction in. Each call changes a limited number of rows [I9].
 """
 
 from collections.abc import Iterator

@@ -1,16 +1,19 @@
-"""Writes, linearizable reads and waits for a version, for the clients of an edge.
+"""Forwards the writes of an edge's clients to a member, and gives these clients read-your-writes.
 
-Decides: when a write is sent to a member, and when its caller gets the outcome.
+Only the leader orders writes. So an edge sends each write on its own link to a member, in the order
+of arrival, with the caller's token. The edge adds no right of its own: the member checks that
+token [E6]. After the commit, the reply waits for a limited time until readers of this edge see the
+write. They never see a write to a write-only namespace, so that reply does not wait. Linearizable
+reads and waits for a version also wait here until readers see their version.
+
 Keeps true
-* I10. A write is sent on this edge's own link to a member, and in the order of arrival. It is sent
-  again only if that member says that it has not taken it. Its deadline on the member's clock is
-  never later than the caller's. It is *unknown* only after that.
-* A link that has been silent for FRESH_NS gets a write only after it has answered a probe, unless
-  its line leaves no time for one.
-* A write does not wait for the chunks of others. A chunk has no deadline while its link moves.
-* The reply to an acknowledged write waits until readers of this edge see it, for a limited time.
-  They never see a write to a write-only namespace, so its reply does not wait.
-* E6. The edge adds no right of its own: the member judges the caller's token.
+* A write is applied at most once, because it is sent again only if the member says that it has not
+  taken it. Its deadline on the member's clock is never later than the caller's. Its outcome is
+  *unknown* only after that deadline, when the leader no longer accepts it [I10].
+* A write on a dead link would end as unknown. So a link that has been silent for FRESH_NS must
+  first answer a *probe*, unless its line is so slow that the write has no time for one.
+* A write does not wait for the chunks of other writes. A chunk has no deadline while its link makes
+  progress.
 """
 
 from dataclasses import dataclass
@@ -53,7 +56,7 @@ CHUNK_STORE_TIMEOUT_MS: Final = 30_000  # the time to store a chunk; guess: the 
 FRESH_NS: Final = 1_000 * MS  # for this long after it was heard, a link needs no probe; guess
 _PROBE_NS: Final = 1_000 * MS  # then an edge dials, too. TCP can repeat a lost packet before
 _PROBED_TRIP_MS_MAX: Final = 2_000  # twice this fits into the deadline of a write
-# A write without a token. Members of all releases refuse it at once, and log nothing.
+# A write without a token. A member refuses it at once, and logs nothing.
 PROBE: Final = WriteRequest(
     request=2**63 - 1,  # no caller has this number
     deadline_ns=0,

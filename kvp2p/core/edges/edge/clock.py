@@ -1,13 +1,18 @@
-"""What an edge knows of the cluster's clock: the earliest and the latest time that it may show.
+"""Estimates the cluster's clock at an edge, as an interval: an earliest and a latest time.
 
-Decides: by which time values expire (the earliest), from which the lag counts (the latest), and
-whether the time in a delta is credible.
+An edge needs the time to expire values and to measure its lag, but its own wall clock may be wrong.
+So it uses Cristian's algorithm: it asks a member, and the cluster's time then lies between the
+answer and the answer plus the round trip. From there it counts with its uptime, and allows for
+drift. Values expire by the earliest time, so none expires too soon. The lag counts from the latest
+time, so it is not too small. Both times are stored for the next start.
+
 Keeps true
-* E5. Only a member's answer to a request sets the latest time, and its round trip counts. So
-  neither a relay nor a tunnel can hide a delay of more than TOLERANCE_MS, plus any forward jump of
-  the cluster's clock that this edge has not seen. Both times are stored for the next start.
-* I7. A delta raises the earliest time, but not beyond the latest. So the replay of a delta from a
-  clock that was wrong expires no value.
+* Only a member's answer to a request sets the latest time. So neither a relay nor a tunnel can hide
+  a delay of more than TOLERANCE_MS, plus any forward jump of the cluster's clock that this edge has
+  not seen [E5].
+* The time in a delta raises the earliest time, but not beyond the latest. So the replay of a delta
+  from a clock that was wrong expires no value [I7].
+
 In and out: signed readings in; milliseconds since 1970 out.
 Source: Cristian, *Probabilistic clock synchronization* (1989).
 """
@@ -57,7 +62,7 @@ class EdgeClock:
         return max(0, self._latest_ms + self._elapsed_ms(0) - self.earliest_ms())
 
     def age_ms(self, signed_ms: int, tolerance_ms: int = TOLERANCE_MS) -> int:
-        """Return how long ago the cluster's clock may have shown a time."""
+        """Return how long ago the cluster's clock may have reached a time."""
         latest_ms = self._latest_ms + self._elapsed_ms(0) - tolerance_ms
         return max(latest_ms, self.earliest_ms()) + self._lost_ms - signed_ms
 

@@ -1,15 +1,18 @@
-"""The recent deltas that an edge keeps for its neighbours, and when it stores a delta.
+"""The recent deltas that an edge keeps, so that its neighbours can catch up without a member.
 
-Decides
-* Which deltas are kept: a chain that ends at the head. A delta replaces those that it covers. So
-  the heartbeats between two writes take one place, however many foreign positions they pass.
-* Which deltas may wait in memory: those that change no row. They are stored with the next delta
-  that does, when a reader needs their position, or with the clock. This spares the disk.
+A neighbour accepts only what a member has signed. So the edge keeps the signed bytes, as a chain
+without gaps that ends at its *head*, the position of its last delta. A new delta replaces those
+that it covers. So all heartbeats between two writes take only one place in the chain.
+
+Many deltas change no row: they only move the head past the writes to other streams. To spare the
+disk, these wait in memory. They are stored with the next delta that changes a row, when a reader
+needs their position, or when the edge stores its clock.
+
 Keeps true
 * A delta is kept in the transaction that applies it. So after a restart the chain still ends at the
-  head, and an edge that was off gets it from a neighbour.
+  head, and an edge that was off can get it from a neighbour.
 * While deltas wait, the store has the rows of the head.
-* I9: the chain has a limited size and age, and a limited number of deltas wait.
+* The chain has a limited size and age, and a limited number of deltas wait [I9].
 """
 
 from collections import deque

@@ -1,19 +1,23 @@
 """The links of an edge: whom it dials, whom it accepts, and the renewal of its certificate.
 
-Decides
-* An edge dials a member only while it needs one. It tries the members in a random order, and then
-  tunnels through other edges.
+A cluster may have thousands of edges, so most of them have links only to their *neighbours*, the
+edges of the same site. Neighbours authenticate each other with certificates that a member has
+signed, and need no member for that. An edge dials a member only while it needs one, for example to
+renew its certificate, to write, or because it gets no deltas. `connection.py` has the handshake.
+
+* An edge links to its first neighbour that answers, in the order of names, and to a random one. So
+  the links of a site form a ring with shortcuts. `broadcast_tree.py` builds its tree on them.
+* It tries the members in a random order, and then tunnels through other edges.
 * The edges of a site often need a member at the same moment, and their handshakes could fill a thin
   uplink for minutes. So they dial in turns of a second, in the order of their names. An edge whose
   client waits dials at once, and so does a root that has lost its member.
 * The root of a site also dials some other members once. It moves to one that answers sooner.
-* It links to its first neighbour that answers in the order of names, and to a random one. So the
-  links of a site form a ring with shortcuts.
-* A link with open writes is drained before it is closed, unless its member may no longer be
-  believed: after a broken rule, a new signing key or a new epoch.
-Keeps true: E3. A neighbour has a certificate for the same site, stream and epoch, from the newest
-signing key that this edge knows. Its link closes before this edge passes on a row after its
-revocation.
+* A link with open writes is *drained*: it stays open until they have their outcomes. It closes at
+  once if its member is no longer trusted: after a protocol error, a new signing key or a new epoch.
+
+Keeps true: a removed edge gets no later rows from this one [E3]. A neighbour needs a certificate
+for the same site, stream and epoch, from the newest signing key that this edge knows. Its link
+closes before this edge passes on a row that follows its revocation.
 """
 
 from collections.abc import Callable, Iterable
@@ -185,7 +189,7 @@ class Links:
         return sum(known.name < self.state.name for known in self.state.enrolment.neighbours)
 
     def is_claimed(self, url: str) -> bool:
-        """Return whether only another edge has named a URL, and no member or setting [E9]."""
+        """Return whether a URL is untrusted, because only another edge has named it [E9]."""
         members = self.state.enrolment.members
         return url not in self._join and all(member.url != url for member in members)
 

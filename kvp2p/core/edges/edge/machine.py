@@ -1,9 +1,24 @@
-"""The edge as a pure machine: `handle(event, now) -> effects`.
+"""The edge as a pure state machine: `handle(event, now) -> effects`.
 
-Decides: which part handles an event, which messages a link may carry, whether the edge is ready,
-and what it reports. `events.py` has the contract with the host, and `DESIGN.md` the rules.
-Keeps true: E5. The lag counts from the last signed time at which the store had all writes. That
-time is stored, so a restart does not hide the lag.
+An edge is a read replica of some namespaces, on a machine that the cluster does not trust. It
+answers reads from its own store, also offline. Members send it the committed writes as signed
+*deltas*, which the edges of a site pass on to each other. This module checks that a link may carry
+a message, hands each event to one of these parts, and then lets all parts do what is due:
+
+    links.py             dials and authenticates members and neighbours
+    broadcast_tree.py    receives deltas, and passes them on
+    transfers/           fetches snapshots and large values
+    repair.py            repairs a damaged store
+    caller_requests.py   forwards the writes of clients to a member
+    ../outbox/edge.py    queues writes on the disk, and sends them later
+    slow_uplink.py       tells the neighbours that a large message is still arriving
+
+It also decides whether the edge is ready, and writes its reports to the members. The lag counts
+from the last time, signed by a member, at which the store had all writes. That time is stored, so a
+restart does not hide the lag [E5].
+
+`core/edges/events.py` has the contract with the host, and `core/edges/DESIGN.md` the terms and
+rules.
 """
 
 from typing import Final, assert_never
@@ -250,7 +265,8 @@ class EdgeMachine:
             self._is_resetting = False
             state.paused_until_ns = state.now_ns + (_FULL_RETRY_NS if state.disk_full_reason else 0)
             state.epoch, state.holding = store.epoch, store.progress.holding
-            is_compared = store.progress.is_complete and state.has_stored_key  # [E10]
+            # A store with an older key may have rows that a removed member has forged [E10].
+            is_compared = store.progress.is_complete and state.has_stored_key
             state.is_following = self.tree.has_all_revocations = is_compared
             self.tree.restart_at(store.head)
             self._full_ms = state.clock_ms()
@@ -467,7 +483,7 @@ class EdgeMachine:
         return self.unready_reason() or self.repair.problem or unfinished
 
     def shown(self) -> Shown:
-        """Return what readers see [E11]. Rows that may still be replaced are no proof."""
+        """Return what readers see. Rows that may still be replaced prove no arrival [E11]."""
         state, store = self.state, self.state.store
         is_whole = store.bootstrapped and store.progress.is_complete and state.is_following
         if not is_whole or store.progress.holding != state.holding or self.repair.problem:

@@ -1,17 +1,20 @@
-"""The repair of an edge's store, after a salvage or a scrub, or when its state hash differs.
+"""Repairs the store of an edge by anti-entropy: it compares its rows with a snapshot.
 
-Decides: when a different state hash starts a repair, and its steps. They are those of a member
-(`member/gossip/repair.py`), but signed parts need no majority.
+A disk can lose or change rows, and no delta brings them again. A repair begins after a salvage or a
+scrub has found damage. It also begins when the state hash in the deltas keeps differing from that
+of the store. At the first difference the edge only waits, and a root changes its member, because
+the member may be the damaged one.
+
+The steps are those of a member (`member/gossip/repair.py`), but signed parts need no majority.
 
 1. *Count* the rows again, so that the totals name all namespaces that have rows.
 2. *Copy* the rows that differ, with a snapshot.
 3. *Recount*, to check the chunks of the rows that have come back.
 4. *Fetch* the chunks that the recount has found damaged.
 
-Only a count that misses no chunk removes the mark that begins a repair at each start. So the edge
-may count once more, when it has all its large values.
-
-Keeps true: a repair goes on after a restart, or when a full disk has room again.
+A mark in the store makes the repair go on after a restart. It also goes on when a full disk has
+room again. Only a count that misses no chunk removes the mark. So the edge may count once more,
+when it has all its large values.
 """
 
 from enum import Enum, auto

@@ -1,14 +1,16 @@
-"""When an edge sends a report.
+"""Decides when an edge sends a report.
 
-Decides
-* It reports every REPORT_NS, and soon after a change of its problem, its upstream or its lag.
-* It also reports soon when queued writes fail, meet a lasting obstacle, begin to wait for long, or
-  no longer wait.
-* During a transfer, it reports its progress more often.
-* While its deltas have a `ReportCall`, it reports as soon as it shows the version of the call. It
-  repeats this report after growing pauses, because a link may have lost it.
-Keeps true: I9. An edge sends at most four reports a second, and usually one for each call. So its
-reports use little of the allowance of a link.
+Members know the state of an edge only from its reports. These should be fresh, but cost an idle
+line little. So an edge reports every REPORT_NS, and sooner in these cases:
+
+* Its problem or its upstream has changed, or its lag has begun or ended.
+* Queued writes fail, meet a lasting obstacle, begin to wait for long, or no longer wait.
+* A transfer has made progress.
+* A client waits for a version, so the deltas carry a `ReportCall`. The edge reports as soon as its
+  readers see that version. It repeats this report with a back-off, because a link may have lost it.
+
+Keeps true: an edge sends at most four reports a second, and usually one for each call. So its
+reports use little of the allowance of a link [I9].
 """
 
 from typing import Final, NamedTuple

@@ -1,6 +1,7 @@
-"""The state that the parts of the edge machine share: links, clock, and the way to the store.
+"""The state that the parts of the edge machine share: links, clock, timer, and pending batches.
 
-Decides: when the machine wakes up, for how long it waits for a link, and avoids a neighbour.
+It also has the rules that several parts need: how long to wait for a link on which bytes still
+arrive, and how long to avoid a neighbour that was late or has broken the protocol.
 
 The machine has one timer, `wake_at_ns`, and clears it after each event. Each part then does what is
 due, and names again each time that it still waits for. The earliest of these times wins. So a part
@@ -104,7 +105,7 @@ class EdgeLink:
     wanted_part: PartRequest | None = None
     route: Route | None = None
     unrouted_ns: int = -NEVER  # until when it has announced that it has no route
-    shown: Version = VERSION_ZERO
+    shown: Version = VERSION_ZERO  # a position that it has announced, at `shown_ns`
     shown_ns: int = 0
 
 

@@ -1,10 +1,11 @@
 """What an edge does while a large message takes long to reach its site.
 
-Decides
-* A relay tells its subscribers that it is receiving. So they wait for it, and do not fetch the same
-  bytes over the same line. `EdgeState.patience_ends` limits how long they believe it.
-* An edge that may write opens its link to a member meanwhile. On a full line, a handshake takes
-  longer than a write may.
+On a thin line, one delta can take a minute. The other edges would take this silence for a failure,
+and fetch the same bytes over the same line. So a relay sends them `Busy` as a keep-alive, and they
+go on waiting. The relay may lie, so `EdgeState.patience_ends` limits that time.
+
+An edge that may write also opens its link to a member in advance. On a full line, a handshake takes
+longer than the deadline of a write.
 """
 
 from typing import Final

@@ -1,13 +1,21 @@
-"""Every change of the rows and the log of an edge. A batch is one transaction [I4].
+"""Applies deltas and the parts of snapshots to the store of an edge.
 
-Decides: how deltas and the parts of a snapshot change rows, log and position.
-Keeps true
-* E1: rows enter by `join`, as on a member. A delta applies only if it starts at or before the
-  store's head. Its writes up to the head are ignored.
-* E2: no row is newer than the head.
-* During a snapshot, deltas still apply, but the position that readers see stands still. A new
-  namespace is hidden until the snapshot has ended.
-In and out: a batch in, an `EdgeResult` out. The machine has checked all signatures.
+The edge machine does no I/O. It describes each change as a *batch*, and its host calls this module
+to apply that in one transaction [I4]. `state/apply.py` does the same for a member. The machine has
+checked all signatures before.
+
+Rows enter by `join` (last writer wins), as on a member. The *head* is the position of the last
+applied delta. A delta applies only if it starts at or before the head, so the store skips no write.
+Its writes up to the head are ignored, so a repeated delta changes nothing [E1].
+
+A part of a snapshot makes a range of keys equal to the member's. Deltas still apply meanwhile, so a
+long snapshot does not fall behind the log. But the position that readers see stands still, and they
+do not find a new namespace until the snapshot has ended.
+
+Keeps true: no row is newer than the head. So a relay cannot pass on a row and withhold an earlier
+revocation [E2].
+
+In and out: a batch in, an `EdgeResult` out.
 """
 
 from bisect import bisect_left
@@ -299,7 +307,8 @@ def apply_edge_batch(
 def _store_enrolment(txn: WriteTransaction, batch: EnrolmentBatch) -> None:
     progress = txn.edge_progress
     if txn.enrolment is not None and txn.enrolment.key != batch.enrolment.key:
-        progress = structs.replace(progress, is_complete=False)  # also after a restart [E10]
+        # The old key may have signed forged rows. So a snapshot is due, also after a restart [E10].
+        progress = structs.replace(progress, is_complete=False)
     txn.set_enrolment(batch.enrolment)
     txn.set_epoch(batch.epoch)
     txn.set_clock_offset_ms(batch.clock_offset_ms)

@@ -1,14 +1,22 @@
 """The outbox in the edge machine: it stores the writes of callers, and sends them to a member.
 
-Decides: the session, when a batch is sent, and its size. Batches begin small, and grow while the
-answers are quick. So a thin line that often fails still carries some of them.
+A shop must go on selling while its uplink is down. So an edge can accept a write by store and
+forward: it queues the write on its disk, and sends it when it reaches a member. Each write has an
+id, which is the *session* of this process and a sequence number. The leader drops ids that it has
+judged before, so the edge may resend freely. A *receipt* tells it what became of each write.
+
+Writes travel in batches. These begin small, and grow while the answers are quick. So a thin line
+that often fails still carries some of them.
+
 Keeps true
-* O1: a caller hears *queued* only after the sync of the disk.
-* O2: one batch is open at a time, and it begins with the first write that has no receipt.
-* The batches of the outbox bypass `EdgeState.persist`. So a steady flow of them causes no lag, and
+* A caller hears *queued* only after the sync of the disk, so a crash loses no such write [O1].
+* Writes arrive in order, because one batch is open at a time, and it begins with the first write
+  that has no receipt [O2].
+* The changes of the outbox bypass `EdgeState.persist`. So a steady flow of them causes no lag, and
   a disk that is too full for one does not stop the deltas.
-* The drain needs no room on the disk: `unstored.py` keeps the receipts meanwhile.
-In and out: `core/edges/outbox/DESIGN.md` has the whole way of a write.
+* Sending needs no room on the disk: `unstored.py` keeps the receipts meanwhile.
+
+`DESIGN.md` in this folder has the whole way of a write.
 """
 
 from collections.abc import Sequence

@@ -1,14 +1,17 @@
-"""Sends the export of an outbox as its edge would have: in batches, under the old ids.
+"""Imports the export of an outbox at a member, when its edge cannot send the writes itself.
 
-Decides: which writes of an export are sent, what became of each, and what speaks against an import.
+Some of these writes may be applied already, and must not count twice. So the import sends them as
+their edge would have: in batches, under their old ids. The leader recognizes a repeated id by the
+*sessions* that it stores for each edge. So an import may be repeated, and the edge may still send
+the same writes [O2]. If the cluster may have lost these sessions, it cannot detect repetitions. The
+operator must then name the site, and gets a warning.
+
 Keeps true
-* O2: only the leader's sessions decide whether a write is new. So an import may be repeated, and
-  the edge may send the same writes. If the cluster may have lost the sessions, the operator must
-  name the site, and gets a caveat.
-* O3: a write counts as applied only if a committed row proves that.
-* A write that has failed at its edge is not sent, because its caller may have acted on that.
-In and out: the host calls `check` once. Then it repeats `settle` and `next_batch`, and submits each
-batch, until none is left or the leader refuses one.
+* A write counts as applied only if a committed row proves that [O3].
+* A write that has failed at its edge is not sent, because its caller may have acted on the failure.
+
+In and out: the host calls `check` once, which returns what the import would lose. Then it repeats
+`settle` and `next_batch`, and submits each batch, until none is left or the leader refuses one.
 """
 
 from collections.abc import Iterator, Mapping

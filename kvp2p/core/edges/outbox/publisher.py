@@ -1,11 +1,14 @@
-"""The batches that edges send from their outboxes, on their way through a publisher.
+"""Passes the batches from the outboxes of edges to the leader, and returns their receipts.
 
-Decides: when a batch is submitted. The leader decides all else (`core/state/judge_queued.py`).
-Keeps true
-* O3: a receipt is read from a committed row.
-* E7: batches take turns, and few are at the leader at once. So other writes wait little, also when
-  all edges return together. A site may have lost its right, and even refusals are committed. So
-  each edge of a site without that right can cause only one write in a second.
+After an outage, all edges may send their queued writes at once. That must not delay other writes.
+So the publisher does admission control: batches wait here in the order of their arrival, and only a
+few are at the leader at a time [E7]. The leader judges them (`core/state/judge_queued.py`).
+
+Even refusals are committed, and a site may have lost its right to queue writes. So each edge of a
+site without that right can submit only one batch in a second.
+
+Keeps true: a receipt is read from a committed row. So a repeated batch gets the same answer as the
+first attempt [O3].
 """
 
 from collections.abc import Callable, Iterator

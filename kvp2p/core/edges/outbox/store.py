@@ -1,12 +1,19 @@
-"""Every change of the outbox in the store of an edge, and the search for a write.
+"""The tables of the outbox in the store of an edge: every change, and the search for a write.
 
-Decides: whether a write is queued, its id, and which writes are sent together.
+A queued write gets the next id of its session, and then moves between three tables:
+
+    WAITING   it is not sent yet, or no receipt of the cluster has settled it
+    FAILED    it is rejected or unknown. It stays until a caller retries or drops it
+    KEPT      it was applied. It stays until it is old and readers see it, or its room is needed
+
+Applied writes are kept because a restore or a forced leader can lose them. If a new epoch lacks
+one, it waits again under its old id, with the time of its first commit [O5]. A fourth table,
+APPLIED, has only ranges of ids. So a caller can still look up a write that is no longer kept.
+
 Keeps true
-* O1: a write leaves the waiting ones only by a receipt, and the failed ones only on request. The
-  transaction that takes it from one table adds it to the next.
-* O5: an applied write is kept until it is old and readers see it, or a new one needs its room. If
-  a new epoch lacks it, it waits again under its old id, with the time of its first commit.
-* I9: waiting, failed and kept writes share one limit. The oldest applied runs are forgotten.
+* No crash loses a write: the transaction that takes it from one table adds it to the next [O1].
+* The first three tables share one size limit, and APPLIED keeps only its newest ranges [I9].
+
 In and out: an `OutboxBatch` in, an `OutboxResult` out.
 """
 

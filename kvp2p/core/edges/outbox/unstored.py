@@ -1,10 +1,12 @@
-"""The receipts that the disk of an edge is too full to store.
+"""Keeps in memory the receipts that the disk of an edge is too full to store.
 
-Decides: after which write the edge goes on sending, and when it forgets these receipts.
-Keeps true
-* O1: the writes of these receipts still wait in the store. So a restart only sends them again.
-* O2: the receipts are of one epoch. Another epoch may lack their writes, and must get them first.
-* I9: at most OUTBOX_UNSTORED_RECEIPTS_MAX are kept. Then the drain waits for the disk.
+A full disk must not stop an edge from sending its queued writes. So the edge remembers which writes
+are settled, and goes on after them. At OUTBOX_UNSTORED_RECEIPTS_MAX receipts, it waits for the
+disk.
+
+It is safe to lose these receipts. Their writes still wait in the store, so a restart only sends
+them again [O1]. The receipts are also dropped when the epoch changes, because the new epoch may
+lack their writes, and must get them before any later ones [O2].
 """
 
 from collections import deque

@@ -1,8 +1,10 @@
-"""What a publisher knows of the system rows: sites, edges, namespaces, and the signing key.
+"""A publisher's cache of the system rows: sites, edges, namespaces, and the signing key.
 
-Decides: which neighbours an edge is told of.
-Keeps true: after `update`, it agrees with the transaction. It follows the log, so a change costs
-the same with ten edges as with ten thousand.
+`update` makes the cache agree with a transaction. It reads only the rows that the log has written
+since the last call, so a change costs the same with ten edges as with ten thousand. It reads all
+rows again if the log does not reach back that far, or has grown too much.
+
+The directory also chooses the neighbours that an edge is told of.
 """
 
 from bisect import bisect_right, insort
@@ -176,7 +178,7 @@ class Directory:
         return self._edges_of.get(site, ())
 
     def awaits_adoption(self, name: str) -> bool:
-        """Return whether an edge is from before a restore, and is not adopted yet [E8]."""
+        """Return whether an edge is from before a restore, and is not adopted yet."""
         withheld = self.signing.withheld if self.signing else 0
         return self.edges[name].row.generation < withheld
 

@@ -1,17 +1,20 @@
-"""The writes that edges pass to a publisher.
+"""Authorizes the writes that edges forward to a publisher, and submits them to the member.
 
-Decides: whether the token and the site permit a write.
+An edge is not trusted, so the publisher checks each write again, as a gateway does. The write needs
+the text of a token: the hash, which every edge with that token's row knows, is not enough. It may
+only put and delete keys in namespaces that the site of the edge may write, below the write prefixes
+of both the token and the site [E6].
+
 Keeps true
-* E6: a write needs the text of a token. The hash, which the edge knows, is not enough. The write
-  may only put and delete keys in namespaces that the site of the edge may write, below the
-  write prefixes of both the token and the site.
-* E3: in a write-only namespace, no write may depend on the present value of its key. The outcome of
-  a condition or an increment would show the keys of other sites.
-* E3: a large value may list only chunks that the same link has uploaded. Otherwise an edge could
-  read a value of another namespace by the ids of its chunks.
-* I10: each request is submitted at most once, with the edge's deadline.
-* I9: linearizable reads need no token, so all edges together have only one open at the member. A
-  read shares the next one that is submitted after it has arrived.
+* An edge cannot read a write-only namespace through writes. No write there may depend on the
+  present value of its key, because the outcome of a condition or an increment would reveal the keys
+  of other sites [E3].
+* A large value may list only chunks that the same link has uploaded. Otherwise an edge could read a
+  value of another namespace by the ids of its chunks [E3].
+* Each request is submitted at most once, and with the edge's deadline. So the leader accepts no
+  write after the edge has reported it as unknown [I10].
+* Linearizable reads need no token, so they must be cheap. All edges together have only one open at
+  the member. A read shares the next one that is submitted after it has arrived [I9].
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -94,7 +97,10 @@ class LinkWrites:
     open_writes: dict[int, set[NamespaceId]] = field(default_factory=dict)
 
     def may_hear_outcomes(self, rights: Rights, txn: ReadTransaction) -> bool:
-        """Return whether an edge with these rights may get the outcomes of the open writes [E3]."""
+        """Return whether an edge with these rights may get the outcomes of the open writes.
+
+        An outcome can reveal a key, so the edge must still hold its namespace [E3].
+        """
         try:
             return all(
                 rights.holds(_writable_namespace(txn, namespace, rights), txn.identity.account)

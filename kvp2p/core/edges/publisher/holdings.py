@@ -1,13 +1,15 @@
-"""An index from namespaces and tokens to the open streams that have them.
+"""An inverted index from namespaces and tokens to the open streams that have them.
 
-Decides: which streams a change of the system rows concerns.
-Keeps true: after `update`, each holding agrees with the directory. A change of one namespace
-replaces only the holdings that gain or lose it.
+Each shop may have a stream of its own, so a write must not cost work for every stream. The index
+works like publish and subscribe. Each row has *topics*, and only a stream that subscribes to one of
+them can have the row. A topic is the id of a namespace for its keys, its `system_topic` for its
+title and its tokens, the id of an account, the id of a stream, or EVERYBODY.
+
+The topics of a stream follow from its *holding*: the namespaces that its patterns match now. After
+`update`, each holding agrees with the directory. A change of one namespace replaces only the
+holdings that gain or lose it.
+
 In and out: the changed keys of the directory in; holdings, and the system rows of a stream, out.
-
-A *topic* is what a stream subscribes to: the id of a namespace for its keys, its `system_topic` for
-its title and its tokens, the id of an account, the id of the stream itself, or EVERYBODY.
-Each row has topics, and only a stream with one of them can have the row.
 """
 
 from bisect import bisect_right

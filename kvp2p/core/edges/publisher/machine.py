@@ -1,15 +1,23 @@
-"""The publisher: the machine at a member that admits edges, and signs the deltas of their streams.
+"""The publisher: the machine at a member that admits edges, and feeds them with signed deltas.
 
-Decides: who may have a link, what it gets, and in which order requests are served.
+Edges are many and not trusted, so they do not take part in the replication between members. The
+publisher ships the log to them instead. It only reads the store, as a gateway does. So it can run
+in a process of its own, and edges cannot delay elections or writes.
+
+An edge proves its key, and gets a certificate for the *stream* of its site: the part of the data
+that it may hold. It can then subscribe to the deltas of that stream, fetch snapshots and chunks,
+send reports, and forward writes. Each delta is signed once, however many edges get it, and its
+echoes share one more signature. New deltas are sent before each request that reads much, and such
+requests take turns.
+
 Keeps true
-* E3: an edge gets only the stream of its site. Its link closes when its rights change.
-* E7: nothing that an edge sends changes the store, except its address, its callers' writes, and the
-  progress of its outbox.
-* A link is drained before it is closed: it gets only the outcomes of its open writes.
-* Each delta of a stream is signed once, however many edges get it. New deltas are sent before each
-  request that reads much, and such requests take turns. Its echoes share one more signature.
-In and out: `handle(event, now, txn) -> effects`. It only reads the store, as a gateway does. So it
-can run in a process of its own, and edges cannot delay elections or writes.
+* An edge gets only the stream of its site. So its link closes when its rights change [E3].
+* Nothing that an edge sends changes the store, except its address, its callers' writes, and the
+  progress of its outbox [E7].
+* A link is *drained* before it is closed: it then gets only the outcomes of its open writes.
+
+In and out: `handle(event, now, txn) -> effects`. `core/edges/events.py` has the contract with the
+host, and `core/edges/DESIGN.md` the terms and rules.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

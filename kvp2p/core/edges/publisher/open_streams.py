@@ -1,14 +1,18 @@
-"""The streams that have a link at this member, and the order in which they send their deltas.
+"""Fans the log out to the streams that have a link at this member, and schedules their deltas.
 
-Decides: which stream sends next.
-1. The log is read once for all streams. Each write is kept under its topics, and the streams of
-   these topics begin to wait. No other stream does any work.
-2. The streams take turns. A write for a few streams passes one for many, such as a common price.
+A publisher may feed thousands of streams, and most writes concern only a few of them.
+
+1. The log is read once for all streams. Each write is kept under its *topics* (`holdings.py`), and
+   the streams that subscribe to these enter a queue. No other stream does any work.
+2. The streams take short turns, between which the host sends and receives. There are two queues, so
+   a write for a few streams passes one for many, such as a common price.
 3. Heartbeats have a share of each turn, so no burst of writes delays them for long.
+
 Keeps true
-* A stream that does not wait has no write between its last delta and the end of the read log.
-* I9: a turn does a limited amount of work, and the kept writes have a limited size. A stream whose
-  writes are no longer kept reads the log for itself.
+* A stream that is in no queue has no write between its last delta and the end of the read log.
+* A turn does a limited amount of work, and the kept writes have a limited size. A stream whose
+  writes are no longer kept reads the log for itself [I9].
+
 In and out: a read transaction in; the content of deltas out, still without clock and signature.
 """
 

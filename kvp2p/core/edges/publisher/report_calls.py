@@ -1,11 +1,15 @@
-"""The calls for reports: which streams ask their edges to report at once, because a client waits.
+"""Asks edges to report at once, while a client waits for them to get a write.
 
-Decides: when a call begins, and when it ends.
+An edge normally reports only every 30 s, which is too slow for `kvp2p wait`. So the publisher adds
+a *call* with the awaited version to the deltas of the streams that have the namespace. An edge
+reports as soon as its readers see that version. A call is a lease: it ends unless the waiting
+client renews it, and at most CALLS_MAX namespaces have one [I9].
+
 Keeps true
 * A call begins only when this member has its version. So the next delta takes an edge there.
 * A namespace gets a new call only for a later version, and only after a pause that grows with the
-  number of links that the last call has reached. So no waiter can flood a member with reports.
-* I9. A call ends unless it is renewed. At most CALLS_MAX namespaces have one.
+  number of links that the last call has reached. So no client can flood a member with reports.
+
 In and out: `Awaited` events in; the call of a stream, and the namespaces with a new call, out.
 """
 

@@ -1,11 +1,11 @@
-"""What a publisher remembers of the reports of edges.
+"""Keeps the last report of each edge at a publisher, as the *contact* of that edge.
 
-Decides: which report replaces the last one, when two processes count as a copy, and since when an
-edge has been behind.
-Keeps true
-* E9: a report counts only with the signature of the key in the edge's row, and a later clock.
-* A contact names its signer, because another member may know that the machine was replaced.
-In and out: signed reports in; `contacts` out. They never enter the log.
+Reports travel through other edges, which could forge or replay them. So a report counts only if it
+is signed by the key in the edge's row, and has a later clock than the last one [E9]. A contact
+names its signer, because another member may know that the machine was replaced.
+
+Successive reports also tell for how long an edge has been behind. And if two processes report under
+one name in turns, its directory was copied. Contacts stay in memory, and never enter the log.
 """
 
 from typing import Final, NamedTuple

@@ -1,13 +1,22 @@
-"""Reads from the store of a member what the edges of one stream get.
+"""Filters the store of a member for one stream, and cuts the result into deltas and parts.
 
-Decides: which rows belong to a stream, and how its log and its rows are cut into deltas.
+Edges are partial replicas, and a stolen one must reveal only what its site may have. Its *stream*
+has [E3]
+
+* the rows of its namespaces, their system rows, and the tokens that concern them,
+* of a write-only namespace, the system row and the tokens, but no key,
+* of any other token, only the public id, and only when the token is revoked,
+* the revocations of edges and of its sites, and the cluster version.
+
+`cut_delta` makes a *delta* from the log: the writes of the stream between two positions.
+`read_range` makes a *part* of a snapshot: the rows of a range of keys, without those that the edge
+has already.
+
 Keeps true
-* E3: a stream has the rows of its namespaces, their system rows, the tokens that concern them, and
-  the revocations of edges and of its sites. Of any other revoked token it has only the public id.
-  Of a write-only namespace it has the system row and the tokens, and no key. Every stream has the
-  cluster version.
-* E2: a delta ends only where no write is cut, and none of its rows is newer than its end.
-* I9: each call reads a limited number of rows and positions. A damaged row is never sent.
+* A delta never ends within an atomic write. None of its rows is newer than its end, so an edge
+  never has a row without the revocations before it [E2].
+* Each call reads a limited number of rows and positions [I9]. A damaged row is never sent.
+
 In and out: a read transaction in; the content of deltas out, still without clock and signature.
 """
 
@@ -95,7 +104,7 @@ def holding_of(rights: Rights, named: Sequence[StoredNamespace], first: AccountI
     ids = frozenset(record.namespace for record in named) - write_only
     accounts = {record.account for record in named}
     # A pattern for titles gets the tokens of the first account, even while nothing matches it.
-    # Without tokens, the edge could show neither its status nor its metrics.
+    # Without tokens, the edge could serve neither its status nor its metrics.
     if not all(LOOKS_LIKE_ID.fullmatch(pattern) for pattern in rights.patterns):
         accounts.add(first)
     stream = rights.stream
@@ -232,7 +241,7 @@ def cut_delta(
 def _write_at(holding: Holding, position: Version, row_key: RowKey, row: bytes) -> _Write | None:
     other_position = None if row_version(row) == position else position
     if row_key[0] != SYSTEM_NAMESPACE:
-        # The log may have been read for other streams too [E3].
+        # The log may have been read for other streams too, whose rows must not leak [E3].
         return (*row_key, row, other_position) if row_key[0] in holding.namespaces else None
     if other_position is not None and row_key[1].startswith(TOKEN_PREFIX) and is_tombstone(row):
         # The token was revoked later, or in an atomic write. Revoking it early does no harm.

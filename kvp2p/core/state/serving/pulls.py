@@ -1,13 +1,17 @@
-"""Answer a Pull: send the committed entries after a position.
+"""Answers the Pull of a peer that is behind: sends the committed entries after its position.
 
-Decides: how the log is split into entries.
+The log stores only the key of each position, so the entries are built again from the rows and the
+history. If a row was replaced and the history lacks it, the peer gets the newest row of the key. If
+the log no longer reaches back far enough, the PullEnd says so, and the peer needs a snapshot.
+
 Keeps true
-* I3: an entry has all positions in (after, position]. It ends before the first position that cannot
-  be served, or before its atomic write.
-* An atomic write is not split between two entries, so readers never see a part of it.
-* I7: if a position belongs to a deleted namespace, the peer gets the tombstone of the namespace
-  instead of the row.
-* I12: an entry ends before a lost range.
+* The peer must skip no write, so an entry has all positions in (after, position] [I3]. It ends
+  before the first position that cannot be served, such as one whose row is lost to damage [I12].
+* An atomic write is not split between two entries, and is served whole or not at all. So readers
+  never see a part of it.
+* The rows of a deleted namespace may be swept already. So for their positions, the peer gets the
+  tombstone of the namespace [I7].
+
 In and out: a Pull in; entries of at most ENTRY_BYTES_MAX plus one row, and a PullEnd out.
 """
 

@@ -1,8 +1,7 @@
-"""Answer the Pull, SnapshotRequest or ChunkPull of a peer, from one read transaction.
+"""Answers the Pull, SnapshotRequest or ChunkPull of a peer, from one read transaction.
 
-Decides: which module answers a request, and how a chunk is split into messages.
-Keeps true: I5. Only the store is read, so everything that is sent is committed.
-In and out: a request in; messages out, each at most ENTRY_BYTES_MAX plus one row and its chunk.
+The tail is never read here, so everything that is sent is committed [I5]. Each message has at most
+ENTRY_BYTES_MAX, plus one row and its chunk.
 """
 
 from collections.abc import Iterator

@@ -1,11 +1,16 @@
-"""Answer a SnapshotRequest: send the rows of this store in the order of their keys.
+"""Answers a SnapshotRequest: sends the rows of this store in the order of their keys.
 
-Decides: how the rows are split into parts, and which runs of rows the peer has already.
-Keeps true
-* I6: a part is sent with the position of the transaction that read its rows.
-* I9: a part compares at most RUNS_MAX runs, and reads no more of each than a run can have.
-* I12: a part ends before a lost range. If it skipped the range, the receiver would remove its own
-  rows.
+A peer that is new, or too far behind for the log, copies the rows instead. It gets them in *parts*.
+Each part is read in a transaction of its own, so the parts may be from different positions. Each
+names its position, and the peer knows how far the log must take it afterwards [I6].
+
+The peer may have most rows already. It then sends the hashes of its *runs* of rows
+(`key_range_hashes.py`), and a part leaves out the runs that are equal. One part compares at most
+RUNS_MAX runs, and hashes no more rows for each than a run can have [I9].
+
+Keeps true: outside the equal runs, the peer removes each row that a part lacks. So a part never
+skips rows that this store has lost to damage, but ends before them [I12].
+
 In and out: a SnapshotRequest in; a part of at most ENTRY_BYTES_MAX plus one row and its chunk out.
 """
 

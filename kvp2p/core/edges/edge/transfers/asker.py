@@ -8,11 +8,10 @@ But the upstream may be a relay that lacks the data, or withholds it. So the wai
                      <------------------------------
                  the upstream helps, or the member is slow too
 
-*Progress* is a full part or a whole chunk. Less does not count, or a relay could trickle.
+*Progress* is a full part or a whole chunk. Less does not count, or a relay could stall the edge by
+sending a few bytes at a time. A relay that claims to have a slow line gets more time, but delays
+each part or chunk by at most SLOW_RELAY_NS. Only one link is asked at a time.
 
-Decides: the source of the next request, and when it may be sent.
-Keeps true: only one link is asked at a time. A relay that claims a slow line delays each part or
-chunk by at most SLOW_RELAY_NS.
 In and out: the caller reports answers and progress; requests go out.
 """
 

@@ -1,7 +1,15 @@
 """Fetches the values that the cache of an edge misses, while readers wait for them.
 
-A *miss* is one such value. An *attempt* asks one link for its remaining chunks, slice by slice. The
-attempts on a link share its *window*, which limits the slices that are on their way.
+The caches of a site form a hierarchy along its broadcast tree. An edge tries these sources:
+
+1. Its upstream, which fetches the value itself if necessary. So a value crosses the uplink of a
+   site only once.
+2. Its other neighbours, which answer only from what they have. So requests form no cycle.
+3. A member.
+
+A *miss* is one wanted value. An *attempt* asks one link for its remaining chunks, in smaller
+*slices*. The attempts on a link share a *window*, which limits the slices in flight to what the
+link carries in about a second. So another miss soon gets its turn [I9].
 
                     .------ a refusal, a timeout, or the end of the link ------.
                     v                                                          |
@@ -11,18 +19,12 @@ attempts on a link share its *window*, which limits the slices that are on their
                     v                                                          v
                   failed                                                     done
 
-Decides: which source the edge asks, for how long, and how many slices may be on their way.
-1. It asks its upstream, which fetches the value itself if necessary. So a value crosses the uplink
-   of a site once.
-2. Then it asks its other neighbours, which answer only from what they have. So requests form no
-   cycle.
-3. Then it asks a member.
 Keeps true
-* B6: a chunk is passed on only if its hash is in the signed row. All its slices come from one link,
-  so a wrong hash shows who has lied.
-* B7: a fetch fails only if no source is left. If a member no longer has the row, the failure waits
+* A source may lie, so a chunk is passed on only if its hash is in the signed row. All its slices
+  come from one link, so a wrong hash identifies the liar [B6].
+* A fetch fails only if no source is left [B7]. If a member no longer has the row, the failure waits
   until the readers of this edge see the newer one.
-* I9: the requested slices fill a link for about a second, so another miss soon gets its turn.
+
 In and out: `FetchValue` in; `Fetched` out. The host limits the number of fetches and their time.
 """
 

@@ -1,15 +1,16 @@
 """Fetches the chunks of large values that the store of an edge lacks, or has found damaged.
 
-The edge fetches one chunk at a time. A chunk travels in *slices* of CHUNK_PART_BYTES:
+A delta brings only the row of a large value, which lists the hashes of its chunks. The edge then
+pulls these chunks, one at a time. A chunk travels in *slices* of CHUNK_PART_BYTES:
 
     ask for a slice --> it arrives --> ask for all others --> check the hash --> store the chunk
            |
            '--> the source lacks the chunk --> pause, and go on with the next chunk
 
-Decides: which chunk comes next. `asker.py` and `first_values.py` choose its source. If they have
-none, any neighbour is asked.
-Keeps true: E1. A chunk is stored only if its hash is the id in a signed row. The slices that have
-arrived are kept when a link ends.
+`asker.py` and `first_values.py` choose the source. If they have none, any neighbour is asked. The
+source need not be trusted, because a chunk is stored only if its hash is in a signed row [E1]. The
+slices that have arrived are kept when a link ends, so the next source continues from there.
+
 In and out: the wanted chunks of the store, and `Slice` in; `SliceRequest` and `ChunkBatch` out.
 """
 
@@ -142,7 +143,7 @@ class ChunkFetcher:
             self._asker.on_progress(link)
             self._first_values.on_chunk(link)
             self._store(chunk, arrived.content)
-        elif len(arrived.sources) == 1:  # otherwise the next attempt shows who has lied
+        elif len(arrived.sources) == 1:  # otherwise the next attempt reveals who has lied
             raise RemoteProtocolError("a chunk does not match its hash")
 
     def _store(self, chunk: ChunkId, content: bytes) -> None:

@@ -1,10 +1,9 @@
 """Lets an edge get large values from its neighbours after its start, and for a new namespace.
 
-A new edge may become the root of its site, or may not have found the root yet. Its neighbours have
-these values already, so they need not cross the uplink again.
-
-Decides: which neighbour the edge asks for a chunk before it asks a member.
-Keeps true: a neighbour that is slow or lies can waste only a limited time of each load.
+A new edge may become the root of its site, or may not have found the root yet. It would then ask a
+member for values that its neighbours have already, and they would cross the uplink again. So it
+asks the neighbours for each chunk first, one after the other. Each neighbour has a budget of time
+that it may waste during one load, so one that is slow or lies delays the edge only a little.
 """
 
 from typing import Final

@@ -1,12 +1,11 @@
-"""The parts of snapshots that an edge has received in the last minute.
+"""A cache of the parts of snapshots that an edge has received in the last minute.
 
 Each part comes here first. The edge's own snapshot and its neighbours then take it from here. So
 edges that start together fetch each part over the uplink once.
 
-Decides: which parts are kept, and for how long.
-Keeps true
-* E1: a part is kept only with a valid signature, and only if it answers the request that was sent.
-* I9: the kept parts have at most EDGE_PARTS_BYTES_MAX.
+A relay may forge parts, or send useless ones. So a part is kept only if a member has signed it, and
+if it answers the request that was sent [E1]. Beyond EDGE_PARTS_BYTES_MAX, the oldest are dropped.
+
 In and out: signed parts in; the parts that answer a request out.
 """
 

@@ -1,7 +1,10 @@
-"""The snapshot that an edge takes for its own store: it applies parts in the order of their keys.
+"""Takes the snapshot that makes the store of an edge equal to its stream at a member.
 
-The store first hashes its next rows in *runs*. A request names these hashes, and the part leaves
-out each run that is equal. One set of runs may serve for several parts.
+An edge needs a snapshot when deltas cannot continue its store: for example when it is new, was away
+for long, or holds other namespaces now. It often has most rows already. So, like rsync, it fetches
+only the differences. The store hashes its next rows in *runs*, and a request names these hashes.
+The answer is a signed *part*: the rows of a range of keys, without the runs that are equal. One set
+of runs may serve for several parts. The edge applies the parts in the order of their keys.
 
             begin               the store has             a part uses up the runs,
     IDLE ----------> HASHING --- hashed ---> FETCHING --- or is a patch, or the last ---> STORING
@@ -9,13 +12,14 @@ out each run that is equal. One set of runs may serve for several parts.
      |                  '------------- all is stored, and keys remain ---------------------'  |
      '-------------------------------- all is stored, and that was the last part -------------'
 
-Decides: which part comes next, and when it may be applied.
-1. The first part moves the head to its position. From there deltas apply, as always.
-2. Each further part waits until the head has reached its position.
-3. Parts go to the disk while the next ones arrive, as long as the runs hold.
-4. The store checks each patch. If it lacks rows that a patch leaves out, the edge asks for that
-   range again, and takes no patch for it.
-Keeps true: E2. No row is newer than the head, so no row is ahead of a revocation.
+1. The first part moves the *head*, the position of the edge, to that of the part. From there,
+   deltas apply as usual. So a long snapshot does not fall behind the log.
+2. Each further part waits until the deltas have brought the head to its position. Otherwise the
+   edge could have a row, but lack a revocation that came before it [E2].
+3. Parts go to the disk while the next ones arrive, as long as the same runs serve.
+4. A *patch* is a part that also leaves out the old rows of runs that differ (`patches.py`). If the
+   store lacks these rows, the edge asks for that range again, and takes no patch for it.
+
 In and out: kept parts in; batches for the store, and the next request out.
 """
 

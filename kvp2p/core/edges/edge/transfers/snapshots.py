@@ -1,16 +1,19 @@
 """Fetches the parts of snapshots, for this edge and for its neighbours.
 
+The edges of a site often need a snapshot at the same time, and each part should cross their uplink
+only once. So a relay works as a caching proxy. Its own snapshot and its neighbours both take their
+parts from the kept ones. Only what is missing there becomes a request.
+
     own_snapshot.py --.                                                  .--> own_snapshot.py
                       +--> one request --> a source --> kept_parts.py ---+
     neighbours -------'                    (asker.py)                    '--> neighbours
 
-Both take their parts from the kept ones. Only what is missing there becomes a request.
+One request is open at a time, and those that wait take turns. A request asks for as many parts as
+the line carries in a second. So a fast line stays busy, and a thin one has one part on its way.
 
-Decides: whose request is sent next, how much it asks for, and which parts a neighbour gets.
-* One request is open at a time. Those that wait take turns.
-* A request asks for the parts that the line carries in a second.
-Keeps true: E3. A neighbour gets a part only when the head has reached it, because a delta before it
-may revoke that neighbour.
+Keeps true: a neighbour gets a part only when this edge has all deltas up to the position of that
+part, because one of them may revoke the neighbour [E3].
+
 In and out: `wanted_part` of each link, and `Part` in; `PartRequest` and `Part` out.
 """
 
