@@ -147,13 +147,7 @@ def test_put_prints_the_version_and_sends_metadata_and_conditions(kvp2p: Run, no
         ["put", "nowhere", "k", "v"],
         ["token", "revoke", "2" * 16],
     ],
-    ids=[
-        "['get', 'settings', 'nothing']",
-        "['get', 'nowhere', 'k']",
-        "['list', 'nowhere']",
-        "['put', 'nowhere', 'k', 'v']",
-        "['token', 'revoke', '2' * 16]",
-    ],
+    ids=repr,
 )
 def test_missing_keys_namespaces_and_tokens_exit_with_1(command: Any, kvp2p: Run) -> None:
     result = kvp2p(*command)

@@ -147,7 +147,7 @@ class SigningRow(Record, frozen=True):
     withheld: Annotated[int, Meta(ge=0)] = field(name="withheld", default=0)
 
     @property
-    def shown_keys(self) -> tuple[Succession, ...]:
+    def sent_keys(self) -> tuple[Succession, ...]:
         """The successions that a member sends to an edge."""
         return tuple(key for key in self.keys if key.generation > self.withheld)
 

@@ -89,7 +89,7 @@ def _warnings(name: str, status: NodeStatus) -> Iterator[str]:
     if status.ready and status.ready_reason:
         yield f"{name}: {status.ready_reason}."
     for problem in filter(None, (status.audit_log, *status.problems)):
-        # Older releases show only these fields, so they may repeat a fault.
+        # A fault that is also among the stuck parts has its sentence there.
         if not any(problem in text for text in status.stuck_parts.values()):
             yield f"{name}: {problem}."
     if events := status.logged_problems:

@@ -209,7 +209,7 @@ def test_first_of_two_renames_to_one_title_wins() -> None:
 @pytest.mark.parametrize(
     "namespace",
     [SPACE, OTHER, SYSTEM_NAMESPACE, NamespaceId(b"N" * 16)],
-    ids=["SPACE", "OTHER", "SYSTEM_NAMESPACE", "NamespaceId(b'N' * 16)"],
+    ids=["deleted", "invalid", "system", "unknown"],
 )
 def test_missing_or_invalid_namespace_cannot_be_renamed(namespace: Any) -> None:
     log = Log()

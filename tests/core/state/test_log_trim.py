@@ -155,7 +155,7 @@ def test_trim_waits_for_the_first_digest_of_a_connected_voter() -> None:
 
 
 @pytest.mark.parametrize(
-    "digest", [None, digest_of(bootstrapped=False)], ids=["None", "digest_of(bootstrapped=False)"]
+    "digest", [None, digest_of(bootstrapped=False)], ids=["absent", "unbootstrapped"]
 )
 def test_log_keeps_nothing_for_an_absent_or_unbootstrapped_voter(digest: Any) -> None:
     a, _ = replica()

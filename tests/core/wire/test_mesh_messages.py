@@ -311,7 +311,7 @@ def test_snapshot_part_with_the_largest_row_fits_into_one_message() -> None:
 @pytest.mark.parametrize(
     "message",
     [Ping(1 << 20), Pong(1 << 20, 1 << 62), Credit(Lane.DATA, 1 << 20)],
-    ids=["Ping(1 << 20)", "Pong(1 << 20, 1 << 62)", "Credit(Lane.DATA, 1 << 20)"],
+    ids=["ping", "pong", "credit"],
 )
 def test_credit_and_pings_are_small(message: Any) -> None:
     # An idle node of a cluster with 100 nodes may send at most 1 KB of control messages a second.

@@ -79,7 +79,7 @@ def test_each_restore_has_new_keys_and_withholds_their_succession(tmp_path: Path
             rows.append(signing)
     assert len(cluster_keys) == len(epochs) == 3
     for known in (rows[0].keys[-1], rows[1].keys[-1]):
-        assert newest_key(cluster, known, rows[2].shown_keys) == known
+        assert newest_key(cluster, known, rows[2].sent_keys) == known
         assert newest_key(cluster, known, rows[2].keys) == rows[2].keys[-1] != known
 
 

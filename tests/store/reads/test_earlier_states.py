@@ -185,7 +185,7 @@ def test_row_from_a_clock_that_a_later_leader_has_ignored_has_no_known_time() ->
         (b"short", value_row(1, b"short")),
         (bytes(300), chunked_row(1, bytes(300))),
     ],
-    ids=["b'short'", "bytes(300)"],
+    ids=["inline", "chunked"],
 )
 def test_value_that_has_only_moved_to_the_bucket_or_back_is_not_changed(
     value: Any, row: Any

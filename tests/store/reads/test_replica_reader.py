@@ -169,15 +169,7 @@ def test_empty_or_too_long_key_is_rejected(node: Node) -> None:
 @pytest.mark.parametrize(
     "namespace",
     ["nothing", "ef" * 16, b"e" * 16, "", b"", "00" * 16, bytes(SYSTEM_NAMESPACE)],
-    ids=[
-        "'nothing'",
-        "'ef' * 16",
-        "b'e' * 16",
-        "''",
-        "b''",
-        "'00' * 16",
-        "bytes(SYSTEM_NAMESPACE)",
-    ],
+    ids=repr,
 )
 def test_unknown_namespace_is_rejected(namespace: Any, node: Node) -> None:
     for _ in range(2):

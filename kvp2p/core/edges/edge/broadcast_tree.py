@@ -228,7 +228,7 @@ class Tree:
     def _trial_due_or_wake(self, link: EdgeLink) -> bool:
         """Return whether a link seems better than the upstream, and may be grafted now."""
         state = self.state
-        stays_ahead = self._is_ahead(link) and state.due_or_wake(link.shown_ns + _AHEAD_NS)
+        stays_ahead = self._is_ahead(link) and state.due_or_wake(link.announced_ns + _AHEAD_NS)
         return (
             (stays_ahead or self._has_better_route(link) or self._is_nearer(link))
             and state.due_or_wake(state.penalty_ends_ns(link.name))
@@ -242,7 +242,7 @@ class Tree:
 
     def _is_ahead(self, link: EdgeLink) -> bool:
         state = self.state
-        return state.is_following and link.route is not None and link.shown > state.head
+        return state.is_following and link.route is not None and link.announced > state.head
 
     def _has_better_route(self, link: EdgeLink) -> bool:
         offered = _route_through(link)
@@ -308,10 +308,10 @@ class Tree:
         link.allowance.spend(1, state.now_ns)
         link.route = None if announce.root is None else (announce.root, announce.hops)
         link.unrouted_ns = NEVER if link.route is None else min(link.unrouted_ns, state.now_ns)
-        if link.shown <= state.head:
-            link.shown = announce.position
-            link.shown_ns = state.now_ns
-        link.shown = min(link.shown, announce.position)
+        if link.announced <= state.head:
+            link.announced = announce.position
+            link.announced_ns = state.now_ns
+        link.announced = min(link.announced, announce.position)
 
     def on_more(self, link: EdgeLink, after: Version | None) -> None:
         link.allowance.spend(1, self.state.now_ns)

@@ -105,8 +105,8 @@ class EdgeLink:
     wanted_part: PartRequest | None = None
     route: Route | None = None
     unrouted_ns: int = -NEVER  # until when it has announced that it has no route
-    shown: Version = VERSION_ZERO  # a position that it has announced, at `shown_ns`
-    shown_ns: int = 0
+    announced: Version = VERSION_ZERO  # a position that it has announced, at `announced_ns`
+    announced_ns: int = 0
 
 
 @dataclass(slots=True)

@@ -353,7 +353,7 @@ class PublisherMachine:
             self._close(session, reason)
             return
         proof = self._key.sign(listener_context(self._cluster, event.tls_key, self.protocols))
-        keys = self._signing.shown_keys
+        keys = self._signing.sent_keys
         withholds = self._signing.withheld > 0
         self._send(
             session,
