@@ -57,6 +57,9 @@ class FakeNode:
             "acknowledge": "majority",
             "replace_after_s": 3_600,
             "keep_deleted_s": 604_800,
+            "idempotency_keep_s": 2_592_000,
+            "idempotency_direct_max": 250_000,
+            "idempotency_queued_max": 2_000_000,
         }
     )
     says: dict[str, Any] = field(default_factory=dict)  # more fields for its status document
