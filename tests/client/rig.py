@@ -14,15 +14,11 @@ from pathlib import Path
 from typing import Any, Self, cast
 from urllib.parse import urlsplit
 
-import trio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from kvp2p import AsyncClient, Client
 from kvp2p.client import Change
-from scripts.programs.cluster.cluster import Cluster
 from tests.programs import running_program
-from tests.system.cluster.rig import until_equal
-from tests.system.edges.rig import EdgeCluster
 
 KINDS = ("blocking", "trio", "asyncio")
 KVP2P = str(Path(sys.executable).with_name("kvp2p"))
@@ -222,20 +218,3 @@ def _shut_down(*sockets: socket.socket) -> None:
     for connection in sockets:
         with suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
-
-
-@contextmanager
-def leader_then_stale_node(cluster: Cluster) -> Iterator[tuple[list[str], Callable[[], None]]]:
-    """Cut n3 off. Yield the addresses of n1 and n3, and the function that takes n1 away."""
-    trio.run(until_equal, cluster)
-    cluster.partition("n3")
-    try:
-        with CuttingProxy(cluster.urls[0], b"never sent") as proxy:
-            yield [proxy.url, cluster.urls[2]], proxy.close
-    finally:
-        cluster.heal()
-
-
-def rename(cluster: EdgeCluster, namespace: str, title: str) -> None:
-    path = f"/client/v4/accounts/{cluster.state.account_id}/storage/kv/namespaces/{namespace}"
-    assert cluster.member.ask("PUT", path, json.dumps({"title": title}).encode()).status == 200

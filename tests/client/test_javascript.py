@@ -11,9 +11,10 @@ from kvp2p import Client
 from kvp2p.client import Unavailable
 from scripts.programs.cluster.cluster import Cluster
 from scripts.programs.third_party.installing import NPM, installed
+from tests.client.cluster_steps import leader_then_stale_node
 from tests.client.later_node import later_node
 from tests.client.programs import CLIENTS, HERE, PACKAGE, first_line, printed_in_comments, run
-from tests.client.rig import NOWHERE, CuttingProxy, javascript, json_lines, leader_then_stale_node
+from tests.client.rig import NOWHERE, CuttingProxy, javascript, json_lines
 from tests.documents.pages import code_blocks
 from tests.system.cluster.rig import let_lead
 

@@ -9,8 +9,8 @@ from kvp2p import Client
 from kvp2p.client import KeyPut, Unavailable
 from kvp2p.client.own_writes import NAMES_MAX, OwnWrites
 from scripts.programs.cluster.cluster import Cluster
+from tests.client.cluster_steps import leader_then_stale_node
 from tests.client.conftest import Connect
-from tests.client.rig import leader_then_stale_node
 from tests.system.edges.rig import edge_cluster
 
 WRITES: dict[str, Callable[[Client, str], object]] = {

@@ -12,7 +12,8 @@ from kvp2p.client.failover import Nodes
 from kvp2p.server.offline.backup import make_backup
 from kvp2p.server.offline.restore_backup import restore_backup
 from scripts.programs.cluster.node import Node
-from tests.client.rig import Evaluate, javascript, rename, until_ready
+from tests.client.cluster_steps import rename
+from tests.client.rig import Evaluate, javascript, until_ready
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 
