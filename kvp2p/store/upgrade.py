@@ -9,7 +9,9 @@ A member does not run on a cluster version that is newer than its release [I13].
 keeps the newest format of its release.
 """
 
+from kvp2p.core.data.cluster_version import CLUSTER_VERSION_KEY, stored_cluster_version
 from kvp2p.core.errors import StoreVersionError
+from kvp2p.core.ids import SYSTEM_NAMESPACE
 from kvp2p.core.state.system_state import cluster_version_of
 from kvp2p.store.lmdb_store import LmdbStore
 from kvp2p.store.tables.store_format import (
@@ -41,17 +43,21 @@ def require_runnable(store: LmdbStore) -> None:
 
 
 def is_outdated_member(store: LmdbStore) -> bool:
-    """Return whether this is a member with data in a format on which this release does not run."""
+    """Return whether this is a member with a format on which this release does not run."""
     with store.read() as reader:
         is_old = format_in(reader.tables).version < CLUSTER_VERSIONS.oldest
-        return is_old and reader.bootstrapped and reader.enrolment is None
+        return is_old and reader.enrolment is None
 
 
 def begin_due_upgrade(store: LmdbStore) -> None:
     """Begin the upgrade of a store that an older release has left. Raises StoreFull."""
     with store.read() as reader:
         version = cluster_version_of(reader.ignoring_losses())
-    if is_outdated_member(store):
+        row = reader.ignoring_losses().row(SYSTEM_NAMESPACE, CLUSTER_VERSION_KEY)
+        # A member that has joined a migrated cluster, or was restored from its archive.
+        has_old_row = row is not None and stored_cluster_version(row) < CLUSTER_VERSIONS.oldest
+        is_member = reader.enrolment is None
+    if is_outdated_member(store) or (is_member and has_old_row):
         # The release before would take its row `_version` literally, and so use other rules than
         # this one. The newest format keeps that release out.
         version = CLUSTER_VERSIONS.newest

@@ -1,8 +1,14 @@
-"""Other processes that open a store."""
+"""Other processes that open a store, and the format that they leave in it."""
 
 import subprocess
 import sys
 from pathlib import Path
+
+import lmdb
+
+from kvp2p.store.tables import store_format
+from kvp2p.store.tables.layout import META
+from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
 
 # Root may open every file. So it becomes another user, after the imports.
 OPENER = """
@@ -53,3 +59,10 @@ with LmdbStore.open(sys.argv[1], readonly=True) as store:
             if line.strip() == "stay":
                 sys.stdin.readline()
 """
+
+
+def stored_format(node: Path) -> StoreFormat:
+    with lmdb.open(str(node / "store"), max_dbs=1, readonly=True, lib_version=0) as environment:
+        table = environment.open_db(META.encode(), create=False)
+        with environment.begin() as transaction:
+            return store_format.decode_format(transaction.get(FORMAT_KEY, db=table), node)

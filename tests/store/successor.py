@@ -20,12 +20,7 @@ import time
 from itertools import count, islice
 from pathlib import Path
 
-import lmdb
-
 from kvp2p import version
-from kvp2p.store.tables import store_format
-from kvp2p.store.tables.layout import META
-from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
 
 RELEASE = "7.1.0"
 ADDS_TABLE = version.CLUSTER_VERSIONS.newest + 1
@@ -116,10 +111,3 @@ if __name__ == "__main__":
     else:
         module = "kvp2p.server.supervisor" if command == "serve" else "kvp2p"
         runpy.run_module(module, run_name="__main__")
-
-
-def stored_format(node: Path) -> StoreFormat:
-    with lmdb.open(str(node / "store"), max_dbs=1, readonly=True, lib_version=0) as environment:
-        table = environment.open_db(META.encode(), create=False)
-        with environment.begin() as transaction:
-            return store_format.decode_format(transaction.get(FORMAT_KEY, db=table), node)

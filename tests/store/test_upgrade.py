@@ -35,8 +35,9 @@ from kvp2p.store.tables.store_format import FORMAT_KEY, StoreFormat
 from kvp2p.store.tables.upgrade_steps import UPGRADE_STEPS
 from kvp2p.version import CLUSTER_VERSIONS, __version__
 from tests.store.disk_shim import shim_environment
+from tests.store.other_processes import stored_format
 from tests.store.record_examples import EXAMPLES
-from tests.store.successor import ADDS_TABLE, RELEASE, REWRITES_ROWS, ROWS_PER_SLICE, stored_format
+from tests.store.successor import ADDS_TABLE, RELEASE, REWRITES_ROWS, ROWS_PER_SLICE
 from tests.waiting import WAIT_S
 
 ROOT = Path(__file__).parents[2]

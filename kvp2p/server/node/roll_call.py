@@ -9,6 +9,8 @@ members, and sends no message on them.
 * If a member refuses the link because of its version, this node ends. The store is unchanged.
 * If a majority of the voters opens a link, and no member refuses, the store may migrate. That
   majority can lead. A member that is away migrates when it starts with this release.
+* If a member sends messages, it is past its own roll call, so the store may migrate too. The
+  voters in this store may have been replaced since.
 * Until then this node waits, because a silent member may run the old release behind a partition.
   The gateways serve reads meanwhile.
 """
@@ -58,6 +60,7 @@ class MemberRollCall:
             left_out = removed_members_of(txn) | {identity.node}
             self._others = {row.node: row for row in txn.members if row.node not in left_out}
         self._present = {identity.node}
+        self._is_cluster_running = False
         certificates = Certificates(
             store, identity, config, WallClock(config.clock_offset_ms), audit
         )
@@ -81,13 +84,14 @@ class MemberRollCall:
             for member in self._others.values():
                 self._mesh.connect(member.node, member.mesh_url)
             nursery.start_soon(self._remind)
-            while not ((outdated := self._outdated()) or self._is_complete()):
+            while not (self._is_cluster_running or self._outdated() or self._is_complete()):
                 with trio.move_on_after(_POLL_SECONDS):
                     await drain.requested.wait()
                     raise StoreVersionError(
                         "the node was stopped while it waited for the other members; the store was"
                         " not migrated"
                     )
+            outdated = [] if self._is_cluster_running else self._outdated()
             nursery.cancel_scope.cancel()
         if outdated:
             raise StoreVersionError(
@@ -140,9 +144,11 @@ class MemberRollCall:
         """Keep counting the peer: it closes its links when its own roll call is complete."""
 
     async def on_messages(self, peer: NodeId, messages: Sequence[Message]) -> None:
-        """Drop the messages of a member that runs already."""
+        self.offer_messages(peer, messages)
 
     def offer_messages(self, peer: NodeId, messages: Sequence[Message]) -> bool:
+        """Drop the messages of a member that runs already."""
+        self._is_cluster_running = True
         return True
 
     async def on_copy(  # async is required by MeshHost

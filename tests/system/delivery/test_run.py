@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from kvp2p.client import KeyPut
-from tests.client.rig import NOWHERE, rename
+from tests.client.cluster_steps import rename
+from tests.client.rig import NOWHERE
 from tests.system.delivery.rig import Fleet
 from tests.system.edges.rig import EdgeCluster
 

@@ -15,7 +15,8 @@ from kvp2p.server.offline.restore_archive import open_archive
 from kvp2p.testing.node_processes import SUPERVISOR
 from kvp2p.version import CLUSTER_VERSIONS
 from scripts.programs.cluster.node import Node
-from tests.store.successor import ADDS_TABLE, RELEASE, stored_format
+from tests.store.other_processes import stored_format
+from tests.store.successor import ADDS_TABLE, RELEASE
 from tests.system.edges.rig import edge_cluster
 from tests.waiting import wait_until
 

@@ -67,8 +67,6 @@ from kvp2p.core.state.system_state import cluster_version_of
 _FORGOTTEN: Final = "the cluster no longer knows whether it was applied. It is not sent again"
 # Stands for the namespace of a write whose export has only a title. No namespace has this id.
 KNOWN_BY_TITLE: Final = NamespaceId(b"known by a title")
-# An edge with an older store may have been removed by a cluster that did not keep its sessions.
-_KEPT_SESSIONS_FORMAT: Final = 3
 _MAY_COUNT_TWICE: Final = (
     "the cluster has no record of these writes, so it cannot judge whether it has applied some "
     "before. They count twice if their edge had sent them without getting an answer, and was then "
@@ -89,7 +87,6 @@ class ExportedEdge(NamedTuple):
     name: str
     public_key: bytes
     contact_ms: int
-    store_format: int
     site: str = ""
 
 
@@ -151,20 +148,27 @@ class OutboxImport:
         return decode_row_value(removed, SessionsRow)
 
     def _find_edge(self, txn: ReadTransaction, clock_ms: int) -> ExportedEdge:
-        """Return the edge of an export that lacks its key. Raises RequestError.
+        """Return the edge whose row counts the writes of the export. Raises RequestError.
 
         Several machines may have had the name. A session id is random, so a row that has a session
-        of the export proves which one it was. Otherwise the operator must name the site.
+        of the export is the right one. That may be another machine's row, if an earlier export
+        lacked its key. Without such a row and without a key, the operator must name the site.
         """
         edge = self.edge
         machines = list(_machines_named(txn, edge.name))
         sessions = {split_write_id(write)[0] for write in self.entries}
-        for row in machines:
+        for row in sorted(machines, key=lambda row: row.public_key != edge.public_key):
             if any(known.session in sessions for known in row.sessions):
                 return edge._replace(public_key=row.public_key)
+        if edge.public_key:
+            return edge
         if not edge.site:
             sites = " or ".join(sorted({row.site for row in machines}))
-            raise self._needs_site(f" ({edge.name} has belonged to {sites})" if sites else "")
+            raise RequestError(
+                "edge_not_found",
+                f"{_MAY_COUNT_TWICE}. To import them all the same, name the site with --site"
+                + (f" ({edge.name} has belonged to {sites})" if sites else ""),
+            )
         self.caveats.append(_MAY_COUNT_TWICE)
         # First comes a machine that may have dropped a session: those writes are then not sent.
         # Next comes the present edge, because only that can still send the same writes itself.
@@ -174,12 +178,6 @@ class OutboxImport:
         # The key only names the row of the sessions. A repeated import finds that row above.
         stand_in = blake2b(edge.name.encode(), digest_size=32).digest()
         return edge._replace(public_key=stand_in, contact_ms=clock_ms)
-
-    def _needs_site(self, hint: str = "") -> RequestError:
-        return RequestError(
-            "edge_not_found",
-            f"{_MAY_COUNT_TWICE}. To import them all the same, name the site with --site{hint}",
-        )
 
     def _find_namespaces(self, txn: ReadTransaction, site: str) -> None:
         """Address the writes that have only a title. Raises RequestError if that is ambiguous."""
@@ -232,12 +230,15 @@ class OutboxImport:
 
         Raises RequestError if the cluster cannot judge the writes of this edge.
         """
-        if not self.edge.public_key:
-            self.edge = self._find_edge(txn, clock_ms)
+        self.edge = self._find_edge(txn, clock_ms)
         row = self._sessions(txn) or self._first_sessions(clock_ms)
         if self.edge.site not in ("", row.site):
-            message = f"{self.edge.name} belongs to the site {row.site}; do not name a site"
-            raise RequestError("bad_request", message)
+            raise RequestError(
+                "bad_request",
+                f"{self.edge.name} belongs to the site {row.site}, so its writes get the rights of "
+                f"that site; use --site {row.site}. If the export is from an earlier machine in "
+                "another site, change the name in its field `edge` to an unused one",
+            )
         self._find_namespaces(txn, row.site)
         missing = 0
         for write, entry in self.entries.items():
@@ -257,16 +258,15 @@ class OutboxImport:
         edge = self.edge
         if clock_ms >= edge.contact_ms + 1_000 * OUTBOX_REMOVED_S:
             raise self._too_late()
-        if edge.store_format < _KEPT_SESSIONS_FORMAT:
-            if not edge.site:
-                raise self._needs_site()
-            self.caveats.append(_MAY_COUNT_TWICE)
         if not edge.site:
             raise RequestError(
                 "edge_not_found",
                 f"the cluster knows no edge {edge.name} with the key of this export. If the "
-                "cluster was restored to a time before the edge joined, name its site with --site",
+                "cluster was restored to a time before the edge joined, name its site with --site. "
+                f"But {_MAY_COUNT_TWICE}",
             )
+        # The export does not say under which release its edge was removed.
+        self.caveats.append(_MAY_COUNT_TWICE)
         return SessionsRow(edge.public_key, site=edge.site)
 
     def _too_late(self) -> RequestError:

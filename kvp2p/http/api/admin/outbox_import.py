@@ -74,7 +74,6 @@ class AdminOutboxImport:
                 name=name,
                 public_key=bytes.fromhex(asked.public_key or ""),
                 contact_ms=asked.contact_ms,
-                store_format=asked.store_format,
                 site=asked.site or "",
             )
             entries = {
@@ -91,7 +90,7 @@ class AdminOutboxImport:
                 site=work.edge.site,
                 public_key=work.edge.public_key.hex(),
                 contact_ms=work.edge.contact_ms,
-                store_format=work.edge.store_format,
+                store_format=asked.store_format,
             )
         if (missing or problems) and not (asked.force or asked.dry_run):
             problem = problems[0] if problems else "earlier writes of the edge are missing"

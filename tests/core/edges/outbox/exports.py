@@ -27,7 +27,7 @@ def export(*entries: OutboxEntry, first: int = 1, session: int = 1) -> Export:
 
 class Office(LeaderOfTill):
     def begin(self, entries: Export, **edge: Any) -> OutboxImport:
-        till = ExportedEdge("till", KEY, contact_ms=self.now().wall_ms, store_format=3)
+        till = ExportedEdge("till", KEY, contact_ms=self.now().wall_ms)
         return OutboxImport(till._replace(**edge), entries, Directory())
 
     def check(self, work: OutboxImport, **more: Any) -> Objections:

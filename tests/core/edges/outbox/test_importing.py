@@ -6,9 +6,10 @@ import pytest
 from msgspec import structs
 
 from kvp2p.core.data.cluster_version import cluster_version_put
-from kvp2p.core.data.edges import EdgeRow, edge_put
+from kvp2p.core.data.edges import EdgeRow, edge_put, removed_sessions_key
 from kvp2p.core.data.operations import (
     CreateNamespace,
+    Delete,
     IdempotencyKey,
     Put,
     RenameNamespace,
@@ -18,6 +19,7 @@ from kvp2p.core.data.sites import Rights
 from kvp2p.core.edges.outbox.importing import KNOWN_BY_TITLE
 from kvp2p.core.errors import RequestError
 from kvp2p.core.ids import (
+    SYSTEM_NAMESPACE,
     AccountId,
     EpochId,
     NamespaceId,
@@ -30,7 +32,7 @@ from tests.core.edges.outbox.leader_of_till import KEY, SALE, doomed, session_id
 from tests.core.edges.world import MENU, SECRETS
 
 LOST = make_version(1, first_stamp_at(1), EpochId(b"lost"))
-NO_ORIGIN: dict[str, Any] = {"public_key": b"", "contact_ms": 0, "store_format": 0}
+NO_ORIGIN: dict[str, Any] = {"public_key": b"", "contact_ms": 0}
 
 
 @pytest.fixture
@@ -64,7 +66,7 @@ def test_only_the_applied_writes_that_the_epoch_lacks_are_sent(office: Office) -
         entries = export(entry(applied=txn.position), entry(applied=LOST))
     assert office.run_import(entries) == ["already_applied", "applied"]
     with pytest.raises(RequestError, match="cannot judge"):
-        office.run_import(entries, public_key=b"o" * 32, site="shop")
+        office.run_import(entries, name="forgotten", site="shop")
     assert office.sold() == 2
 
 
@@ -136,8 +138,7 @@ def test_unknown_edge_needs_a_site_and_a_recent_contact(office: Office) -> None:
     late: dict[str, Any] = {"name": "late", "site": "shop"}
     too_old_ms = office.now().wall_ms - 1_000 * OUTBOX_REMOVED_S
     for change, message in (
-        ({"site": ""}, "name its site"),
-        ({"store_format": 2, "site": ""}, "cannot judge .* --site"),
+        ({"site": ""}, "name its site .* cannot judge"),
         ({"contact_ms": too_old_ms}, "cannot judge"),
         ({"name": "till", "site": "other"}, "belongs to the site shop"),
     ):
@@ -147,8 +148,8 @@ def test_unknown_edge_needs_a_site_and_a_recent_contact(office: Office) -> None:
     assert office.run_import(export(entry()), name="late") == ["already_applied"]
 
 
-def test_unknown_edge_with_a_store_of_0_2_is_imported_with_a_caveat(office: Office) -> None:
-    work = office.begin(export(entry()), name="late", site="shop", store_format=2)
+def test_unknown_edge_is_imported_with_a_caveat(office: Office) -> None:
+    work = office.begin(export(entry()), name="late", site="shop")
     assert office.finish(work) == ["applied"]
     assert "cannot judge whether it has applied" in work.caveats[0]
 
@@ -183,6 +184,19 @@ def test_edge_that_returns_does_not_repeat_its_export_without_a_key(office: Offi
     office.run_import(export(entry()), site="shop", **NO_ORIGIN)
     office.send(1, SALE)
     assert office.sold() == 1
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_export_with_a_key_does_not_repeat_one_without(office: Office, is_replaced: bool) -> None:
+    """The disk of a lost edge turns up, after its export from kvp2p 0.2 was imported."""
+    office.remove_till()
+    if is_replaced:
+        office.write(edge_put("till", EdgeRow(b"n" * 32, "shop"), None))
+    else:
+        office.write(Delete(SYSTEM_NAMESPACE, removed_sessions_key("till", KEY)))
+    assert office.run_import(export(entry()), site="shop", **NO_ORIGIN) == ["applied"]
+    assert office.run_import(export(entry(), entry())) == ["already_applied", "applied"]
+    assert office.sold() == 2
 
 
 def test_export_without_a_key_is_not_sent_if_its_session_may_be_dropped(office: Office) -> None:

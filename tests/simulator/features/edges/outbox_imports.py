@@ -37,7 +37,7 @@ class Export:
         with edge.store.read() as txn:
             self.entries: dict[WriteId, OutboxEntry] = entries_of(txn, WAITING, FAILED, KEPT)
             contact_ms = txn.edge_progress.current_ms
-        self.edge = ExportedEdge(edge.name, edge.public_key, contact_ms, store_format=3)
+        self.edge = ExportedEdge(edge.name, edge.public_key, contact_ms)
         self.writes = {write.id: write for write in promises.directories[edge.store]}
         self.result: str | None = None
         self.applied: list[Queued] = []
