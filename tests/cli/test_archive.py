@@ -120,6 +120,7 @@ def test_key_is_private_and_in_no_log_or_status(archived: Archived) -> None:
     )
 
 
+@pytest.mark.long
 def test_restore_gives_the_last_state_or_that_of_a_time(
     kvp2p: Run, archived: Archived, tmp_path: Path
 ) -> None:
@@ -220,6 +221,7 @@ def test_wrong_restore_says_what_to_do_and_leaves_nothing(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["log", "parts", "snapshots"])
 def test_restore_refuses_each_object_of_a_newer_cluster_version_and_leaves_nothing(
     kvp2p: Run, archived: Archived, tmp_path: Path, kind: str
@@ -403,6 +405,7 @@ def test_headers_survive_history_undo_export_archive_and_import(
     assert kvp2p("namespace", "delete", "site", "--forever", "--yes").status == 0
 
 
+@pytest.mark.long
 def test_status_and_verify_give_the_advice_of_an_uploader_that_fails(
     kvp2p: Run, archived: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

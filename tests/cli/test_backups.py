@@ -206,6 +206,7 @@ def test_scrub_reports_a_truncated_file_that_crashes_its_reader(
     assert ([damage["what"] for damage in document["damage"]], document["rows"]) == (["file"], None)
 
 
+@pytest.mark.long
 def test_scrub_refuses_a_directory_without_a_store(
     kvp2p: Run, directory: Path, tmp_path: Path
 ) -> None:
@@ -228,7 +229,7 @@ def test_killed_scrub_is_not_reported_as_damage(
     assert "ended by SIGKILL before it was complete. complaint" in result.err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_scrub_shows_progress_on_a_terminal(
     kvp2p: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

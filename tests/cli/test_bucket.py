@@ -311,6 +311,7 @@ def test_object_with_the_right_key_must_also_match_its_hashes(
     assert "the value of logo is in the bucket, but its object was changed" in refused.err
 
 
+@pytest.mark.long
 def test_only_scrub_of_the_bucket_notices_a_missing_object(
     kvp2p: Run, bucketed: Bucketed, logo: Path
 ) -> None:
@@ -369,6 +370,7 @@ def test_backup_states_its_limit_and_an_older_one_is_restored_with_a_warning(
     assert "reads of them get 503" in kvp2p("restore", f"{tmp_path}/backup", f"{tmp_path}/n").err
 
 
+@pytest.mark.long
 def test_import_undo_and_restore_key_keep_values_in_the_bucket(
     kvp2p: Run, bucketed: Bucketed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -421,6 +423,7 @@ def test_encrypted_and_compacted_store_still_names_its_objects(
     assert exported.out == kvp2p("export", "assets").out
 
 
+@pytest.mark.long
 def test_client_retries_while_a_value_is_unavailable(bucketed: Bucketed) -> None:
     values, away = bucketed.folder / "values", bucketed.folder / "away"
 

@@ -50,7 +50,7 @@ AWKWARD_KEYS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("key", AWKWARD_KEYS, ids=ascii)
 def test_keys_with_special_characters_are_stored_and_read_unchanged(
     kvp2p: Run, node: Node, key: str

@@ -127,7 +127,7 @@ def test_user_who_swaps_a_link_above_the_new_directory_reaches_no_file_of_root(
     assert target.read_text() == "of root"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_commands_for_an_existing_directory_keep_its_owner(run: Run) -> None:
     assert run("init", "--dir", "service").status == 0
     for command in (

@@ -83,6 +83,7 @@ def test_token_that_replaces_its_parent_needs_no_choice(member: Node, revoke: Re
     assert [works(holder) for holder in (old, new, grandchild)] == [False, True, True]
 
 
+@pytest.mark.long
 def test_child_that_is_created_during_the_command_is_revoked(
     member: Node, revoke: Revoke, monkeypatch: pytest.MonkeyPatch
 ) -> None:

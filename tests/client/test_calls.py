@@ -74,6 +74,7 @@ def test_linearizable_reads_show_the_writes_of_another_client(
     assert reader.find(title, "k", linearizable=True) is None
 
 
+@pytest.mark.long
 def test_refused_requests_raise_the_code_of_the_node(connect: Connect, space: str) -> None:
     client = connect()
     refused: list[tuple[str, Any]] = [
@@ -133,6 +134,7 @@ def test_conditions_guard_single_and_atomic_writes(connect: Connect, space: str)
     assert (client.get(space, "b"), client.get(space, "c")) == (b"\xff", "é".encode())
 
 
+@pytest.mark.long
 def test_list_follows_pages_and_groups_keys(admin: Client, space: str) -> None:
     names = [f"{folder}/{number:03}" for folder in "abcde" for number in range(250)]
     for start in range(0, len(names), 250):
@@ -238,6 +240,7 @@ def test_watch_has_all_large_values_when_it_is_ready(connect: Connect, space: st
     assert (first.key, first.value, first.size) == ("a", None, len(large))
 
 
+@pytest.mark.long
 def test_watch_waits_until_its_token_may_read_a_large_value(admin: Client, space: str) -> None:
     admin.put(space, "k", bytes(40_000))
     wanted = {"name": space, "permissions": ["read"], "requests_per_second": 1}
@@ -328,6 +331,7 @@ def test_compressed_value_keeps_its_bytes_and_headers(connect: Connect, space: s
         client.put(space, "a", value, headers={"Expires": "0"})
 
 
+@pytest.mark.long
 def test_counter_of_one_second_begins_again_at_another_node(
     admin: Client, urls: list[str], space: str
 ) -> None:

@@ -67,6 +67,7 @@ def test_header_that_cannot_be_followed_is_refused(
     assert answer.json()["error"]["message"].startswith(header)
 
 
+@pytest.mark.long
 def test_protocols_of_cloudflare_ignore_the_usual_header(
     http: httpx.Client, admin: Client, space: str
 ) -> None:
@@ -199,6 +200,7 @@ def test_next_call_follows_the_title_and_looks_it_up_only_then(admin: Client, sp
     assert sum(b"?name=" in target for target in proxy.targets) == 2
 
 
+@pytest.mark.long
 def test_lookup_of_the_title_leaves_a_slow_token_its_write(
     space: str, run_command: Callable[..., Any]
 ) -> None:

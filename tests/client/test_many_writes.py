@@ -152,7 +152,7 @@ def test_error_has_the_outcome_of_each_key(admin: Client, space: str) -> None:
     assert [key.name for key in admin.list(space)] == ["new"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_invalid_flag_does_not_stop_the_other_flags(admin: Client, space: str) -> None:
     admin.admin("PUT", f"/namespaces/{admin.namespace_id(space)}/flags", {"has_flags": True})
     with pytest.raises(BatchIncomplete) as raised:

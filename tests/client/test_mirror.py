@@ -39,6 +39,7 @@ def test_mirror_calls_back_with_whole_writes_and_outlives_a_failed_callback(
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.long
 def test_start_fails_with_a_plain_error(connect: Connect, admin: Client, space: str) -> None:
     admin.put(space, "k", "v")
     with pytest.raises(RequestFailed, match="bytes_max"), connect().mirror(space, bytes_max=400):
@@ -90,6 +91,7 @@ def test_mirror_starts_from_its_file_and_catches_up(
         assert wait_until(lambda: calls) == [{"gone": None}]
 
 
+@pytest.mark.long
 def test_failed_save_leaves_the_old_file_and_is_repeated(
     admin: Client, space: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -138,6 +140,7 @@ async def test_mirror_that_is_cut_off_ages_and_its_keys_expire(
         await until(lambda: calls == [{"k": None}])
 
 
+@pytest.mark.long
 def test_mirror_keeps_its_keys_while_it_is_refused_and_ends_with_its_client(
     admin: Client, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

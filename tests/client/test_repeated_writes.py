@@ -312,6 +312,7 @@ def test_node_that_has_refused_a_key_gets_only_needed_ones(
     assert " ".join(nodes.attempts) == attempts
 
 
+@pytest.mark.long
 def test_page_names_each_small_write_because_its_browser_may_repeat_it(
     nodes: ScriptedNodes,
 ) -> None:

@@ -252,7 +252,7 @@ async def test_read_does_not_wait_behind_writes_that_hang() -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_waiting_writes_are_refused_unsent_when_the_node_is_silent() -> None:
     server = Holding()
     errors: list[Exception] = []

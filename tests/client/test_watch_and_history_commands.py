@@ -84,6 +84,7 @@ def test_watch_ends_when_it_cannot_begin_or_print(run_command: Run, space: str) 
         assert run_command("watch", space) == (5, b"", f"kvp2p: cannot write to stdout: {FULL}\n")
 
 
+@pytest.mark.long
 def test_exec_gets_each_change_as_data_and_resumes_after_a_failure(
     run_command: Run, admin: Client, space: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +174,7 @@ def test_history_names_the_authors_that_other_nodes_know(
     assert run_command("history", space, "never").status == 1
 
 
+@pytest.mark.long
 def test_restore_key_brings_back_value_metadata_and_expiry(
     run_command: Run, admin: Client, space: str
 ) -> None:

@@ -21,14 +21,14 @@ def test_no_work_takes_more_instructions_than_the_baseline_allows() -> None:
     assert not lost, "if the loss has a good reason, run scripts/guard --update"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_get_imports_no_more_modules_than_the_baseline_allows() -> None:
     changes = guard.compare(count_imports(), guard.read_baseline()["imports"].get(guard.PYTHON, {}))
     lost = {change.name: change.added for change in changes if change.added > guard.LOSS_MAX}
     assert not lost, "if the loss has a good reason, run scripts/guard --update"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_get_imports_no_library_that_it_does_not_use() -> None:
     packages = {name.partition(".")[0] for name in imports_of_get()}
     used = {"click", "kvp2p", "msgspec", "typing_extensions", "xxhash"}

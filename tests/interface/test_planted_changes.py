@@ -179,6 +179,7 @@ def test_change_of_the_http_api_is_judged(old: str, new: str, expected: str | No
     assert_found(declared.http(), declared.http(changed), expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [

@@ -276,7 +276,7 @@ async def test_member_that_violates_the_protocol_loses_only_its_own_link(
         assert a.host.messages == [numbered(1)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_listener_survives_a_flood_of_websocket_pings() -> None:
     async with attacked_node() as a:
         stream = await trio.open_tcp_stream("127.0.0.1", a.mesh.port)
@@ -333,7 +333,7 @@ async def upgrade_and_reset(stream: trio.SocketStream) -> None:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "serve",
     [

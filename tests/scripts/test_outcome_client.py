@@ -323,7 +323,7 @@ async def test_namespaces_are_created_found_listed_and_deleted() -> None:
     assert {request.headers[b"authorization"] for request in seen} == {b"Bearer t"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_more_namespaces_than_the_path_cache_holds_still_work() -> None:
     seen: list[Seen] = []
     async with (

@@ -373,7 +373,7 @@ def test_writer_reads_correct_rows_when_its_cache_is_full(
                 assert len(writer._rows) <= 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_readers_in_other_threads_see_complete_transactions(
     store: Store, make_row: MakeRow
 ) -> None:

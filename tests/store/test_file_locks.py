@@ -22,7 +22,7 @@ def directory(short_tmp_path: Path) -> Path:
     return short_tmp_path / "store"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_user_without_write_access_to_the_lock_file_is_told_whose_store_it_is(
     directory: Path,
 ) -> None:
@@ -43,7 +43,7 @@ def test_user_without_write_access_to_the_lock_file_is_told_whose_store_it_is(
             assert f"Run this program as the user of the node ({os.geteuid()})" in answer, path
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_reader_is_refused_while_all_slots_are_in_use(directory: Path) -> None:
     with LmdbStore.open(directory) as store, start_process(OPENER, directory) as process:
         with ExitStack() as stack:
@@ -53,7 +53,7 @@ def test_reader_is_refused_while_all_slots_are_in_use(directory: Path) -> None:
         assert line_of(process, "") == "opened"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_store_cannot_be_opened_after_its_lock_file_was_removed_under_a_reader(
     directory: Path,
 ) -> None:

@@ -49,6 +49,7 @@ def change_at_random(txn: StoreWriteTransaction, random: Random, kept: set[bytes
     rows.finish()
 
 
+@pytest.mark.long
 def test_history_finds_every_kept_row_from_every_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "HISTORY_LINKS_MAX", 4)
     for seed in range(40):

@@ -67,6 +67,7 @@ def test_compaction_changes_no_file_to_which_its_new_name_leads(
     assert (target.stat().st_uid, target.read_bytes()) == (CALLER, b"of root")
 
 
+@pytest.mark.long
 def test_first_open_imports_nothing_that_the_owner_may_be_unable_to_read(tmp_path: Path) -> None:
     program = """
 import os, sys

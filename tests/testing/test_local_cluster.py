@@ -218,6 +218,7 @@ def test_fault_that_would_have_no_effect_is_refused(cluster: LocalCluster) -> No
         LocalCluster(settings={"mesh": {"dial_from": "127.0.0.1"}})
 
 
+@pytest.mark.long
 def test_stop_of_a_copy_leaves_the_original_running(cluster: LocalCluster, tmp_path: Path) -> None:
     shutil.copy(cluster.directory / STATE_FILE, tmp_path)
     LocalCluster(directory=tmp_path).stop()

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from kvp2p.testing.ports import choose_ports
 
 CHOOSE = (
@@ -10,6 +12,7 @@ CHOOSE = (
 )
 
 
+@pytest.mark.long
 def test_processes_get_different_ports_although_none_is_bound_yet() -> None:
     processes = [
         subprocess.Popen([sys.executable, "-c", CHOOSE], stdout=subprocess.PIPE) for _ in range(3)

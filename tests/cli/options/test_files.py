@@ -48,6 +48,7 @@ def parameters() -> Iterator[tuple[str, inspect.Parameter]]:
                 yield str(command.name), parameter
 
 
+@pytest.mark.long
 def test_every_path_argument_decides_what_a_dash_means() -> None:
     parsers = [
         (f"{command} {parameter.name}", annotated[1].parser)
@@ -81,6 +82,7 @@ def test_backup_fails_if_its_reader_leaves_early(directory: str) -> None:
     assert backup.returncode == 3
 
 
+@pytest.mark.long
 def test_backup_on_stdin_is_exported_and_refused_if_it_is_incomplete(
     kvp2p: Run, directory: str
 ) -> None:

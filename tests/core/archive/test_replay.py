@@ -299,6 +299,7 @@ def test_epoch_without_a_snapshot_is_not_passed_over_in_silence() -> None:
     assert reader.choose_epoch(world.folder[-9:-1], NEWEST_MS) == world.folder
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "is_removed"), [("snapshots", True), ("log", True), ("log", False), ("parts", False)]
 )

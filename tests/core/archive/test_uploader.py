@@ -313,6 +313,7 @@ def test_emptied_bucket_is_noticed_and_filled_again() -> None:
     assert world.progress.earliest_ms == version_ms(world.objects("snapshots")[0].position)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("index", [-3, -1])
 def test_lost_segment_leads_to_a_snapshot_and_a_gap_within_a_day(index: int) -> None:
     world = started()
@@ -403,6 +404,7 @@ def live_for(world: World, hours: int) -> list[tuple[int, object]]:
     return states
 
 
+@pytest.mark.long
 def test_retention_keeps_all_that_a_restore_within_it_needs_and_removes_the_rest() -> None:
     world = started(retention_s=2 * HOUR_S, replay_bytes_min=150_000)
     states = live_for(world, 8)
@@ -486,6 +488,7 @@ def test_nothing_is_removed_unless_the_leader_commits_it(fault: str) -> None:
     assert len(world.objects("snapshots")) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 def test_jump_of_all_clocks_removes_nothing(restarts: bool) -> None:
     world = started(retention_s=24 * HOUR_S, replay_bytes_min=1)
@@ -511,6 +514,7 @@ def test_jump_that_has_not_settled_removes_nothing_after_a_second_start() -> Non
     assert all(world.restored(at_ms) == rows for at_ms, rows in states)
 
 
+@pytest.mark.long
 def test_member_with_a_hole_does_not_take_over_while_the_bucket_fails_for_all() -> None:
     world = started("cab", resign_ms=2_000)  # c leads, so it would be the first to claim
     world.fails = is_put
@@ -521,6 +525,7 @@ def test_member_with_a_hole_does_not_take_over_while_the_bucket_fails_for_all() 
     assert (world.progress.gaps, world.restored(lost_ms)) == ((), rows)
 
 
+@pytest.mark.long
 def test_uploader_keeps_its_role_and_reports_it_if_only_deletes_fail() -> None:
     world = started("ab", 5, removal_delay_ms=0, check_ms=5_000, replay_bytes_min=200_000)
     world.fails = lambda _, action: isinstance(action, DeleteObjects)

@@ -201,6 +201,7 @@ def test_clone_of_a_store_and_its_original_both_stop_before_either_removes_an_ob
     world.until(lambda: not world.progress.problem)
 
 
+@pytest.mark.long
 def test_idle_cluster_sweeps_once_a_day_and_writes_its_row_four_times_an_hour() -> None:
     world = World(keep_s=30 * DAY_S)
     world.settings = HousekeepingSettings()

@@ -98,6 +98,7 @@ def test_edge_stays_with_the_original_until_it_is_adopted() -> None:
     world.run_until(lambda: edge.value(b"original"), 30)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_ahead", [False, True])
 def test_adopted_site_follows_through_its_only_edge_that_reaches_a_member(is_ahead: bool) -> None:
     world = World()

@@ -237,6 +237,7 @@ def test_large_value_holds_back_only_its_own_namespace_and_only_later_versions()
     assert waiter.wait(large, PHOTOS, seconds=0.4) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("namespaces", "values"), [(HELD_BACK_MAX + 1, 1), (1, PENDING_VERSIONS_MAX + 1)]
 )

@@ -196,6 +196,7 @@ def forgeries(world: World) -> dict[str, Callable[[bytes], bytes]]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", forgeries(World()))
 def test_false_delta_closes_the_link_and_the_true_one_arrives(kind: str) -> None:
     world = World()
@@ -248,6 +249,7 @@ def test_lost_delta_is_fetched_again_from_the_same_upstream() -> None:
     world.run_until(edge.has_same_rows, 0.2)
 
 
+@pytest.mark.long
 def test_edge_leaves_an_upstream_that_withholds_and_returns_ever_more_seldom() -> None:
     world = World()
     liar, victim = world.add_site(2)
@@ -294,6 +296,7 @@ def test_root_leaves_a_member_that_is_far_behind_the_leader() -> None:
     assert not behind.machine.sessions
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("uplink_ms", [20, 600])
 def test_edge_behind_a_cut_off_member_takes_its_snapshot_from_another_one(uplink_ms: int) -> None:
     world = World(2)
@@ -340,6 +343,7 @@ def test_neighbour_that_floods_loses_its_link(message: EdgeMessage) -> None:
     assert "nothing new" in str(root.noticed("edge_link_rejected")[0].fields["reason"])
 
 
+@pytest.mark.long
 def test_slow_disk_limits_the_deltas_that_wait_for_it() -> None:
     world = World()
     edge = world.add_edge("till")

@@ -296,6 +296,7 @@ def test_snapshot_from_a_member_that_is_catching_up_is_no_state_to_use() -> None
     assert (edge.value(b"app/mode"), Program(edge).used) == (b"bad", [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arrived", [1, 2, 8])
 def test_edge_skips_old_states_after_a_stall_that_its_link_has_survived(arrived: int) -> None:
     world, [edge] = closed_shop()

@@ -144,6 +144,7 @@ def test_edge_that_leaves_its_member_waits_for_the_open_writes_there(writer: int
     assert number not in edge.links
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["silence", "reset", "goodbye", "garbage", "new key"])
 def test_link_that_drains_in_vain_ends_and_its_write_is_unknown(end: str) -> None:
     world, edge, member = linked()

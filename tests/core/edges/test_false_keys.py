@@ -23,6 +23,7 @@ def test_edge_that_learns_the_new_key_drops_what_the_old_key_has_forged(is_resta
     assert till.value(deception.token_key, SYSTEM_NAMESPACE) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("full_s", [0.5, 10])
 def test_edge_whose_full_disk_refuses_the_new_key_still_drops_the_forgery(full_s: float) -> None:
     deception = Deception(with_false_key=False)
@@ -41,6 +42,7 @@ def test_edge_whose_full_disk_refuses_the_new_key_still_drops_the_forgery(full_s
     assert till.lag_ms() == 0
 
 
+@pytest.mark.long
 def test_edge_with_a_forged_position_ahead_of_the_cluster_reports_a_problem() -> None:
     deception = Deception(with_false_key=False)
     world, till = deception.world, deception.till

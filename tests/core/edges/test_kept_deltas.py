@@ -58,6 +58,7 @@ def purge(world: World) -> Purge:
     return planned
 
 
+@pytest.mark.long
 def test_till_that_was_off_catches_up_after_the_whole_shop_has_restarted_offline() -> None:
     world = World()
     *_, late = edges = world.add_site(4)
@@ -168,6 +169,7 @@ def test_stored_deltas_have_a_limited_size_and_age(monkeypatch: pytest.MonkeyPat
     assert len(stored_deltas(edge)) == 1
 
 
+@pytest.mark.long
 def test_writes_to_other_namespaces_store_no_more_than_idling_does() -> None:
     world = World()
     (edge,) = world.add_site(1)
@@ -195,6 +197,7 @@ def test_position_is_stored_at_once_when_a_reader_waits_for_it() -> None:
     assert edge.machine.state.store.position >= version
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("namespace", [MENU, SECRETS])
 @pytest.mark.parametrize("garbage", ["tombstone", "expired"])
 def test_purge_is_stored_at_once_only_if_it_removes_a_row_of_the_edge(

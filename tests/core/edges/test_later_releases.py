@@ -153,6 +153,7 @@ def test_unknown_system_row_is_stored_compared_and_removed(monkeypatch: pytest.M
     assert system_row_at(behind, key) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("foreign", [SYSTEM_NAMESPACE, SECRETS], ids=["system", "other"])
 @pytest.mark.parametrize("index", range(3))
 def test_edge_shows_an_atomic_write_of_which_it_logs_only_a_part(

@@ -86,6 +86,7 @@ def test_signature_is_checked_before_a_delta_is_unpacked() -> None:
     assert "invalid signature" in str(victim.noticed("edge_link_rejected")[0].fields["reason"])
 
 
+@pytest.mark.long
 def test_deltas_that_wait_for_a_slow_disk_count_with_their_unpacked_size() -> None:
     world = World()
     (edge,) = world.add_site(1)

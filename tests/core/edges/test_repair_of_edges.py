@@ -133,6 +133,7 @@ def edge_row(edge: EdgeNode) -> bytes:
         return txn.row(MENU, b"large") or b""
 
 
+@pytest.mark.long
 def test_scrub_finds_no_damage_at_any_step_of_a_snapshot() -> None:
     world = World()
     edge = world.add_edge("till")

@@ -53,6 +53,7 @@ def test_site_writes_only_the_held_namespaces_that_it_may_write() -> None:
     assert (edge.value(b"k"), edge.value(b"mine", SECRETS)) == (b"v", b"v")
 
 
+@pytest.mark.long
 def test_right_to_write_reaches_each_edge_without_a_snapshot_and_ends_at_once() -> None:
     world = World()
     edges = world.add_site(4)

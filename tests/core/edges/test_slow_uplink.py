@@ -105,6 +105,7 @@ def test_write_of_a_client_does_not_wait_for_the_next_round_of_dials() -> None:
     assert last.outcome(request).ending is Ending.ACKED
 
 
+@pytest.mark.long
 def test_neighbours_wait_for_a_relay_that_is_receiving_a_value() -> None:
     world = World()
     root, edge = world.add_site(2)
@@ -118,6 +119,7 @@ def test_neighbours_wait_for_a_relay_that_is_receiving_a_value() -> None:
     assert len(world.member.got(SliceRequest)) == CHUNK_BYTES // CHUNK_PART_BYTES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_miss", [False, True])
 def test_edge_that_changes_its_relay_fetches_no_second_copy_over_the_uplink(is_miss: bool) -> None:
     world = World()

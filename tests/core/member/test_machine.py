@@ -310,6 +310,7 @@ def test_leader_has_no_lag_and_a_node_without_a_leader_lags_since_its_start() ->
     )
 
 
+@pytest.mark.long
 def test_member_that_starts_offline_lags_since_it_was_last_current() -> None:
     cluster = Cluster()
     nodes = cluster.add_three()

@@ -183,6 +183,7 @@ def test_namespace_with_an_invalid_row_is_deleted_at_once() -> None:
     assert log.result.namespaces_to_sweep == (SPACE,)
 
 
+@pytest.mark.long
 def test_leader_removes_a_hidden_namespace_by_itself() -> None:
     cluster = Cluster()
     a = cluster.add("a", leads=True)

@@ -3,6 +3,8 @@
 from random import Random
 from typing import Any
 
+import pytest
+
 from kvp2p.core.data.operations import (
     CreateNamespace,
     DeleteNamespace,
@@ -48,6 +50,7 @@ def random_change(random: Random) -> Operation:
     return random.choice(changes)
 
 
+@pytest.mark.long
 def test_table_agrees_with_the_rows_whether_or_not_the_log_has_the_change() -> None:
     world, random, table = World(), Random(1), NamespaceTable()
     for step in range(400):
@@ -84,6 +87,7 @@ def test_invalid_row_is_listed_until_it_is_replaced() -> None:
             assert (MENU in cache.table(txn).shown) == (not invalid)
 
 
+@pytest.mark.long
 def test_leader_reads_few_rows_for_a_namespace_beyond_the_default_quota() -> None:
     world, cache, work = World(), NamespaceCache(), Work()
     records = [

@@ -1,5 +1,7 @@
 """Answers to peers: how a node splits a log and the rows of its store into messages."""
 
+import pytest
+
 from kvp2p.core.data import system_rows
 from kvp2p.core.data.log_entry import LogEntry
 from kvp2p.core.data.messages import (
@@ -64,6 +66,7 @@ def test_pull_behind_the_end_of_a_log_returns_no_entry() -> None:
     assert pull(big_store(1), after=version(1)) == ([], PullEnd(version(1), PullResult.SERVED))
 
 
+@pytest.mark.long
 def test_entry_has_each_row_once_and_a_limited_number_of_positions() -> None:
     count = ENTRY_POSITIONS_MAX + ATOMIC_ROWS_MAX
     entry = entry_with(0, *range(1, count + 1), key=b"k", row=value_row(count))

@@ -62,6 +62,7 @@ def copy(source: MemoryStore, target: MemoryStore) -> list[SnapshotPart]:
     return parts
 
 
+@pytest.mark.long
 @given(
     st.sets(st.sampled_from(KEYS)),
     st.lists(st.tuples(st.sampled_from(KEYS), st.integers(0, 400))),

@@ -72,7 +72,7 @@ from tests.simulator.world.memory_store import MemoryStore
 from tests.simulator.world.network import unpack
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.lists(messages, min_size=1, max_size=4))
 def test_decoded_messages_are_equal_and_encode_to_the_same_bytes(sent: list[Message]) -> None:
     payload = pack([encode_message(message) for message in sent])
@@ -89,7 +89,7 @@ def test_only_links_accept_link_messages(sent: LinkMessage) -> None:
         unpack(payload)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(messages, st.data())
 @settings(max_examples=100)
 def test_damaged_payload_is_rejected_or_is_another_valid_payload(

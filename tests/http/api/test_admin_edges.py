@@ -352,6 +352,7 @@ async def test_edges_of_the_original_are_listed_as_waiting_and_kept_until_their_
         assert (await logged(mesh.rest, 4))[2]["operation"] == "edge.adopt"
 
 
+@pytest.mark.long
 async def test_only_the_leader_forgets_and_only_when_all_members_answer(
     short_tmp_path: Path,
 ) -> None:

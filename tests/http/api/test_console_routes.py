@@ -51,7 +51,7 @@ async def test_files_need_no_token_and_may_load_nothing_from_elsewhere(
         assert (again.status_code, again.content) == (304, b"")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_token_learns_its_rights_and_only_its_namespaces(short_tmp_path: Path) -> None:
     async with serving_api(short_tmp_path) as served:
         for namespace, title in ((NAMESPACE, "a"), (NamespaceId(b"\x08" * 16), "b")):

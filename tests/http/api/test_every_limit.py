@@ -208,6 +208,7 @@ async def test_upload_that_is_never_completed_is_counted(
         await until(lambda: rest.gateway._rules.has_used_its_bytes(limited))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["workers", "rest", "long-poll"])
 async def test_reads_that_begin_together_do_not_all_get_their_bytes(
     short_tmp_path: Path, way: str

@@ -255,6 +255,7 @@ async def test_audit_lines_say_what_was_done(short_tmp_path: Path) -> None:
         await check({}, {"token_name": "parent", "subject": "URL token"})
 
 
+@pytest.mark.long
 async def test_requests_that_change_nothing_count_towards_the_cap(short_tmp_path: Path) -> None:
     async with serving_rest(short_tmp_path) as rest:
         for _ in range(AUDIT_REFUSALS_PER_MINUTE_MAX + 5):

@@ -39,6 +39,7 @@ def download_count(r: Rig) -> int:
     return r.gateway.downloads.open_count
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "value_bytes",
     [
@@ -209,7 +210,7 @@ async def test_bug_in_a_download_ends_only_its_own_connection(
     assert "a bug" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_download_ends_when_its_client_leaves(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", os.urandom(20 * MIB))
@@ -230,7 +231,7 @@ async def test_client_that_stops_sending_still_gets_the_whole_value(short_tmp_pa
         assert await wire.is_closed()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_download_finishes_while_the_gateway_drains(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire, await r.connect() as idle:
         value = os.urandom(20 * MIB)

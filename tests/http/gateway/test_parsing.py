@@ -363,6 +363,7 @@ async def test_body_without_a_token_is_dropped(short_tmp_path: Path) -> None:
 # --- routes and methods
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("method", "target", "status", "code", "allow"),
     [

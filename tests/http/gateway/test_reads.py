@@ -260,6 +260,7 @@ async def test_listed_key_has_version_metadata_and_expiration(short_tmp_path: Pa
         }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("query", "status", "code"),
     [

@@ -96,6 +96,7 @@ async def test_only_tokens_of_other_accounts_share_with_their_account(short_tmp_
         assert accounts == [b"t" * 16, b""]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["revoked", "expired"])
 async def test_url_tokens_share_the_downloads_of_their_parent_and_lose_them_at_its_end(
     short_tmp_path: Path, end: str
@@ -257,6 +258,7 @@ COSTLY_JSON: dict[str, Callable[[int], bytes]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "size"),
     [

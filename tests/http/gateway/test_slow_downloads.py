@@ -90,6 +90,7 @@ def replace_and_reuse_pages(r: Rig) -> None:
         r.writer.put_large(b"k", os.urandom(len(VALUE)))
 
 
+@pytest.mark.long
 async def test_fast_download_needs_no_history_to_outlive_its_value(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.store.history_bytes_max = 0
@@ -120,6 +121,7 @@ async def test_download_outlives_a_commit_right_after_the_read_of_its_row(
         assert open_transactions(r) == 0
 
 
+@pytest.mark.long
 async def test_slow_download_is_whole_while_the_history_has_its_value(short_tmp_path: Path) -> None:
     async with rig(short_tmp_path) as r:
         r.writer.put_large(b"k", VALUE)
@@ -130,6 +132,7 @@ async def test_slow_download_is_whole_while_the_history_has_its_value(short_tmp_
             assert (await wire.reply()).body == VALUE
 
 
+@pytest.mark.long
 async def test_slow_download_of_a_lost_value_is_reset_and_never_mixed(
     short_tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

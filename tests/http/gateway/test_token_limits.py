@@ -179,6 +179,7 @@ async def test_limited_worker_gets_the_reason_phrase_of_cloudflare(short_tmp_pat
         assert int(reply.headers["retry-after"]) == 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("value_bytes", [1_000, 200_000, 600_000])
 async def test_bytes_of_downloads_and_uploads_are_counted(
     short_tmp_path: Path, value_bytes: int

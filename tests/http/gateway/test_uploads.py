@@ -209,6 +209,7 @@ REJECTED: list[tuple[str, str | None, dict[str, str], int, str]] = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("target", "token", "headers", "status", "code"), REJECTED)
 async def test_rejected_large_value_sends_no_chunks(
     short_tmp_path: Path, target: str, token: str, headers: dict[str, str], status: int, code: str
@@ -393,7 +394,7 @@ async def test_rejected_chunk_ends_the_upload_but_not_the_connection(
         await no_upload_is_left(r, 20)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("outcome", "status", "code", "retryable", "applied"), OUTCOMES)
 async def test_response_to_a_large_write_repeats_its_outcome(
     short_tmp_path: Path, outcome: Outcome, status: int, code: str, retryable: bool, applied: str

@@ -183,7 +183,7 @@ async def test_bad_metadata_is_rejected(
         assert not r.node.submitted
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 1000, 3_000_000])
 async def test_value_in_http_chunks_is_stored(short_tmp_path: Path, chunk_bytes: int) -> None:
     async with rig(short_tmp_path) as r, await r.connect() as wire:

@@ -126,6 +126,7 @@ def test_payloads_respect_the_size_limit_and_lose_no_message(sizes: list[int]) -
     assert lanes.waiting_bytes(Lane.DATA) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lane", list(Lane))
 def test_full_lane_rejects_messages(lane: Lane) -> None:
     lanes = SendLanes()

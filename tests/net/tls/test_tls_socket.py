@@ -188,6 +188,7 @@ async def test_client_of_a_port_checks_the_host_name(tmp_path: Path) -> None:
         await connect(port, client, "n2")
 
 
+@pytest.mark.long
 def test_threads_that_each_run_trio_can_connect_at_the_same_time() -> None:
     server, client = contexts(NODE)
 

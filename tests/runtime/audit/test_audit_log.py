@@ -220,6 +220,7 @@ def test_full_file_stops_changes_if_the_settings_say_so(
     assert [line["subject"] for line in lines_of(file)] == [f"process {os.getpid()}", "kept"]
 
 
+@pytest.mark.long
 def test_full_disk_leaves_no_incomplete_line(tmp_path: Path) -> None:
     limit = 10_000  # a limit on the file size has the same effect as a full disk
     done = subprocess.run(

@@ -199,6 +199,7 @@ async def test_misses_that_hang_do_not_flush_the_cache(
     assert sum(not node.file(key).exists() for key in hot) <= lost_max
 
 
+@pytest.mark.long
 async def test_slow_fetches_of_one_namespace_leave_room_for_another(node: Node) -> None:
     value, slow = node.put(b"small"), [b"%d" % number for number in range(CACHE_FETCHES_MAX)]
     node.put(b"large", LARGE)

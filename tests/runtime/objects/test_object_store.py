@@ -254,6 +254,6 @@ assert not requests, f"a request imports obstore: {requests[0].exception()!r}"
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_request_imports_nothing_that_another_thread_could_find_half_done(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", TWO_FIRST_REQUESTS, tmp_path.as_uri()], check=True)

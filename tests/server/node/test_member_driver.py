@@ -282,6 +282,7 @@ async def test_error_of_the_machine_ends_the_driver_and_not_the_caller(
     assert len(machine.events) == 2, "a machine with an error gets no more events"
 
 
+@pytest.mark.long
 async def test_full_inbox_accepts_results_of_the_store(leader_store: GatedStore) -> None:
     driver, _ = make_driver(leader_store)
     async with running(driver):

@@ -261,7 +261,7 @@ def entries_from_the_leader_are_lost(source: NodeId, target: NodeId, message: Me
     return isinstance(message, LogEntry) and source == A
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_empty_node_joins_by_a_snapshot_during_writes(tmp_path: Path) -> None:
     async with cluster(tmp_path) as (mesh, [leader]):
         for number in range(30):

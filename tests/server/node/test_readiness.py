@@ -70,6 +70,7 @@ def test_follower_reports_a_clock_that_differs_from_the_leaders() -> None:
     assert problem.startswith("its clock is 5.0 s ahead of the leader's")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("members", "versions", "is_ready"),
     [

@@ -480,7 +480,7 @@ def test_damaged_byte_of_the_manifest_is_refused_or_harmless(
     assert list(tmp_path.glob(".*")) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @every_padding_byte
 def test_backup_truncated_in_its_manifest_is_refused(
     backup: Path, tmp_path: Path, padding_step: int
@@ -577,6 +577,7 @@ def test_too_long_settings_file_is_refused(node: Created, tmp_path: Path) -> Non
     assert not (tmp_path / "backup").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "value"),
     [

@@ -106,7 +106,7 @@ def test_invalid_manifest_is_refused_with_one_line(raw: bytes) -> None:
     assert message.isprintable()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_flipped_bit_is_refused_or_leaves_a_valid_manifest() -> None:
     """Flip each bit of the text. An accepted manifest must survive encoding and decoding."""
     text = VALID.encode().rstrip()

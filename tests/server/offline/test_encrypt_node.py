@@ -82,6 +82,7 @@ def rows(directory: Path) -> list[object]:
         return list(reader.all_rows())
 
 
+@pytest.mark.long
 def test_encrypted_node_has_the_same_rows_and_the_new_setting(
     directory: Path, setting: str
 ) -> None:
@@ -97,6 +98,7 @@ def test_encrypted_node_has_the_same_rows_and_the_new_setting(
     assert check_store(directory / "store") == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [50, 600])
 def test_small_store_with_many_accounts_keeps_no_old_values(
     tmp_path: Path, setting: str, count: int
@@ -116,6 +118,7 @@ def test_small_store_with_many_accounts_keeps_no_old_values(
     assert (directory / "store/data.mdb").read_bytes().count(b"secret value") == 0
 
 
+@pytest.mark.long
 def test_master_key_can_be_changed(directory: Path, setting: str, tmp_path: Path) -> None:
     before = rows(directory)
     encrypt_node(directory, setting)
@@ -176,6 +179,7 @@ def test_node_can_be_read_after_a_crash_at_each_step_and_the_command_continues(
         assert encryption_state(reader) == (True, 0)
 
 
+@pytest.mark.long
 def test_full_disk_ends_the_command_and_the_next_one_continues(
     directory: Path, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +235,7 @@ def test_other_user_is_told_whose_directory_it_is(
         encrypt_node(directory, setting)
 
 
+@pytest.mark.long
 def test_second_command_at_the_same_time_is_refused(directory: Path, setting: str) -> None:
     def encrypt_again(_done: int, _total: int) -> None:
         with pytest.raises(StoreLocked, match="another `kvp2p encrypt` is working on"):
@@ -255,6 +260,7 @@ def test_running_node_must_have_the_variable_of_the_master_key(
         os.close(lock)
 
 
+@pytest.mark.long
 def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
     directory: Path, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -286,6 +292,7 @@ def test_running_node_gets_as_much_time_for_its_writes_as_the_command_takes(
     assert not pauses, "no node runs"
 
 
+@pytest.mark.long
 def test_node_that_has_the_key_of_a_command_can_be_encrypted_again(
     directory: Path, setting: str
 ) -> None:
@@ -298,6 +305,7 @@ def test_node_that_has_the_key_of_a_command_can_be_encrypted_again(
         os.close(lock)
 
 
+@pytest.mark.long
 def test_old_values_that_cannot_be_overwritten_are_reported(
     directory: Path, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -347,6 +355,7 @@ def test_encryption_beside_an_old_reader_is_finished_only_if_no_secret_is_left(
     assert b"first admin token" not in file.read_bytes()
 
 
+@pytest.mark.long
 def test_second_run_is_unfinished_until_the_node_has_restarted(
     directory: Path, setting: str
 ) -> None:
@@ -363,6 +372,7 @@ def test_second_run_is_unfinished_until_the_node_has_restarted(
     assert not is_unfinished(directory)
 
 
+@pytest.mark.long
 def test_settings_that_cannot_be_written_stop_only_a_change_of_the_master_key(
     directory: Path, setting: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -404,6 +414,7 @@ def with_master_key(directory: Path, setting: str, where: Path) -> Path:
     return made
 
 
+@pytest.mark.long
 def test_backup_is_encrypted_and_needs_the_master_key(
     directory: Path, setting: str, tmp_path: Path
 ) -> None:

@@ -194,6 +194,7 @@ def put_rule(world: World, *key_names: str) -> None:
     world.log.write(Put(SYSTEM_NAMESPACE, trust_key("ci"), encode_value(rule)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("later", "kept"), [(("old", "new"), ["old"]), (("new",), None)])
 def test_rule_keeps_only_the_keys_that_it_had_at_both_times(
     later: tuple[str, ...], kept: list[str] | None

@@ -193,6 +193,7 @@ async def test_time_without_the_node_process_counts_as_lag(member: Member) -> No
         assert not till.edge.ending
 
 
+@pytest.mark.long
 async def test_edge_that_connects_while_the_publisher_is_down_waits_for_it(member: Member) -> None:
     async with linked(member) as till:
         os.kill(member.node.pids()["publisher"], signal.SIGKILL)

@@ -53,7 +53,7 @@ def test_directory_in_use_is_refused_before_any_process_starts(tmp_path: Path) -
     assert "child_started" not in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_json_log_has_one_object_per_line() -> None:
     program = (
         "import logging, structlog\n"

@@ -104,7 +104,7 @@ def test_child_that_was_not_needed_starts_again_for_the_next_request(short_tmp_p
         supervisor.stop_by_draining()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_pids_file_lists_all_child_processes(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "obedient") as supervisor:
         pids = supervisor.wait_until_ready()
@@ -196,7 +196,7 @@ def test_closed_terminal_drains_the_node(short_tmp_path: Path) -> None:
         assert "node done" in supervisor.events()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_killed_child_is_restarted_and_the_log_names_the_signal(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "obedient") as supervisor:
         pids = supervisor.wait_until_ready()
@@ -213,7 +213,7 @@ def test_killed_child_is_restarted_and_the_log_names_the_signal(short_tmp_path: 
         assert {**supervisor.pids(), "gateways": pids["gateways"]} == pids
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_supervisor_calls_prepare_before_each_start(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "failing") as supervisor:
         wait_until(
@@ -289,7 +289,7 @@ def test_children_end_soon_after_the_supervisor(
         assert wait_until(lambda: not group_members(supervisor.process.pid, short_tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_restarted_child_ends_with_the_supervisor_too(short_tmp_path: Path) -> None:
     with running(short_tmp_path, "obedient") as supervisor:
         pids = supervisor.wait_until_ready()

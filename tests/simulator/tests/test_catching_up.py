@@ -6,6 +6,7 @@ from kvp2p.core.state.catch_up import target_of
 from tests.simulator.tests.simulated_cluster import SimulatedCluster
 
 
+@pytest.mark.long
 def test_member_that_is_cut_off_amid_old_writes_stays_catching_up() -> None:
     nodes = SimulatedCluster(2, delay_ms=20)
     leader, late = nodes.node(1), nodes.node(2)

@@ -186,6 +186,7 @@ def test_leader_with_an_older_disk_repeats_no_version() -> None:
     )
 
 
+@pytest.mark.long
 def test_no_member_rejoins_before_all_have_met_a_leader_with_an_older_disk() -> None:
     sim = SimulatedCluster()
     leader, near, away = sim.cluster.hosts
@@ -241,7 +242,7 @@ def test_new_node_copies_all_rows() -> None:
     sim.assert_recovered()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_continues_with_another_peer_after_a_crash() -> None:
     sim = SimulatedCluster(nodes=4, joining=1)
     for number in range(60):

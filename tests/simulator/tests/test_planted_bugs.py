@@ -291,7 +291,7 @@ def test_scenario_breaks_a_promise_only_with_its_bug(name: str) -> None:
     assert is_found(finders, checker, is_alone=is_alone), finders
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_ledger_finds_that_a_counted_entry_of_an_old_term_is_replaced() -> None:
     sim = scenarios.old_entry_reaches_a_majority(PLANTED_BUGS["old term committed by counting"])
     assert any(

@@ -57,6 +57,7 @@ def latest_stamp(host: Host) -> int:
 # --- purges while a node is away
 
 
+@pytest.mark.long
 def test_returning_node_loses_keys_whose_tombstones_were_purged_meanwhile() -> None:
     sim = cluster_of()
     leader, away = sim.node(1), sim.node(3)
@@ -108,6 +109,7 @@ def test_two_returning_nodes_do_not_revive_deleted_keys() -> None:
     sim.until(sim.cluster.is_purged)
 
 
+@pytest.mark.long
 def test_missing_voter_does_not_delay_purging() -> None:
     sim = cluster_of(voters=3)
     leader, voter = sim.node(1), sim.node(2)
@@ -194,6 +196,7 @@ def test_expiry_ignores_a_wrong_clock_of_a_follower() -> None:
     sim.assert_recovered()
 
 
+@pytest.mark.long
 def test_values_expire_in_time_although_the_leaders_clock_is_set_back() -> None:
     sim = cluster_of()
     leader = sim.node(1)

@@ -129,6 +129,7 @@ DAMAGES: dict[str, tuple[Callable[[StoreWriteTransaction], object], Found]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", DAMAGES)
 def test_check_reports_each_kind_of_chunk_damage_with_its_key(store: LmdbStore, name: str) -> None:
     assert check_store(store.directory) == []

@@ -201,6 +201,7 @@ def test_file_has_no_old_values_after_the_encryption(
         assert not any(name.startswith(b"\xff") for name in stored(store, META)), "zeros are left"
 
 
+@pytest.mark.long
 def test_interrupted_encryption_continues_where_it_stopped(
     store: LmdbStore, master: MasterKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -368,6 +369,7 @@ def test_scrub_names_the_key_of_a_damaged_row(store: LmdbStore, master: MasterKe
         replica.get(SPACE, full_key[16:])
 
 
+@pytest.mark.long
 def test_change_of_the_key_stops_at_damage_and_goes_on_after_a_salvage(
     store: LmdbStore, master: MasterKey
 ) -> None:

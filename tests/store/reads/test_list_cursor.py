@@ -20,7 +20,7 @@ def test_cursor_is_decoded_to_its_key(key: bytes) -> None:
     assert decode_cursor(SPACE, cursor) == key
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=300)
 @given(st.text(max_size=60) | st.text("ABCabc012-_+/= \n", max_size=60))
 def test_arbitrary_text_is_rejected_as_a_cursor(text: str) -> None:

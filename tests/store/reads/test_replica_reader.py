@@ -560,7 +560,7 @@ assert replica.get("things", "key") == b"value of key"
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_child_of_fork_has_its_own_reader_slots_and_leaves_those_of_its_parent(node: Node) -> None:
     """Without a slot of its own, a reader may get pages that the node has used again."""
     node.put(b"key")

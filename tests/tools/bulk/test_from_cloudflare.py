@@ -144,6 +144,7 @@ def test_import_waits_if_other_programs_use_up_the_limit(
     assert (cloudflare.throttled, run.stored()) == (0 if has_headers else 1, cloudflare.keys)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "wait_s"),
     [
@@ -250,6 +251,7 @@ def test_key_that_a_bulk_read_leaves_out_is_read_singly(run: Move, cloudflare: S
     assert run.stored() == cloudflare.keys
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["--yes", "--exact"])
 def test_keys_may_end_or_be_renewed_after_the_list(
     run: Move, cloudflare: StandIn, mode: str
@@ -289,6 +291,7 @@ def test_listed_key_that_no_read_finds_is_kept_and_fails_the_cut_over(
     )
 
 
+@pytest.mark.long
 def test_name_that_the_firewall_refuses_stops_no_other_key(run: Move, cloudflare: StandIn) -> None:
     cloudflare.keys = texts(150) | {"a..txt": Stored(b"text"), "b..png": Stored(b"\xff")}
     result = run(status=3)
@@ -354,6 +357,7 @@ def test_prefix_limits_reads_and_deletes(run: Move, cloudflare: StandIn) -> None
 # --- continuing, and the cut-over
 
 
+@pytest.mark.long
 def test_second_run_reads_only_the_missing_keys(run: Move, cloudflare: StandIn) -> None:
     cloudflare.keys = texts(350)
     assert "Run the command again for" in run.interrupt_at("k00200").err

@@ -122,6 +122,7 @@ def test_import_reads_stdin_for_a_dash(kvp2p: Run, node: Node) -> None:
     assert node.values == {b"k": (b"v", None)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "entries",
     [
@@ -170,6 +171,7 @@ def keys_file(directory: Path, count: int, value: str = "v", **fields: object) -
     return bulk_file(directory, entries)
 
 
+@pytest.mark.long
 def test_import_sends_writes_once_more_that_have_overloaded_the_leader(
     kvp2p: Run, node: Node, tmp_path: Path
 ) -> None:
@@ -179,6 +181,7 @@ def test_import_sends_writes_once_more_that_have_overloaded_the_leader(
     assert (len(node.writes()), tally["refused"], tally["unknown"]) == (3 + 1, 1_000, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("refusal", "status"),
     [

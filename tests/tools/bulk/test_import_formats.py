@@ -111,6 +111,7 @@ def test_key_with_a_lease_is_skipped_kept_or_expires(
     assert (stored(node), node.expiries) == ({"app/port": b"8080"} | more, expiries)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("dump", "options", "message"),
     [

@@ -116,6 +116,7 @@ def test_undo_leaves_keys_alone_that_change_meanwhile_or_lack_the_prefix(
     assert values == [b"newer", b"newer", b"newer", b"good", b"wrong"]
 
 
+@pytest.mark.long
 def test_mark_of_an_import_stays_unless_all_of_that_import_is_undone(
     run_command: Run, kv: Client, space: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +155,7 @@ def test_undo_goes_back_to_the_last_write_of_a_finished_import(
     assert kv.get(space, "b") == b"imported"
 
 
+@pytest.mark.long
 def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history(
     run_command: Run, kv: Client, space: str
 ) -> None:
@@ -165,6 +167,7 @@ def test_undo_is_complete_although_its_writes_push_its_values_out_of_the_history
     assert {key: kv.get(space, key) for key in values} == values
 
 
+@pytest.mark.long
 def test_undo_leaves_replaced_values_in_a_file_if_they_exceed_the_history(
     run_command: Run, kv: Client, space: str
 ) -> None:
@@ -474,6 +477,7 @@ def test_wrong_arguments_get_the_next_step(run_command: Run, command: str, messa
     assert (result.status, message in result.err) == (2, True)
 
 
+@pytest.mark.long
 def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
     run_command: Run, kv: Client, space: str, tmp_path: Path
 ) -> None:
@@ -494,6 +498,7 @@ def test_undo_that_stops_halfway_leaves_the_earlier_values_in_a_file(
     assert set(tmp_path.iterdir()) == files, "a complete undo leaves no file"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["undo", "import"])
 def test_value_that_needs_the_room_of_a_later_key_fits_the_quota(
     run_command: Run, kv: Client, space: str, tmp_path: Path, command: str
@@ -514,6 +519,7 @@ def test_value_that_needs_the_room_of_a_later_key_fits_the_quota(
     assert (kv.get(space, "a"), kv.get(space, "z")) == (large, b"small")
 
 
+@pytest.mark.long
 def test_replacing_import_deletes_early_if_its_entries_need_the_room(
     run_command: Run, kv: Client, space: str
 ) -> None:
@@ -528,6 +534,7 @@ def test_replacing_import_deletes_early_if_its_entries_need_the_room(
     assert {key.name for key in kv.list(space)} == new.keys()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["undo", "delete", "import"])
 def test_command_stays_with_its_namespace_when_the_title_moves(
     run_command: Run,

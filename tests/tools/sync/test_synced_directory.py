@@ -240,6 +240,7 @@ def swap_at_call(patched: pytest.MonkeyPatch, step: int, folder: Path, target: P
         patched.setattr(os, name, swapping(getattr(os, name)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("named", ["app/conf", "app/conf/new/inner", "outer"])
 @pytest.mark.parametrize("foreign", ["app", "app/conf"])
 def test_link_of_another_user_in_the_named_path_is_refused(

@@ -28,6 +28,7 @@ def till() -> EdgeNode:
     return new_till(World())
 
 
+@pytest.mark.long
 def test_no_number_of_offline_restarts_makes_a_write_unknown(till: EdgeNode) -> None:
     till.world.cut([till], till.world.members)
     writes = []
@@ -52,6 +53,7 @@ def test_edge_leaves_a_member_that_loses_answers_and_doubles_nothing(till: EdgeN
     assert drain(till) == b"1"
 
 
+@pytest.mark.long
 def test_directory_from_before_dropped_sessions_keeps_its_writes_as_unknown(till: EdgeNode) -> None:
     old = queue(till)
     copy = till.store.copy()
@@ -282,6 +284,7 @@ def test_edge_still_queues_if_its_uplink_fails_during_a_change_of_the_key(till: 
     queue(till)
 
 
+@pytest.mark.long
 def test_edge_that_gets_deltas_from_a_neighbour_keeps_dialling_for_its_writes() -> None:
     world = World()
     world.set_site("shop", Rights(queue=("menu",)))

@@ -179,6 +179,7 @@ def test_receipt_that_was_stored_after_it_was_forgotten_changes_no_count() -> No
     assert receipts.writes == 0
 
 
+@pytest.mark.long
 def test_edge_that_cannot_store_a_new_epoch_names_its_disk_and_drains_later(till: EdgeNode) -> None:
     queue(till)
     restore(till.world, till.world.store.copy())

@@ -217,6 +217,7 @@ def test_member_refuses_a_batch_for_another_epoch(till: EdgeNode) -> None:
     assert "another epoch" in till.got(OutboxResponse)[0].message
 
 
+@pytest.mark.long
 def test_edge_stays_with_its_member_while_the_queue_waits(till: EdgeNode) -> None:
     world = till.world
     world.cut([till], world.members)

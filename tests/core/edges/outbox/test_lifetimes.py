@@ -44,6 +44,7 @@ def restore_and_rewind(till: EdgeNode, backup: MemoryStore, epoch: bytes) -> Non
     assert till.machine.state.epoch.id == epoch
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loses_answers", [False, True])
 def test_put_keeps_its_expiry_through_two_restores(loses_answers: bool) -> None:
     till = till_at(4)

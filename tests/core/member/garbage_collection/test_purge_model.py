@@ -21,6 +21,8 @@ from tests.core import harness
 from tests.core.harness import SPACE, Cluster, Node
 from tests.core.logs import state
 
+pytestmark = pytest.mark.long
+
 KEYS = tuple(b"k%d" % number for number in range(6))
 SETTINGS = ReplicaSettings(purge_interval_ms=300, purge_after_ms=100, snapshot_timeout_ms=3_000)
 STEPS = 150
@@ -119,7 +121,6 @@ def run(seed: int, patch: pytest.MonkeyPatch) -> Ledger:
     return ledger
 
 
-@pytest.mark.long
 def test_no_key_goes_back_in_random_plays(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sum(run(seed, monkeypatch).removing_parts for seed in range(10)) > 10
 

@@ -77,6 +77,7 @@ def cured(cluster: Cluster, nodes: list[Node]) -> Node:
     return restart_all(cluster, dict.fromkeys(nodes, 0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wrong_ms", [2 * DAY_MS, -2 * DAY_MS])
 @pytest.mark.parametrize("is_leader_wrong", [True, False])
 def test_one_wrong_clock_after_a_power_cut_removes_nothing(
@@ -126,6 +127,7 @@ def test_non_voter_stops_the_jump_of_the_only_voter_at_its_start() -> None:
     assert error_ms(restart_all(cluster, {a: DAY_MS, b: 0})) == 0
 
 
+@pytest.mark.long
 def test_leader_that_is_cut_off_never_follows_its_own_jump() -> None:
     cluster = Cluster()
     a, b, c = cluster.add_voters()

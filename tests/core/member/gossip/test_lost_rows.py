@@ -34,6 +34,7 @@ def lose(node: Node, key: bytes, *, knows_key: bool = True) -> None:
     node.cluster.restart(node)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("knows_key", [True, False])
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_lost_row_comes_back_and_no_peer_doubts_its_own_store(

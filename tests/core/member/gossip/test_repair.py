@@ -284,6 +284,7 @@ def test_without_a_majority_only_lost_rows_are_replaced() -> None:
     assert b.machine.repair.state is not RepairState.NONE
 
 
+@pytest.mark.long
 def test_members_without_a_link_count_against_a_majority() -> None:
     a, b, c, d, e = filled("abcde")
     for node in (d, e):
@@ -447,6 +448,7 @@ def asked() -> tuple[Node, SnapshotPart]:
     return a, SnapshotPart(a.sent_to("z", SnapshotRequest)[0].snapshot, None, None, (), version(1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost_ms", [3 * ROUND_MS, 100 * ROUND_MS])
 def test_repair_waits_a_while_for_the_hash_of_its_upstream(
     lost_ms: int, monkeypatch: pytest.MonkeyPatch

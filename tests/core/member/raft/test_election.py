@@ -241,6 +241,7 @@ def test_voter_that_lacks_a_committed_write_is_not_elected() -> None:
     assert (b.role, c.role) == ("follower", "leader")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["clock", "disk"])
 @pytest.mark.parametrize("seed", range(3))
 def test_voter_with_a_wrong_clock_or_a_full_disk_lets_others_go_first(

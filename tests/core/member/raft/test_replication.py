@@ -192,6 +192,7 @@ def test_entry_that_the_leader_still_syncs_is_sent_again_with_the_tail() -> None
     assert [append.entry for append in b.sent_to("c", Append)] == [durable.entry, syncing.entry]
 
 
+@pytest.mark.long
 def test_voter_that_catches_up_while_writes_go_on_receives_each_write_about_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -231,6 +232,7 @@ def test_tail_of_an_earlier_term_is_sent_again_only_from_where_the_voter_has_got
     assert b.sent_to("c", Append)[0].entry == entries[2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("writer", "abcde")
 def test_writes_in_a_row_are_shown_by_all_members_without_any_timer(writer: str) -> None:
     """A leads, b and c vote, d does not, and e reaches them only through b."""

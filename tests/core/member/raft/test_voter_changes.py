@@ -195,6 +195,7 @@ def test_two_of_three_members_are_removed_one_right_after_the_other() -> None:
     assert "an operator has removed this node" in c.machine.shared.exclusion
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("wanted", "chosen"), [(1, "a"), (2, "a"), (4, "abc"), (5, "abcde")])
 def test_number_of_voters_is_odd_and_not_above_the_setting(wanted: int, chosen: str) -> None:
     cluster = Cluster()

@@ -356,7 +356,7 @@ async def test_list_of_keys_has_pages_until_the_cursor_is_empty(short_tmp_path: 
         assert await rest.result("GET", f"{rest.here}/keys?prefix=%25") == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_pages_with_only_deleted_keys_are_skipped(short_tmp_path: Path) -> None:
     """SDKs stop at an empty page, even if it has a cursor."""
     async with serving_rest(short_tmp_path) as rest:

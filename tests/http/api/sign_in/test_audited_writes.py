@@ -2,11 +2,15 @@
 
 from pathlib import Path
 
+import pytest
+
 from kvp2p.runtime.audit.settings import SIGNED_IN_FILE
 from tests.http.api.cloudflare_rest.rig import TITLE
 from tests.http.api.sign_in.rig import bearer, running_member
 from tests.runtime.audit.logs import lines_of
 from tests.waiting import until
+
+pytestmark = pytest.mark.long
 
 
 async def test_all_writes_of_a_signed_in_token_and_its_child_are_logged_and_no_others(

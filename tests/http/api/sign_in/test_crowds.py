@@ -92,6 +92,7 @@ async def test_200_pods_share_one_discovery(monkeypatch: pytest.MonkeyPatch) -> 
     assert issuer.requests == {DISCOVERY: 1, "/keys": 1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("addresses", "open_max"), [("a", 8), ("abcde", 16)])
 @on_virtual_time
 async def test_100_people_get_in_with_few_requests_at_a_time(

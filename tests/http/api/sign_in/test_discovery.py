@@ -102,6 +102,7 @@ async def test_issuer_needs_a_certificate_that_the_member_trusts(short_tmp_path:
         assert "certificate" in response.text
 
 
+@pytest.mark.long
 async def test_issuer_that_hangs_delays_few_callers_and_no_other_rule(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

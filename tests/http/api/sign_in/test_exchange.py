@@ -78,6 +78,7 @@ def _invalid_jwts() -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.long
 async def test_invalid_jwt_reaches_no_leader_and_its_reason_is_logged(short_tmp_path: Path) -> None:
     async with running_member(short_tmp_path) as member:
         await member.add()
@@ -102,6 +103,7 @@ async def test_invalid_jwt_reaches_no_leader_and_its_reason_is_logged(short_tmp_
     assert (done["outcome"], done["subject"], done["token_name"]) == ("done", "ci job", "ci: job")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["ES256", "EdDSA", "PS384"])
 async def test_other_algorithms_with_public_keys_work(short_tmp_path: Path, algorithm: str) -> None:
     curve, edwards = ec.generate_private_key(ec.SECP256R1()), ed25519.Ed25519PrivateKey.generate()

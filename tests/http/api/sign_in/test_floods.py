@@ -53,6 +53,7 @@ def test_addresses_of_one_ipv6_network_have_one_share() -> None:
     assert stranger_at("2001:db8::1") == stranger_at("2001:db8::2") != stranger_at("2001:db9::1")
 
 
+@pytest.mark.long
 async def test_many_tokens_of_a_rule_do_not_stop_its_removal(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

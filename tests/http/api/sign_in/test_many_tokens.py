@@ -46,6 +46,7 @@ async def remarks(member):
     return [str(remark) for remark in remarks_about_rules(rules)]
 
 
+@pytest.mark.long
 async def test_sign_in_does_not_wait_for_the_write_of_another(short_tmp_path):
     async with running_member(short_tmp_path) as member, trio.open_nursery() as nursery:
         await member.add()
@@ -153,6 +154,7 @@ async def test_stranger_with_the_same_unverified_address_has_a_limit_of_its_own(
         assert codes == ["ok", "quota_exceeded", "ok"]
 
 
+@pytest.mark.long
 async def test_sign_in_reads_no_row_of_another_token(short_tmp_path):
     async with running_member(short_tmp_path) as member:
         await member.add()

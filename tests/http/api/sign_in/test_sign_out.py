@@ -111,6 +111,7 @@ async def test_admin_who_signs_out_ends_what_it_has_created_and_sees_what_goes_o
         await until(lambda: logged() > {"ana", *(token["id"] for token in revoked)})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_first_write", [1, 2])
 async def test_interrupted_sign_out_says_how_to_end_the_rest(short_tmp_path, in_first_write):
     async with running_member(short_tmp_path) as member:

@@ -18,6 +18,7 @@ async def limit(member, kind, name):
     return await member.add(permissions=["write"], namespaces=["word*"], **prefixes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["site", "trust rule"])
 async def test_title_that_would_lift_a_prefix_is_refused(short_tmp_path, kind):
     wider = {"title": "words-old"}

@@ -79,6 +79,7 @@ def test_checker_rejects_a_bad_history(checker: Checker, text: str, history: lis
     assert set(map(str, violations)) <= set(map(str, check(history)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("history", HARMLESS)
 def test_checkers_accept_a_harmless_history(history: list[Record]) -> None:
     assert check(history) == []

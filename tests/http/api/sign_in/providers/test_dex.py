@@ -3,8 +3,12 @@
 Source: dexidp/dex, the folders discovery, grants, signer and tokens in server.
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with
 from tests.http.api.sign_in.rig import IssuerReply, outcome_of
+
+pytestmark = pytest.mark.long
 
 ISSUER = "https://dex.example.com/dex"
 DOCUMENT = {

@@ -4,8 +4,12 @@ Source: MicrosoftDocs/entra-docs, docs/identity-platform: v2-protocols-oidc, acc
 id-token-claims-reference, userinfo and v2-oauth2-auth-code-flow.
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with
 from tests.http.api.sign_in.rig import IssuerReply
+
+pytestmark = pytest.mark.long
 
 HOST = "https://login.microsoftonline.com"
 TENANT = "aaaabbbb-0000-cccc-1111-dddd2222eeee"

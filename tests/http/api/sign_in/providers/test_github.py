@@ -4,8 +4,12 @@ Sources: the OpenID Connect reference in github/docs; the discovery document and
 Ellis prints them in "Deploy without credentials with GitHub Actions and OIDC" (2021).
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import Following, key_with
 from tests.http.api.sign_in.rig import outcome_of
+
+pytestmark = pytest.mark.long
 
 ISSUER = "https://token.actions.githubusercontent.com"
 DOCUMENT = {

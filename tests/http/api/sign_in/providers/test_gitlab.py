@@ -4,8 +4,12 @@ Sources: in gitlabhq/gitlabhq, the page id_token_authentication, JwksController 
 openid_connect_spec; its answers as alerta/alerta has recorded them for its tests.
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import ANA, SECRET, Following, key_with
 from tests.http.api.sign_in.rig import IssuerReply
+
+pytestmark = pytest.mark.long
 
 ISSUER = "https://gitlab.com"
 DOCUMENT = {

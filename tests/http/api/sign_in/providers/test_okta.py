@@ -4,8 +4,12 @@ Sources: the recorded answers in okta/okta-auth-js, test/support/xhr; Okta's art
 are missing from a thin ID token; users' reports of "Cannot supply multiple client credentials".
 """
 
+import pytest
+
 from tests.http.api.sign_in.providers.conftest import ANA, Following, key_with
 from tests.http.api.sign_in.rig import IssuerReply
+
+pytestmark = pytest.mark.long
 
 HOST = "https://example.okta.com"
 DOCUMENT = {
